@@ -87,7 +87,7 @@ async def skipped_changes(engine: StreamingEngine, feed: str = "") -> list[dict[
     return sorted(records, key=lambda record: record["time_ms"])
 
 
-class Skips:
+class SkipPolicy:
     """Decides about the bad changes of one feed.
 
     ids: ids and patterns of the changes to skip.

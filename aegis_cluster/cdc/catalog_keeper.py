@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.cdc.events import ChangeSource
-from aegis_cluster.cdc.names import spelled
+from aegis_cluster.cdc.names import normalize_case
 from aegis_cluster.cdc.verify.checkpoints import feed_ends
 from aegis_cluster.errors import Forbidden, MessageTooLarge
 from aegis_cluster.schemas.catalog import Column
@@ -101,10 +101,10 @@ def _as_in_feed(table: CatalogTable, source: ChangeSource, settings: TableSettin
         return replace(table, columns=(), obstacle="looks like the copy of a masked table")
     if (config := settings.of(source)) is None:
         return table
-    # `spelled` normalizes the case of a name as the source's database does.
-    columns = {spelled(source, column.name): column for column in table.columns}
-    masked = {spelled(source, name) for name in config.masks}
-    names = [spelled(source, name) for name in config.columns or columns]
+    # `normalize_case` normalizes the case of a name as the source's database does.
+    columns = {normalize_case(source, column.name): column for column in table.columns}
+    masked = {normalize_case(source, name) for name in config.masks}
+    names = [normalize_case(source, name) for name in config.columns or columns]
     kept = (
         Column(columns[name].name) if name in masked else columns[name]
         for name in dict.fromkeys(names)

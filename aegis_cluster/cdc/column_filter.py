@@ -4,7 +4,7 @@ The settings are those of a subscription (`CDCConfig`). A change of a table with
 decoded, filtered and encoded again. Changes of other tables pass unchanged. Positions stay the
 same, so the change feed's order and completeness do not depend on this.
 
-A change `is_everywhere` if it concerns a whole table, as a truncate does. Its `halves` are the rows
+A change `is_broadcast` if it concerns a whole table, as a truncate does. Its `before_and_after` are the rows
 before and after. Shadow copies that migration tools make of masked tables are left out.
 """
 
@@ -16,8 +16,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.cdc.envelope import RowChange, event_from, unreadable
-from aegis_cluster.cdc.events import halves
-from aegis_cluster.cdc.names import spelled
+from aegis_cluster.cdc.events import before_and_after
+from aegis_cluster.cdc.names import normalize_case
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import TableSettings
 from aegis_cluster.cdc.values import JsonText
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import SourceBatch
 
 
-class Tracker:
+class ColumnFilter:
     """Applies the settings of tables to their changes.
 
     tables: settings by name or pattern, with or without the schema; the first match counts.
@@ -59,7 +59,7 @@ class Tracker:
 
     def _kept(self, change: Change) -> Change | None:
         if self.settings.is_copy(change.source):
-            return change if change.is_everywhere else None
+            return change if change.is_broadcast else None
         settings = self.settings.of(change.source) or CDCConfig()
         if change.failure is not None:  # its error shows the key
             known = change.key if isinstance(change, RowChange) else None
@@ -72,17 +72,19 @@ class Tracker:
         if seen is None:
             return None
         key = self._key(event, settings)
-        names = {name for row in halves(event) for name in row or ()}
+        names = {name for row in before_and_after(event) for name in row or ()}
         # Former columns, whose values may be hidden today under another name.
         outdated = self.settings.outdated(change.source, names, key or ())
         if outdated & (key or {}).keys() or (outdated and outdated == names):
             return None  # a table whose key was renamed is emptied and read again
-        before, after = (_without(row, outdated) for row in halves(seen))
+        before, after = (_without(row, outdated) for row in before_and_after(seen))
         # `types` tags the values that JSON cannot hold; `declared` has the SQL types.
         tags = (half.values() for half in (envelope.get("types") or {}).values())
         if any("json" in half for half in tags):
             as_text = event_from(envelope, change.record_key, json_as_text=True)
-            rows = zip((before, after), halves(event), halves(as_text), strict=True)
+            rows = zip(
+                (before, after), before_and_after(event), before_and_after(as_text), strict=True
+            )
             before, after = (_with_documents(*row) for row in rows)
         declared = envelope.get("declared")
         if declared is not None:
@@ -90,17 +92,17 @@ class Tracker:
             declared = {name: kind for name, kind in declared.items() if name in left}
         return RowChange(
             change.source, change.op, change.position, change.ts_ms,
-            key if key is not None or change.is_everywhere else {}, before, after,
+            key if key is not None or change.is_broadcast else {}, before, after,
             event.transaction_id, event.is_last, declared=declared,
         )  # fmt: skip
 
     @staticmethod
     def _key(event: ChangeEvent, settings: CDCConfig) -> _Row:
         """Return the key, masked like the row, since every reader sees it."""
-        # `spelled` normalizes the case of a name as the source's database does.
-        masks = {spelled(event.source, name): mask for name, mask in settings.masks.items()}
+        # `normalize_case` normalizes the case of a name as the source's database does.
+        masks = {normalize_case(event.source, name): mask for name, mask in settings.masks.items()}
         for name in event.key or ():
-            if isinstance(masks.get(spelled(event.source, name)), str):
+            if isinstance(masks.get(normalize_case(event.source, name)), str):
                 raise SourceError(
                     f"{name!r} is part of the key of {event.source.full_name}, so masks[{name!r}]"
                     " has to be a function that returns different texts for different values."

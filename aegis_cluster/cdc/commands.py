@@ -109,7 +109,9 @@ async def command(engine: StreamingEngine, feed: str, what: str, table: str = ""
     return name
 
 
-async def wish(engine: StreamingEngine, feed: str, wishes: Sequence[RowsRequest]) -> None:
+async def request_snapshots(
+    engine: StreamingEngine, feed: str, wishes: Sequence[RowsRequest]
+) -> None:
     """Send wishes to the connector of a feed. One that is repeated replaces itself."""
     messages = [
         Message(
@@ -122,7 +124,7 @@ async def wish(engine: StreamingEngine, feed: str, wishes: Sequence[RowsRequest]
 
 
 @dataclass
-class Control:
+class ConnectorControl:
     """Publishes a connector's status and carries out its commands."""
 
     _engine: StreamingEngine

@@ -10,7 +10,7 @@ Changes in memory are bounded: one batch is being sent while the next ones are r
 that lost its lease stops. If it has not noticed the loss, the feed refuses its changes.
 
 For verifications, batches pass through `checkpoints`, which finds the points at which the feed has
-caught up, and `holds`, which pauses the feed. The `Tracker` filters and masks columns. A batch's
+caught up, and `holds`, which pauses the feed. The `ColumnFilter` filters and masks columns. A batch's
 `mark` or `tail` is the source's resume state, and a wish is a reader's request for a snapshot.
 """
 
@@ -29,14 +29,14 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
-from aegis_cluster.cdc.bad_changes import Skips
+from aegis_cluster.cdc.bad_changes import SkipPolicy
 from aegis_cluster.cdc.catalog_keeper import CatalogKeeper, as_in_feed
-from aegis_cluster.cdc.column_filter import Tracker
+from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.snapshot_notes import NotedSnapshots
-from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
+from aegis_cluster.cdc.source import PartitionResumeState, SourceBatch
 from aegis_cluster.cdc.verify.checkpoints import Checkpoints
 from aegis_cluster.cdc.verify.holds import Holds
 from aegis_cluster.client.leases import Leases
@@ -123,7 +123,7 @@ class Connector:
         info: TopicInfo,
         *,
         buffer_size: int,
-        tracker: Tracker | None = None,
+        tracker: ColumnFilter | None = None,
         skip: Sequence[str] = (),
     ) -> None:
         self.state = ConnectorState()
@@ -133,7 +133,7 @@ class Connector:
         """The one after which it has last retried."""
         self._batch_at = 0.0
         self._warnings: dict[str, str] = {}
-        self._skips = Skips(engine, info.name, skip)
+        self._skips = SkipPolicy(engine, info.name, skip)
         self._feed_key = f"{info.name}/{info.identity}"
         """Differs for a feed that was deleted and created again."""
         self._originals: Mapping[ChangeSource, ChangeSource] = {}
@@ -146,7 +146,7 @@ class Connector:
         self._engine = engine
         self.source = source
         self._info = info
-        self._tracker = tracker or Tracker(info.name, {})
+        self._tracker = tracker or ColumnFilter(info.name, {})
         source.on_tables = self._take_tables
         self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
         self.holds = Holds(source, self.checkpoints)
@@ -435,7 +435,9 @@ class _Prefetcher:
             self._reading.exception()  # sending has failed before this error was due
 
 
-def _point_of(at: FeedPosition) -> PartitionPoint:
+def _point_of(at: FeedPosition) -> PartitionResumeState:
     # Inherited: a connector of a release up to 0.3 may have run since the position moved.
     is_inherited = inherited_at(at) == at.position
-    return PartitionPoint(at.position, at.mark, is_as_restored(at), at.may_have_lost, is_inherited)
+    return PartitionResumeState(
+        at.position, at.mark, is_as_restored(at), at.may_have_lost, is_inherited
+    )

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 ALL_TABLES: Final = "*"
 
 
-class Consistency(NamedTuple):
+class ConsistentPoint(NamedTuple):
     """A consistent point of a source.
 
     incomplete: the full names of the tables for which it does not hold, or `ALL_TABLES`.
@@ -35,26 +35,26 @@ class Consistency(NamedTuple):
     is_open: bool = False
     before: tuple[int, int] | None = None
 
-    def within(self, changes: Sequence[Change]) -> Consistency | None:
+    def within(self, changes: Sequence[Change]) -> ConsistentPoint | None:
         """Find the point among the newest changes. Returns None if it lies before them."""
         if not self.is_open:
             return self
         for index in reversed(range(len(changes))):
             if changes[index].is_last:
-                return Consistency(self.incomplete).followed_by(changes[index + 1 :])
+                return ConsistentPoint(self.incomplete).followed_by(changes[index + 1 :])
         return None
 
-    def followed_by(self, changes: Sequence[Change]) -> Consistency:
+    def followed_by(self, changes: Sequence[Change]) -> ConsistentPoint:
         if self.is_open or not changes:
             return self
-        return Consistency(self.incomplete, True, changes[0].position)
+        return ConsistentPoint(self.incomplete, True, changes[0].position)
 
 
-COMPLETE: Final = Consistency(frozenset())
+COMPLETE: Final = ConsistentPoint(frozenset())
 
 
 def mark_consistent(
-    share: list[EncodedChange], point: Consistency, bytes_max: int, *, is_alone: bool
+    share: list[EncodedChange], point: ConsistentPoint, bytes_max: int, *, is_alone: bool
 ) -> bool:
     """Mark a point in the changes for one partition. Returns whether they end with a mark for all
     tables.

@@ -32,7 +32,7 @@ def is_named_as_copy(source: ChangeSource, original: ChangeSource) -> bool:
     return re.fullmatch(pattern, source.table, re.IGNORECASE) is not None
 
 
-class Copies:
+class ShadowTables:
     """Knows which tables are copies. The source's thread calls `look`; other threads only read."""
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """Captures a database into its feed, and subscribes to the feed.
 
 The feed is the topic with the database's changes. Its followers are mirrors, which apply it to
-another database, and publishers to other topics. A `Tracker` filters and masks columns. An engine
+another database, and publishers to other topics. A `ColumnFilter` filters and masks columns. An engine
 `is_exclusive` if no other process can use its cluster, so it needs no status or commands.
 """
 
@@ -22,8 +22,8 @@ from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.concurrency.tasks import background_tasks, report_failure_of
 from aegis_cluster.basics.options import parse_options, refusal
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
-from aegis_cluster.cdc.column_filter import Tracker
-from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
+from aegis_cluster.cdc.column_filter import ColumnFilter
+from aegis_cluster.cdc.commands import SNAPSHOT, ConnectorControl, command, tables_of
 from aegis_cluster.cdc.connector import Connector
 from aegis_cluster.cdc.debezium.publisher import DebeziumConfig, DebeziumPublisher
 from aegis_cluster.cdc.installation import FirstStart
@@ -131,7 +131,7 @@ class CDCEngine(BlockTask):
         for table_config in self._tables.values():
             arguments.instance(table_config, CDCConfig, "tables", _TABLES_HINT)
         self._connector: Connector | None = None
-        self._control: Control | None = None
+        self._control: ConnectorControl | None = None
         self._was_running = False
         self.first_start: FirstStart | None = None
         """Set if it has created its feed. It is for this package."""
@@ -180,13 +180,13 @@ class CDCEngine(BlockTask):
             self._source,
             info,
             buffer_size=self._engine.settings.cdc.buffer_size,
-            tracker=Tracker(self.feed, self._tables),
+            tracker=ColumnFilter(self.feed, self._tables),
             skip=self._skip,
         )
         self._connector.on_change = self._news.set
         self._running = self._tasks.start(self._run(self._connector), name=f"cdc {self.feed}")
         if not self._engine.is_exclusive:
-            self._control = Control(
+            self._control = ConnectorControl(
                 self._engine, self.feed, self._source, self._connector,
                 # `close` has already cancelled the task that it waits for.
                 lambda: self._running is not None and self._running.cancel(),
@@ -265,7 +265,7 @@ class CDCEngine(BlockTask):
         targets = [target_of(getattr(mirror, "target", mirror), "A mirror") for mirror in listed]
         engine = self._engine
         source = self._source
-        tracker = Tracker(self.feed, self._tables)
+        tracker = ColumnFilter(self.feed, self._tables)
         link = ConnectorLink(
             engine, self.feed, self._connector, digest_of(self._tables), config.wait_s
         )

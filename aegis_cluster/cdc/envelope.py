@@ -84,7 +84,7 @@ class RowChange:
         return encode_row_key(self.key) if self.key else None
 
     @property
-    def is_everywhere(self) -> bool:
+    def is_broadcast(self) -> bool:
         """Whether the change concerns a whole table, so that every partition gets it."""
         return self.key is None
 
@@ -134,7 +134,7 @@ def unreadable(
     return RowChange(source, "x", position, ts_ms, key or {}, failure=reason)
 
 
-class Image(NamedTuple):
+class RowImage(NamedTuple):
     """A row before or after a change: its key and all its values, by column."""
 
     key: Mapping[str, Any]
@@ -146,8 +146,8 @@ def changes_of_row(
     op: str,
     position: tuple[int, int],
     ts_ms: int,
-    before: Image | None,
-    after: Image | None,
+    before: RowImage | None,
+    after: RowImage | None,
     transaction_id: str | None = None,
     declared: Mapping[str, str] | None = None,
 ) -> Iterator[RowChange]:
@@ -161,7 +161,7 @@ def changes_of_row(
         yield change("d", position, ts_ms, before.key, old, None, transaction_id)
         yield change("c", next_one, ts_ms, after.key, None, new, transaction_id)
     else:
-        key = (after or before or Image({}, {})).key
+        key = (after or before or RowImage({}, {})).key
         yield change(op, position, ts_ms, key, old, new, transaction_id)
 
 
@@ -174,7 +174,7 @@ class EncodedChange(msgspec.Struct, eq=False, gc=False):
     ts_ms: int
     record_key: bytes | None
     value: bytes
-    is_everywhere: bool = False
+    is_broadcast: bool = False
     failure: str | None = None
     """See `unreadable`."""
 

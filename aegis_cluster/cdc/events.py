@@ -128,7 +128,9 @@ class Delete(ChangeEvent):
     old_row: Mapping[str, Any] | None = None
 
 
-def halves(change: ChangeEvent) -> tuple[Mapping[str, Any] | None, Mapping[str, Any] | None]:
+def before_and_after(
+    change: ChangeEvent,
+) -> tuple[Mapping[str, Any] | None, Mapping[str, Any] | None]:
     """Return the row before and after a change."""
     before = change.old_row if isinstance(change, (Update, Delete)) else None
     return before, change.new_row if isinstance(change, (Insert, Update)) else None

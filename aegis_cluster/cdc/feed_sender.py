@@ -14,20 +14,20 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cdc.bad_changes import BadChange, Skips, how_to_skip
+from aegis_cluster.cdc.bad_changes import BadChange, SkipPolicy, how_to_skip
 from aegis_cluster.cdc.consistency import COMPLETE, mark_consistent
 from aegis_cluster.cdc.envelope import rows_of
-from aegis_cluster.cdc.record_size import fitted
+from aegis_cluster.cdc.record_size import encode_within_limit
 from aegis_cluster.cdc.source_order import BATCH_ENDS, batch_ends
 from aegis_cluster.cdc.verify.checkpoints import feed_ends
 from aegis_cluster.wire.batch import BatchBuilder
 from aegis_cluster.wire.partitioner import partitions_for
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.consistency import Consistency
+    from aegis_cluster.cdc.consistency import ConsistentPoint
     from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.feed_log import FeedLog
-    from aegis_cluster.cdc.source import PartitionPoint, Source, SourceBatch
+    from aegis_cluster.cdc.source import PartitionResumeState, Source, SourceBatch
     from aegis_cluster.engine import StreamingEngine
 
 FRAME_BYTES: Final = 6 << 20
@@ -44,14 +44,14 @@ class FeedSender:
         self,
         engine: StreamingEngine,
         feed: FeedLog,
-        points: list[PartitionPoint],
-        skips: Skips | None = None,
+        points: list[PartitionResumeState],
+        skips: SkipPolicy | None = None,
     ) -> None:
         self._engine = engine
         self._feed = feed
         self._positions = [point.position for point in points]
         self._compression = feed.info.settings.compression
-        self._skips = skips or Skips(engine, feed.info.name)
+        self._skips = skips or SkipPolicy(engine, feed.info.name)
         self._unmarked = set(range(len(points)))
         """The partitions that may not end with a consistent point of all tables."""
 
@@ -62,7 +62,9 @@ class FeedSender:
         now_ms = time.time_ns() // 1_000_000
         changes: list[EncodedChange] = []
         # Encode the changes. An unreadable or oversized one becomes a `BadChange`.
-        results = fitted(batch.changes, info.name, info.settings.max_message_bytes, now_ms)
+        results = encode_within_limit(
+            batch.changes, info.name, info.settings.max_message_bytes, now_ms
+        )
         for change in results:
             if not isinstance(change, BadChange):
                 changes.append(change)
@@ -106,7 +108,7 @@ class FeedSender:
         changes: list[EncodedChange],
         only: frozenset[int] | None,
         mark: bytes | None,
-        point: Consistency | None = None,
+        point: ConsistentPoint | None = None,
     ) -> None:
         shares = self._shares(changes, only)
         bytes_max = self._feed.info.settings.max_message_bytes
@@ -140,7 +142,7 @@ class FeedSender:
         shares: list[list[EncodedChange]] = [[] for _ in range(count)]
         homes = partitions_for([change.record_key or b"" for change in changes], count)
         for change, home in zip(changes, homes, strict=True):
-            for number in range(count) if change.is_everywhere else (home,):
+            for number in range(count) if change.is_broadcast else (home,):
                 lacks = only is None or number in only
                 if lacks and change.position > self._positions[number]:
                     shares[number].append(change)

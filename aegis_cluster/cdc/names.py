@@ -42,7 +42,7 @@ def without_case(name: str) -> str:
     return name.translate(_SMALL)
 
 
-def spelled(source: ChangeSource | None, name: str) -> str:
+def normalize_case(source: ChangeSource | None, name: str) -> str:
     """Return a form of the name that is equal for names which the source's database treats as
     equal."""
     return without_case(name) if source is not None and source.connector == "sqlite" else name
@@ -50,12 +50,12 @@ def spelled(source: ChangeSource | None, name: str) -> str:
 
 def is_table(source: ChangeSource, names: Iterable[str]) -> bool:
     """Whether a table matches one of these names or patterns, with or without the schema."""
-    table = spelled(source, source.table)
-    full_name = spelled(source, source.full_name)
+    table = normalize_case(source, source.table)
+    full_name = normalize_case(source, source.full_name)
     return any(
         # As a pattern, a name with brackets does not match itself.
         name in (table, full_name) or fnmatchcase(table, name) or fnmatchcase(full_name, name)
-        for name in (spelled(source, given) for given in names)
+        for name in (normalize_case(source, given) for given in names)
     )
 
 

@@ -20,7 +20,7 @@ MEMORY_S: Final = 0.5
 """The time over which the rate is averaged, in seconds."""
 
 
-class Pace:
+class AdaptiveLinger:
     """Measures the rate of changes and derives the waiting time from it."""
 
     def __init__(self) -> None:

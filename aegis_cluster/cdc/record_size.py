@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def fitted(
+def encode_within_limit(
     changes: Sequence[Change], feed: str, bytes_max: int, now_ms: int
 ) -> list[EncodedChange | BadChange]:
     """Return the changes in encoded form, and a `BadChange` for each that is unreadable or too

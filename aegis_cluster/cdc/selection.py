@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import InitVar, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.cdc.events import Delete, Insert, Operation, Update, halves
-from aegis_cluster.cdc.names import hint, spelled
+from aegis_cluster.cdc.events import Delete, Insert, Operation, Update, before_and_after
+from aegis_cluster.cdc.names import hint, normalize_case
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.client.user_functions import as_condition, as_is, call_plain, is_async
@@ -102,8 +102,8 @@ class CDCConfig:
             return None
         if self.where is not None and not self._holds(self.where, change):
             return None
-        # The `halves` are the row before and after the change.
-        old, new = halves(change)
+        # The `before_and_after` are the row before and after the change.
+        old, new = before_and_after(change)
         if not self.include_old_values:
             old = change.key if isinstance(change, Delete) else None
         rows: dict[str, Any] = {}
@@ -120,7 +120,7 @@ class CDCConfig:
             # `call_plain` calls a synchronous function; its first argument checks the result.
             return bool(call_plain(as_condition, where, change))
         except KeyError as error:
-            there = {name for row in halves(change) for name in row or ()}
+            there = {name for row in before_and_after(change) for name in row or ()}
             if not isinstance(error.args[0], str) or error.args[0] in there:
                 raise
             raise ConfigError(
@@ -131,9 +131,9 @@ class CDCConfig:
 
     def _row(self, source: ChangeSource, row: Row) -> Row:
         if self.columns is not None:
-            # `spelled` normalizes the case of a name as the source's database does.
-            there = {spelled(source, name): name for name in row}
-            wanted = [there.get(spelled(source, name)) for name in self.columns]
+            # `normalize_case` normalizes the case of a name as the source's database does.
+            there = {normalize_case(source, name): name for name in row}
+            wanted = [there.get(normalize_case(source, name)) for name in self.columns]
             row = {name: row[name] for name in wanted if name is not None}
         return self.masked(row, source)
 
@@ -144,10 +144,10 @@ class CDCConfig:
         """
         if not self.masks:
             return row
-        masks = {spelled(source, name): mask for name, mask in self.masks.items()}
+        masks = {normalize_case(source, name): mask for name, mask in self.masks.items()}
         changed = {}
         for name, value in row.items():
-            mask = masks.get(spelled(source, name))
+            mask = masks.get(normalize_case(source, name))
             if mask is None:
                 changed[name] = value
             else:

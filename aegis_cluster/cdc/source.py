@@ -21,7 +21,7 @@ from aegis_cluster.errors import Misuse, SourceError
 if TYPE_CHECKING:
     from logging import Logger
 
-    from aegis_cluster.cdc.consistency import Consistency
+    from aegis_cluster.cdc.consistency import ConsistentPoint
     from aegis_cluster.cdc.envelope import Change
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
@@ -73,7 +73,7 @@ class Installation(NamedTuple):
     kept: str = ""
 
 
-class PartitionPoint(NamedTuple):
+class PartitionResumeState(NamedTuple):
     """The last position and mark of one partition of the feed."""
 
     position: tuple[int, int]
@@ -92,7 +92,7 @@ class BatchBoundary(NamedTuple):
 
     position: the first of the positions that it has set aside for rows that are sent again.
     given: describes the transactions that it has returned, for its probe
-        (`verify.probe.Probe.sees`).
+        (`verify.probe.SourceInspector.sees`).
     passes: for tables whose rows change without the log, when it last began to read them.
     """
 
@@ -101,7 +101,9 @@ class BatchBoundary(NamedTuple):
     passes: Mapping[str, float] = {}
 
 
-def marks_of(points: Sequence[PartitionPoint], decoder: msgspec.msgpack.Decoder[T]) -> dict[int, T]:
+def marks_of(
+    points: Sequence[PartitionResumeState], decoder: msgspec.msgpack.Decoder[T]
+) -> dict[int, T]:
     """Return the marks of those partitions that have one. Raises `SourceError` if they are not in
     the decoder's form."""
     try:
@@ -144,7 +146,7 @@ class SourceBatch:
     more: bool = True
     checkpoint: Any = None
     tail: bytes | None = None
-    consistency: Consistency | None = None
+    consistency: ConsistentPoint | None = None
 
     @property
     def is_plain(self) -> bool:
@@ -163,7 +165,7 @@ class Source(Protocol):
     def name(self) -> str:
         """The name of the feed's topic."""
 
-    async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
+    async def open(self, feed: str, points: Sequence[PartitionResumeState], rows_max: int) -> None:
         """Connect, prepare the database, and continue after the last change in the feed.
 
         feed: a name for the feed that is unique among clusters.

@@ -14,7 +14,7 @@ from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
 from aegis_cluster.host import system
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.consistency import Consistency
+    from aegis_cluster.cdc.consistency import ConsistentPoint
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import BatchBoundary
@@ -36,7 +36,7 @@ class Database(Protocol):
     def progress(self) -> SnapshotProgress | None:
         """See `Source.progress`. Any thread may call it."""
 
-    def consistency(self) -> Consistency | None:
+    def consistency(self) -> ConsistentPoint | None:
         """Describe the point after the last whole transaction that `read` has returned. None: it
         is not known which tables are complete there."""
 
@@ -94,7 +94,7 @@ class SourceThread(Generic[D]):
         """See `Source.progress`."""
         return None if self._database is None else self._database.progress()
 
-    async def consistency(self) -> Consistency | None:
+    async def consistency(self) -> ConsistentPoint | None:
         """See `Database.consistency`. Call it between two `read`s."""
         return await self._run(self._opened().consistency)
 
@@ -168,7 +168,7 @@ class LogSource(SourceThread[L]):
                 f"on_lost_slot = {on_lost_slot!r}; allowed: 'stop', 'snapshot'.", key="on_lost_slot"
             )
         super().__init__(name)
-        self._again_if_lost = on_lost_slot == "snapshot"
+        self._resnapshot_if_lost = on_lost_slot == "snapshot"
         self._tasks = Tasks(lambda _: None)  # the next `read` has the same error
 
     async def _begin(self, start: Callable[[], None]) -> None:

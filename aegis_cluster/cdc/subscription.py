@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.cdc.envelope import change_from
-from aegis_cluster.cdc.events import halves
+from aegis_cluster.cdc.events import before_and_after
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import check_reader
@@ -259,8 +259,8 @@ class ChangeSubscription:
 def _change_in(message: ReceivedMessage) -> ChangeEvent | None:
     """A program may change the arrays in a row, and then get the same message again."""
     change = change_from(message)
-    # The `halves` are the row before and after the change.
-    for row in () if change is None else halves(change):
+    # The `before_and_after` are the row before and after the change.
+    for row in () if change is None else before_and_after(change):
         if isinstance(row, dict):
             row.update(copy_value(row))
     return change

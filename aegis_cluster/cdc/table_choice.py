@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.cdc.names import is_table, spelled
+from aegis_cluster.cdc.names import is_table, normalize_case
 from aegis_cluster.cdc.source import table_names
 
 if TYPE_CHECKING:
@@ -54,10 +54,12 @@ class TableChoice(NamedTuple):
         if self.tables is None:
             return True
         spellings = {source.full_name, source.table if source.schema == usual_schema else ""}
-        # `spelled` normalizes the case of a name as the source's database does.
-        spellings = {spelled(source, name) for name in spellings}
+        # `normalize_case` normalizes the case of a name as the source's database does.
+        spellings = {normalize_case(source, name) for name in spellings}
         return any(
-            is_table(source, [name]) if _is_pattern(name) else spelled(source, name) in spellings
+            is_table(source, [name])
+            if _is_pattern(name)
+            else normalize_case(source, name) in spellings
             for name in self.tables
         )
 

@@ -8,7 +8,7 @@ Changes that are still to be captured may be older than the current names. Colum
 masked today under another name are left out (`outdated`). Rows whose columns were renamed are read
 again.
 
-`spelled` normalizes the case of a name as the database does. A copy is a shadow table that an
+`normalize_case` normalizes the case of a name as the database does. A copy is a shadow table that an
 online migration tool fills, and then swaps with the original.
 """
 
@@ -18,8 +18,8 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.cdc.copies import Copies, is_named_as_copy
-from aegis_cluster.cdc.names import hint, is_table, similar_names, spelled, table_hint
+from aegis_cluster.cdc.copies import ShadowTables, is_named_as_copy
+from aegis_cluster.cdc.names import hint, is_table, normalize_case, similar_names, table_hint
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -40,13 +40,13 @@ class TableSettings:
     def __init__(self, tables: Mapping[str, CDCConfig]) -> None:
         self.tables: Mapping[ChangeSource, Sequence[str]] = {}
         """The database's tables with their columns, as the source last reported them."""
-        self.copies = Copies()
+        self.copies = ShadowTables()
         self._tables = tables
         self._announced: set[tuple[ChangeSource, str]] = set()
         """The new columns of which it has warned."""
         self._names: dict[ChangeSource, str | None] = {}
         self._there: dict[ChangeSource, frozenset[str]] | None = None
-        """The columns of each table, in the form of `spelled`; None until the source has reported
+        """The columns of each table, in the form of `normalize_case`; None until the source has reported
         them."""
         self._masked: frozenset[str] = frozenset()
         """Columns that are masked in any table."""
@@ -125,13 +125,15 @@ class TableSettings:
                 )
             matching = [source for source in sources if self._name_for(source) == name]
             there = {
-                spelled(source, column): column
+                normalize_case(source, column): column
                 for source in matching
                 for columns in (*tables.before.get(source, ()), tables.now.get(source, ()))
                 for column in columns
             }
             for column in (*settings.masks, *(settings.columns or ())):
-                if matching and not any(spelled(source, column) in there for source in matching):
+                if matching and not any(
+                    normalize_case(source, column) in there for source in matching
+                ):
                     raise ConfigError(
                         f"The settings for the table {name!r} name the column {column!r}, which it"
                         f" does not have; {hint(column, there.values())}",
@@ -242,7 +244,7 @@ def check_reader(
         if key not in _all(source, wanted)
     }
     for name in wanted:
-        is_there = any(spelled(source, name) in columns for source, columns in matching)
+        is_there = any(normalize_case(source, name) in columns for source, columns in matching)
         if matching and not is_there and (near := similar_names(name, others)):
             raise ConfigError(
                 f"No table of this subscription has a column {name!r}; did you mean"
@@ -252,5 +254,5 @@ def check_reader(
 
 
 def _all(source: ChangeSource, columns: Iterable[str]) -> dict[str, str]:
-    """Return columns by their name in the form of `spelled`."""
-    return {spelled(source, column): column for column in columns}
+    """Return columns by their name in the form of `normalize_case`."""
+    return {normalize_case(source, column): column for column in columns}

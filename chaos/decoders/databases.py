@@ -14,10 +14,10 @@ import cramjam
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.mysql import binlog, statements
-from aegis_cluster.cdc.mysql.gtids import Ranges
+from aegis_cluster.cdc.mysql.gtids import MySQLGtidSet
 from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
 from aegis_cluster.cdc.postgres.connection import lsn_of
-from aegis_cluster.cdc.postgres.rows import TableRows, copied
+from aegis_cluster.cdc.postgres.rows import TableRows, parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import XidSnapshot
 from aegis_cluster.cdc.postgres.stream import ChangeStream
 from aegis_cluster.cdc.postgres.types import TypeTable
@@ -189,11 +189,11 @@ DECODERS: Final = {
         of_text(lambda sql: statements.meaning(sql, "d")), (), STATEMENTS, mixed(STATEMENTS)
     ),
     "text of MySQL": Decoder(_texts, (ValueError, struct.error), [b"\0\0\0a"]),
-    "GTIDs": Decoder(of_text(Ranges), (ValueError,), [GTIDS], mixed([GTIDS])),
+    "GTIDs": Decoder(of_text(MySQLGtidSet), (ValueError,), [GTIDS], mixed([GTIDS])),
     "PostgreSQL's stream": Decoder(
         _stream, (PeerViolation, SourceError), STREAMS, overwritten(STREAMS)
     ),
-    "line of COPY": Decoder(copied, (), [b"1\t\\N\ta\\tb\\\\n"]),
+    "line of COPY": Decoder(parse_copy_line, (), [b"1\t\\N\ta\\tb\\\\n"]),
     "LSN": Decoder(of_text(lsn_of), (ValueError,), [b"1A/FF"]),
     "snapshot of PostgreSQL": Decoder(of_text(XidSnapshot.parse), (ValueError,), [b"10:20:11,12"]),
     "change": Decoder(_change, (CorruptRecord,), [CHANGE], grafted([CHANGE])),

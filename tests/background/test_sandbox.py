@@ -23,7 +23,7 @@ from aegis_cluster import (
     sync,
 )
 from aegis_cluster.cdc import CDCEngine, SQLiteSource, SQLiteTarget
-from aegis_cluster.cdc.commands import Control
+from aegis_cluster.cdc.commands import ConnectorControl
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import CorruptRecord
@@ -264,7 +264,7 @@ def test_an_exit_in_the_background_reaches_the_end_of_a_lazy_engines_block(engin
 
 
 def test_the_crash_of_a_connectors_helper_fails_its_part(engine, shop, monkeypatch):
-    monkeypatch.setattr(Control, "_run", lambda _: 1 / 0)
+    monkeypatch.setattr(ConnectorControl, "_run", lambda _: 1 / 0)
     cdc = sync.CDCEngine(engine, SQLiteSource(shop))
     with sync.Background(engine, cdc) as background, pytest.raises(ZeroDivisionError):
         background.wait()

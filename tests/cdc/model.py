@@ -12,13 +12,13 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.feeds.table import FeedTable
-from aegis_cluster.cdc.bad_changes import BadChange, Skips
+from aegis_cluster.cdc.bad_changes import BadChange, SkipPolicy
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Truncate, Update
 from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.mirror.mirror import Mirror, SQLiteTarget, _complete
 from aegis_cluster.cdc.mirror.offsets import checkpoint_in
-from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
+from aegis_cluster.cdc.source import PartitionResumeState, SourceBatch
 from aegis_cluster.client.message import from_record
 from aegis_cluster.ids import LogId
 from aegis_cluster.wire.batch import decode_batch
@@ -59,8 +59,8 @@ class MemoryFeed:
             table.apply(HEADER, None, memoryview(begin.encode()))
 
     @property
-    def points(self) -> list[PartitionPoint]:
-        return [PartitionPoint(t.committed.position, t.committed.mark) for t in self.tables]
+    def points(self) -> list[PartitionResumeState]:
+        return [PartitionResumeState(t.committed.position, t.committed.mark) for t in self.tables]
 
     async def append(
         self,
@@ -89,7 +89,7 @@ class MemoryFeed:
         return [change for change in found if change is not None]
 
 
-class MemorySkips(Skips):
+class MemorySkips(SkipPolicy):
     """The records of skipped changes are in a list."""
 
     def __init__(self, ids: list[str], records: list[BadChange]) -> None:

@@ -15,7 +15,7 @@ from tests.cdc.mysql_servers import captured
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc import ChangeEvent
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import PartitionResumeState
     from chaos.servers.mysql_server import MySQLServer
 
 
@@ -71,7 +71,7 @@ class Feed:
         return reader.is_busy or reader._stream.at < log_end(reader._control)
 
     @property
-    def points(self) -> list[PartitionPoint]:
+    def points(self) -> list[PartitionResumeState]:
         return self.runner.feed.points
 
     @property

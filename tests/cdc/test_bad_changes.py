@@ -11,7 +11,7 @@ import pytest
 
 from aegis_cluster import TopicConfig
 from aegis_cluster.cdc import CDCConfig, CDCEngine, ChangeSource, SQLiteSource, SQLiteTarget
-from aegis_cluster.cdc.column_filter import Tracker
+from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.envelope import RowChange, unreadable
 from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.source import SourceBatch
@@ -59,7 +59,7 @@ def test_only_the_named_event_is_skipped_and_its_transaction_ends():
 
 
 def test_the_error_does_not_show_a_masked_key():
-    tracker = Tracker("shop", {"files": CDCConfig(masks={"mail": str.upper})})
+    tracker = ColumnFilter("shop", {"files": CDCConfig(masks={"mail": str.upper})})
     batch = tracker.tracked(SourceBatch([unreadable(FILES, (1, 0), 0, "No", {"mail": "a@x"})]))
     with pytest.raises(SourceError, match="A@X"):
         fed(*batch.changes)

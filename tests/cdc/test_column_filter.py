@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from aegis_cluster.cdc import CDCConfig, ChangeSource, Insert, SourceError
-from aegis_cluster.cdc.column_filter import Tracker
+from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.envelope import RowChange, event_from
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.cdc.values import JsonText
@@ -19,7 +19,7 @@ SOURCE = ChangeSource("shop", "public", "users", "postgresql")
 def kept(row: dict[str, Any], settings: CDCConfig) -> tuple[dict[str, Any], Any]:
     """Return a new row as it is in the feed, and as its reader gets it."""
     change = RowChange(SOURCE, "c", (1, 0), 0, {"id": row["id"]}, None, row)
-    (found,) = Tracker("shop", {"users": settings}).tracked(SourceBatch([change])).changes
+    (found,) = ColumnFilter("shop", {"users": settings}).tracked(SourceBatch([change])).changes
     envelope = json.loads(found.record_value("shop", 0))
     event = event_from(envelope, found.record_key)
     assert isinstance(event, Insert)
@@ -45,7 +45,7 @@ def test_a_masked_column_is_masked_in_the_key_too() -> None:
     change = RowChange(SOURCE, "c", (1, 0), 0, {"mail": "a@x"}, None, {"mail": "a@x", "id": 1})
 
     def tracked(**settings: Any) -> bytes | None:
-        tracker = Tracker("shop", {"users": CDCConfig(**settings)})
+        tracker = ColumnFilter("shop", {"users": CDCConfig(**settings)})
         (found,) = tracker.tracked(SourceBatch([change])).changes
         assert b"a@x" not in found.record_value("shop", 0)
         return found.record_key

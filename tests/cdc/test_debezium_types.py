@@ -12,7 +12,7 @@ from uuid import UUID
 
 import pytest
 
-from aegis_cluster.cdc.debezium.records import Form, TableRecords
+from aegis_cluster.cdc.debezium.records import DebeziumFormat, TableRecords
 from aegis_cluster.cdc.debezium.types import ColumnDeclaration, field_of, written
 from aegis_cluster.cdc.debezium.values import empty
 from aegis_cluster.cdc.envelope import RowChange, event_from
@@ -219,7 +219,7 @@ def test_the_form_of_a_change_is_that_of_its_time(today: dict[str, ColumnDeclara
     declared = {"id": "int", "at": "datetime(0)", "price": "decimal(8,2)"}
     change = RowChange(source, "c", (1, 0), 0, {"id": 1}, None, row, declared=declared)
     envelope = json.loads(change.record_value("shop", 0))
-    records = TableRecords(Form("app", "precise", False, True), source, today)
+    records = TableRecords(DebeziumFormat("app", "precise", False, True), source, today)
     (message,) = records.messages(event_from(envelope, change.record_key), envelope)
     assert message.key == '{"id":1}'
     assert message.payload["after"] == {"id": 1, "at": 1000, "price": "AJY="}

@@ -23,7 +23,7 @@ from aegis_cluster.cdc import (
     SQLiteSource,
     Update,
 )
-from aegis_cluster.cdc.commands import SNAPSHOT, STOP, TOPIC, Control, command, statuses
+from aegis_cluster.cdc.commands import SNAPSHOT, STOP, TOPIC, ConnectorControl, command, statuses
 from aegis_cluster.cdc.envelope import EncodedChange
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.feed_sender import FeedSender
@@ -288,7 +288,7 @@ def test_a_connector_obeys_a_stop_while_a_snapshot_request_is_waiting(
 
         async with CDCEngine(engine, Slow(shop)) as cdc:
             assert cdc._connector is not None
-            control = Control(engine, "shop", cdc._source, cdc._connector, stopped.set)
+            control = ConnectorControl(engine, "shop", cdc._source, cdc._connector, stopped.set)
             running = asyncio.create_task(control.run())
             await command(engine, "shop", SNAPSHOT, "users")
             await asked.wait()
@@ -306,7 +306,7 @@ def test_a_stop_command_ends_the_connector_and_is_then_removed(tmp_path: Path, s
             assert cdc._connector is not None
 
             def controlled(stop: Callable[[], None]) -> asyncio.Task[None]:
-                control = Control(engine, "shop", cdc._source, cdc._connector, stop)
+                control = ConnectorControl(engine, "shop", cdc._source, cdc._connector, stop)
                 return asyncio.create_task(control.run())
 
             running = controlled(stopped.set)

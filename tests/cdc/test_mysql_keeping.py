@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster.cdc import MySQLLag, MySQLSource
-from aegis_cluster.cdc.mysql.retention import concern
-from aegis_cluster.cdc.source import PartitionPoint
+from aegis_cluster.cdc.mysql.retention import retention_warning
+from aegis_cluster.cdc.source import PartitionResumeState
 from aegis_cluster.cli.cdc_commands import _described
 from aegis_cluster.errors import SourceUnavailable
 from tests.cdc.mysql_servers import SERVERS, captured
@@ -35,7 +35,7 @@ DAY = 86_400
     ],
 )
 def test_a_warning_comes_at_half_of_the_retention_time(lag: MySQLLag, said: str | None) -> None:
-    found = concern(lag)
+    found = retention_warning(lag)
     assert found is None if said is None else said in str(found)
 
 
@@ -56,10 +56,10 @@ def test_lag_and_warning_measure_the_unread_part_of_the_log(
     kind: Callable[..., MySQLServer],
 ) -> None:
     async def play(server: MySQLServer) -> None:
-        source, point = MySQLSource(captured(server)), PartitionPoint((0, 0), b"")
+        source, point = MySQLSource(captured(server)), PartitionResumeState((0, 0), b"")
         await source.open("cluster/shop", [point], 1)
         while (batch := await source.read()).more:
-            point = PartitionPoint(batch.position or point.position, batch.mark or point.mark)
+            point = PartitionResumeState(batch.position or point.position, batch.mark or point.mark)
         lag = await source.lag()
         assert (lag.bytes, lag.seconds) == (0, 0)
         assert lag.kept_seconds == 10_000
@@ -100,7 +100,7 @@ def test_a_mysql_server_can_stop_while_a_connector_is_idle(
 
     async def play(server: MySQLServer) -> None:
         source = MySQLSource(captured(server))
-        await source.open("cluster/shop", [PartitionPoint((0, 0), b"")], 1)
+        await source.open("cluster/shop", [PartitionResumeState((0, 0), b"")], 1)
         await asyncio.to_thread(server.stop)
         assert "Forcing close of thread" not in (server.directory / "error.log").read_text()
         with pytest.raises(SourceUnavailable):
@@ -119,7 +119,7 @@ def test_a_mysql_server_can_stop_while_a_connector_is_idle(
 @pytest.mark.parametrize("kind", SERVERS)
 def test_a_mysql_snapshot_does_not_block_other_sessions(kind: Callable[..., MySQLServer]) -> None:
     async def play(server: MySQLServer) -> None:
-        url, point = captured(server), PartitionPoint((0, 0), b"")
+        url, point = captured(server), PartitionResumeState((0, 0), b"")
         server.run("SET GLOBAL log_output = 'TABLE'", "SET GLOBAL general_log = ON")
         source = MySQLSource(url, tables="keyed")
         await source.open("cluster/shop", [point], 10)

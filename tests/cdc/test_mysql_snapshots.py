@@ -15,7 +15,7 @@ from aegis_cluster.cdc.mysql import binlog
 from aegis_cluster.cdc.mysql.binlog import TableMap
 from aegis_cluster.cdc.mysql.catalogue import SEQUENCE, CatalogueTable
 from aegis_cluster.cdc.mysql.connection import LostLog
-from aegis_cluster.cdc.mysql.gtids import Domains, Ranges
+from aegis_cluster.cdc.mysql.gtids import MariaDBGtidSet, MySQLGtidSet
 from aegis_cluster.cdc.mysql.output import Output
 from aegis_cluster.cdc.mysql.progress import CaptureProgress, LogPosition, SentChunk, Tail
 from aegis_cluster.cdc.mysql.schema import Schema
@@ -24,7 +24,7 @@ from aegis_cluster.cdc.mysql.snapshots import Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.cdc.mysql.takeover import Overlap, tail_of
 from aegis_cluster.cdc.mysql.tokens import Name
-from aegis_cluster.cdc.source import PartitionPoint
+from aegis_cluster.cdc.source import PartitionResumeState
 from aegis_cluster.cdc.table_choice import TableChoice
 
 AT = LogPosition(1, 100)
@@ -41,7 +41,7 @@ class Halfway:
         }
         self.progress = CaptureProgress("", AT, reading=None, asked=names[:1])
         self.stream = ChangeStream(
-            self.schema, AT, Domains("0-1-5"), self.progress.first, None, None, **options
+            self.schema, AT, MariaDBGtidSet("0-1-5"), self.progress.first, None, None, **options
         )
         self.output = Output(lambda progress: self.snapshots.complete(progress))
         self.output.begin(self.progress, self.stream)
@@ -68,7 +68,7 @@ class Halfway:
 
 
 def progress_in(mark: bytes) -> CaptureProgress:
-    return CaptureProgress.stored([PartitionPoint((1, 1), mark)])[0]
+    return CaptureProgress.stored([PartitionResumeState((1, 1), mark)])[0]
 
 
 def test_all_tables_are_read_again_even_if_rows_of_one_were_waiting() -> None:
@@ -134,17 +134,18 @@ def test_a_mark_keeps_the_form_that_earlier_releases_read() -> None:
     values = msgspec.msgpack.decode(mark)
     assert (len(values), values[8][0], values[8][1][0]) == (11, "t", "\0")
     assert (progress_in(mark).asked, progress_in(mark).is_old) == (["t"], False)
-    assert tail_of(PartitionPoint((7, 1), mark)).gtids == "0-1-5"
+    assert tail_of(PartitionResumeState((7, 1), mark)).gtids == "0-1-5"
     with pytest.raises(LostLog):
-        tail_of(PartitionPoint((7, 2), mark))
+        tail_of(PartitionResumeState((7, 2), mark))
 
 
 @pytest.mark.parametrize(
-    ("kind", "form"), [(Domains, "0-1-{}"), (Ranges, "3e11fa47-71ca-11e1-9e33-c80aa9429562:{}")]
+    ("kind", "form"),
+    [(MariaDBGtidSet, "0-1-{}"), (MySQLGtidSet, "3e11fa47-71ca-11e1-9e33-c80aa9429562:{}")],
 )
 def test_after_a_takeover_each_partition_gets_only_what_it_lacks(kind: Any, form: str) -> None:
     def up_to(last: int) -> str:
-        return form.format(last if kind is Domains else f"1-{last}")
+        return form.format(last if kind is MariaDBGtidSet else f"1-{last}")
 
     tails = [Tail(up_to(3), AT), Tail(up_to(6), AT, form.format(7), 5), Tail(up_to(7), AT)]
     overlap = Overlap(kind, up_to(5), tails)
@@ -156,8 +157,8 @@ def test_after_a_takeover_each_partition_gets_only_what_it_lacks(kind: Any, form
 
 
 def test_a_replica_with_other_tail_of_the_same_numbers_is_behind() -> None:
-    assert Domains("0-1-7").is_within("0-1-8,0-2-9")
-    assert not Domains("0-1-7").is_within("0-1-6,0-2-9")
+    assert MariaDBGtidSet("0-1-7").is_within("0-1-8,0-2-9")
+    assert not MariaDBGtidSet("0-1-7").is_within("0-1-6,0-2-9")
 
 
 @pytest.mark.parametrize(
@@ -165,11 +166,11 @@ def test_a_replica_with_other_tail_of_the_same_numbers_is_behind() -> None:
 )
 def test_an_incident_or_an_unknown_event_is_a_gap(kind: int, said: str) -> None:
     event = binlog.Event.parse(struct.pack("<IBIIIH", 1, kind, 1, 19, 119, 0))
-    stops, reads_again = Halfway([], []), Halfway([], [], _again_if_lost=True)
+    stops, reads_again = Halfway([], []), Halfway([], [], _resnapshot_if_lost=True)
     for reader in (stops, reads_again):
         reader.stream.take(event)
         list(reader.stream.releasing)
-        assert reader.stream.is_between
+        assert reader.stream.is_between_transactions
     (change,) = stops.stream.out
     assert said in change.failure
     assert said in reads_again.schema.needs.lost

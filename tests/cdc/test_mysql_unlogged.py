@@ -316,14 +316,14 @@ def test_a_table_that_vanishes_while_no_connector_runs_is_emptied(
 def test_a_table_that_is_altered_between_the_queries_of_a_look_is_read(
     server: MySQLServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask, alterations = catalogue.ask, ["ALTER TABLE t RENAME COLUMN id TO number"]
+    ask, alterations = catalogue.fetch_rows, ["ALTER TABLE t RENAME COLUMN id TO number"]
 
     def alter_first(connection, sql):
         if "STATISTICS" in sql and alterations:
             server.run(alterations.pop())
         return ask(connection, sql)
 
-    monkeypatch.setattr(catalogue, "ask", alter_first)
+    monkeypatch.setattr(catalogue, "fetch_rows", alter_first)
     with closing(connect(Address.parse(server.url))) as connection:
         read = catalogue.tables_of(connection, "shop")["t"]
     assert (read.names, read.key) == (("number", "v"), ("number",))

@@ -10,12 +10,12 @@ from unittest.mock import MagicMock
 import pytest
 
 from aegis_cluster.cdc.mysql.catalogue import CatalogueTable
-from aegis_cluster.cdc.mysql.gtids import UNKNOWN, Domains, Ranges
+from aegis_cluster.cdc.mysql.gtids import UNKNOWN, MariaDBGtidSet, MySQLGtidSet
 from aegis_cluster.cdc.mysql.json_documents import document
 from aegis_cluster.cdc.mysql.progress import CaptureProgress, LogPosition
-from aegis_cluster.cdc.mysql.tables import OtherType, TableReader
-from aegis_cluster.cdc.mysql.values import named, single
-from aegis_cluster.cdc.source import PartitionPoint
+from aegis_cluster.cdc.mysql.tables import ColumnTypeMismatch, TableReader
+from aegis_cluster.cdc.mysql.values import named, shortest_float32
+from aegis_cluster.cdc.source import PartitionResumeState
 from aegis_cluster.errors import SourceError
 
 
@@ -73,17 +73,17 @@ UUID_1, UUID_2 = "3e11fa47-71ca-11e1-9e33-c80aa9429562", "4e11fa47-71ca-11e1-9e3
 
 
 def test_gtid_sets_are_parsed_extended_and_encoded() -> None:
-    found = Ranges(f"{UUID_1}:1-3:5:mine:1-2,\n{UUID_2}:7")
+    found = MySQLGtidSet(f"{UUID_1}:1-3:5:mine:1-2,\n{UUID_2}:7")
     for gtid in (f"{UUID_1}:4", f"{UUID_1}:6", f"{UUID_1}:mine:3", f"{UUID_2}:1", f"{UUID_2}:7"):
         found.add(gtid)
     assert str(found) == f"{UUID_1}:1-6,{UUID_1}:mine:1-3,{UUID_2}:1:7"
-    assert str(Ranges(str(found))) == str(found)
+    assert str(MySQLGtidSet(str(found))) == str(found)
     assert f"{UUID_1}:6" in found
     assert f"{UUID_1}:7" not in found
     assert f"{UUID_2}:mine:1" not in found
-    assert Ranges(f"{UUID_2}:1-2").encoded()[24:] == struct.pack("<QQQ", 1, 1, 3)
-    assert str(Ranges()) == str(Domains()) == ""
-    domains = Domains("0-1-5,1-1-7")
+    assert MySQLGtidSet(f"{UUID_2}:1-2").encoded()[24:] == struct.pack("<QQQ", 1, 1, 3)
+    assert str(MySQLGtidSet()) == str(MariaDBGtidSet()) == ""
+    domains = MariaDBGtidSet("0-1-5,1-1-7")
     domains.add("0-2-6")
     assert str(domains) == "0-2-6,1-1-7"
 
@@ -91,25 +91,30 @@ def test_gtid_sets_are_parsed_extended_and_encoded() -> None:
 def test_single_precision_numbers_have_the_fewest_digits() -> None:
     for value in (0.1, 16777216.0, 3.4028235e38, 1e-45, -0.0):
         (exact,) = struct.unpack("<f", struct.pack("<f", value))
-        assert struct.pack("<f", single(exact)) == struct.pack("<f", value)
-    assert single(struct.unpack("<f", struct.pack("<f", 0.1))[0]) == 0.1
+        assert struct.pack("<f", shortest_float32(exact)) == struct.pack("<f", value)
+    assert shortest_float32(struct.unpack("<f", struct.pack("<f", 0.1))[0]) == 0.1
 
 
 def test_a_gtid_set_that_is_too_large_is_left_out_of_the_mark() -> None:
     text = f"{UUID_1}:{':'.join(str(2 * number) for number in range(5_000))}"
     progress = CaptureProgress("log", LogPosition(1, 4), gtids=text)
-    found, _ = CaptureProgress.stored([PartitionPoint((5, 0), progress.mark())])
+    found, _ = CaptureProgress.stored([PartitionResumeState((5, 0), progress.mark())])
     assert found is not None
-    assert str(Ranges(found.gtids)) == found.gtids == UNKNOWN
+    assert str(MySQLGtidSet(found.gtids)) == found.gtids == UNKNOWN
 
 
 def test_a_feed_of_another_source_is_refused() -> None:
-    assert CaptureProgress.stored([PartitionPoint((0, 0), b"")]) == (None, frozenset())
-    for point in (PartitionPoint((5, 0), b""), PartitionPoint((5, 0), b"\x94\x01\x02\x03\x04")):
+    assert CaptureProgress.stored([PartitionResumeState((0, 0), b"")]) == (None, frozenset())
+    for point in (
+        PartitionResumeState((5, 0), b""),
+        PartitionResumeState((5, 0), b"\x94\x01\x02\x03\x04"),
+    ):
         with pytest.raises(SourceError, match="another kind of database"):
             CaptureProgress.stored([point])
     mark = CaptureProgress("log", LogPosition(1, 4), number=1).mark()
-    found, _ = CaptureProgress.stored([PartitionPoint((5, 0), mark), PartitionPoint((5, 0), b"")])
+    found, _ = CaptureProgress.stored(
+        [PartitionResumeState((5, 0), mark), PartitionResumeState((5, 0), b"")]
+    )
     assert found is not None
     assert (found.identity, found.at, found.number) == ("log", LogPosition(1, 4), 1)
 
@@ -125,5 +130,5 @@ def test_a_value_from_before_its_column_had_todays_type_stays_as_it_is(logged, v
 def test_a_snapshot_reports_that_a_column_has_got_another_type(kind) -> None:
     server = MagicMock()
     server.cursor().__iter__.return_value = [("1.2x",)]
-    with pytest.raises(OtherType, match="A value in the table t does not fit"):
+    with pytest.raises(ColumnTypeMismatch, match="A value in the table t does not fit"):
         list(TableReader(server, server).rows(CatalogueTable("t", "InnoDB", 1, (("x", kind),), ())))

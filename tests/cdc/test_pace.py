@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.cdc.pace import GATHER_S_MAX, Pace
+from aegis_cluster.cdc.pace import GATHER_S_MAX, AdaptiveLinger
 
 
 @pytest.mark.parametrize(
@@ -16,7 +16,7 @@ def test_changes_are_gathered_for_longer_at_higher_rates(
 ) -> None:
     now = 1000.0
     monkeypatch.setattr("aegis_cluster.host.system.monotonic", lambda: now)
-    pace = Pace()
+    pace = AdaptiveLinger()
     for _ in range(5 * per_s):
         now += 1 / per_s
         pace.read(each)

@@ -17,7 +17,7 @@ from aegis_cluster.cdc.envelope import EncodedChange, encode_row_key
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.postgres import pgoutput
 from aegis_cluster.cdc.postgres import reader as postgres
-from aegis_cluster.cdc.postgres.rows import Moment, TableRows, copied
+from aegis_cluster.cdc.postgres.rows import TableRows, TransactionFields, parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import Window, XidSnapshot
 from aegis_cluster.cdc.postgres.stream import ChangeStream
 from aegis_cluster.cdc.postgres.table_reader import TableReader
@@ -84,7 +84,7 @@ def taken(*messages: bytes) -> list[EncodedChange]:
         while stream.is_replaying:
             stream.replay(100, 1 << 20)
     stream.write()
-    assert stream.is_between
+    assert stream.is_between_transactions
     return stream.out
 
 
@@ -197,7 +197,7 @@ def test_a_cut_row_among_others_is_refused() -> None:
 
 def test_names_may_contain_any_characters() -> None:
     name = '100% "%b" %(x)s é'
-    source, moment = ChangeSource(name, name, name, "postgresql"), Moment(1, 2, "3")
+    source, moment = ChangeSource(name, name, name, "postgresql"), TransactionFields(1, 2, "3")
     columns = [("before", INT), (name, NUMERIC), ("after", INT)]
     key = (name, "before")
     table = TableRows(name, source, columns, key, frozenset(key), TypeTable().converter)
@@ -223,7 +223,7 @@ def test_the_fast_row_encoder_agrees_with_the_slow_one() -> None:
         1700: ["1.50", "0", "0.0000000001", "NaN", "100000000000000000000.5"],
         2950: ["a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"], 1007: ["{1,NULL}"], 1083: ["24:00:00"],
     }  # fmt: skip
-    source, moment = ChangeSource("shop", "public", "t", "postgresql"), Moment(1, 2, "3")
+    source, moment = ChangeSource("shop", "public", "t", "postgresql"), TransactionFields(1, 2, "3")
     for oid, texts in samples.items():
         table = TableRows("shop", source, [("v", oid)], ("v",), frozenset({"v"}), types.converter)
         for text in texts:
@@ -238,7 +238,7 @@ def test_the_fast_row_encoder_agrees_with_the_slow_one() -> None:
 
 
 def test_lines_of_a_copy_are_parsed() -> None:
-    assert copied(b"1\t\\N\ta\\tb\\\\n\\n\t") == [b"1", None, b"a\tb\\n\n", b""]
+    assert parse_copy_line(b"1\t\\N\ta\\tb\\\\n\\n\t") == [b"1", None, b"a\tb\\n\n", b""]
 
 
 def test_a_postgres_snapshot_knows_which_transactions_it_sees() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCEngine, PostgresSource, SourceError
-from aegis_cluster.cdc.postgres.retention import RetainedLog, concern
+from aegis_cluster.cdc.postgres.retention import RetainedLog, retention_warning
 from aegis_cluster.cli.cdc_commands import _described
 from aegis_cluster.errors import ConfigError
 from tests.cdc.test_postgres_slot import SLOT, SlotCapture, again, open_transaction, run, shop
@@ -40,7 +40,7 @@ GB = 1 << 30
 def test_a_warning_comes_at_half_of_the_size_limit(
     have: RetainedLog, own_max: int | None, said: str | None
 ) -> None:
-    found = concern("aegis_shop", have, own_max)
+    found = retention_warning("aegis_shop", have, own_max)
     assert found is None if said is None else said in str(found)
 
 

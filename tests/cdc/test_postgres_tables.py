@@ -19,7 +19,7 @@ import pytest
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc import Insert, PostgresSource, Truncate
-from aegis_cluster.cdc.postgres.basis import Basis, CapturedTable
+from aegis_cluster.cdc.postgres.basis import CapturedTable, TableVersion
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc import application
@@ -637,13 +637,13 @@ def test_columns_added_to_existing_rows_are_captured(server: PostgresServer) -> 
 
 
 def test_a_column_that_may_reuse_the_name_of_an_unseen_one_does_not_fit() -> None:
-    have = Basis(1, ("id",), ("id",))
+    have = TableVersion(1, ("id",), ("id",))
     for columns, still_fits in (
         (("id", "y"), True),
         (("id", None), True),
         (("id", None, "y"), False),
     ):
-        now = Basis(1, ("id",), columns)
+        now = TableVersion(1, ("id",), columns)
         assert CapturedTable("t", now, frozenset()).still_fits(have) is still_fits
 
 

@@ -20,12 +20,12 @@ from aegis_cluster.cdc import (
     SQLiteSource,
     SQLiteTarget,
 )
-from aegis_cluster.cdc.consistency import COMPLETE, Consistency
+from aegis_cluster.cdc.consistency import COMPLETE, ConsistentPoint
 from aegis_cluster.cdc.envelope import RowChange
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.mirror.mirror import Mirror
-from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
+from aegis_cluster.cdc.source import PartitionResumeState, SourceBatch
 from tests.cdc.test_downstream import OUTBOX, rows, run
 from tests.stream.deploying import opened_shop
 
@@ -43,7 +43,7 @@ class Feed(FeedLog):
         super().__init__(engine.cluster, engine.cluster.metadata.topic("shop"))
         self.run(self.read(engine.cluster.now() + 9))
         self.run(self.fence(1, "connector", engine.cluster.now() + 9))
-        self.sender = FeedSender(engine, self, [PartitionPoint((0, 0), b"")] * partitions)
+        self.sender = FeedSender(engine, self, [PartitionResumeState((0, 0), b"")] * partitions)
         self.number, self.losing = 0, None
 
     async def append(self, partition, *arguments, **options):
@@ -119,7 +119,11 @@ def test_half_a_batch_waits_until_the_connector_has_gone_past_it(cluster, monkey
     ("partitions", "is_marked"), [(1, False), (1, True), (3, False), (3, True)]
 )
 def test_a_new_row_does_not_overtake_the_first_snapshot(cluster, partitions, is_marked):
-    feed, first, reading = Feed(cluster, partitions), router(cluster), Consistency(frozenset("*"))
+    feed, first, reading = (
+        Feed(cluster, partitions),
+        router(cluster),
+        ConsistentPoint(frozenset("*")),
+    )
     feed.send(("r", 0, "key"), point=reading)
     feed.send(("c", 3, "key"), point=reading)
     feed.send(("r", 1, "key"), point=reading)

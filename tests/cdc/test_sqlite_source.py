@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.cdc import SQLiteSource
 from aegis_cluster.cdc.feed_sender import FeedSender
-from aegis_cluster.cdc.source import PartitionPoint
+from aegis_cluster.cdc.source import PartitionResumeState
 from tests.cdc.model import MemoryFeed
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def test_confirming_the_last_batch_confirms_those_before_it(
 
     async def work() -> None:
         source = SQLiteSource(shop)
-        await source.open("cluster/shop", [PartitionPoint((0, 0), b"")], 100)
+        await source.open("cluster/shop", [PartitionResumeState((0, 0), b"")], 100)
         try:
             batch = await source.read()
             while batch.more:
@@ -45,7 +45,7 @@ def test_a_table_removed_from_the_selection_is_left_out_at_once(
     """Its earlier changes are left out too: one of them may be a row that no feed can hold."""
 
     async def keys(source: SQLiteSource, position: tuple[int, int]) -> list[Any]:
-        await source.open("cluster/shop", [PartitionPoint(position, b"")], 100)
+        await source.open("cluster/shop", [PartitionResumeState(position, b"")], 100)
         try:
             found, more = [], True
             while more:
@@ -72,7 +72,7 @@ def test_large_changes_come_in_small_batches(shop: Path, connection: sqlite3.Con
 
     async def work() -> None:
         source = SQLiteSource(shop)
-        await source.open("cluster/shop", [PartitionPoint((0, 0), b"")], 1_000)
+        await source.open("cluster/shop", [PartitionResumeState((0, 0), b"")], 1_000)
         try:
             while (await source.read()).more:
                 pass
@@ -101,7 +101,7 @@ def test_a_long_query_of_the_application_leaves_no_lock_behind(
 
     async def work() -> None:
         source = SQLiteSource(shop)
-        await source.open("cluster/shop", [PartitionPoint((0, 0), b"")], 100)
+        await source.open("cluster/shop", [PartitionResumeState((0, 0), b"")], 100)
         try:
             batch = await source.read()
             while batch.more:

@@ -399,7 +399,7 @@ def test_chunks_keep_to_the_rate(monkeypatch):
         pauses.append(seconds)
 
     async def work():
-        worker = probe.ProbeThread("test", lambda _: None)
+        worker = probe.InspectorThread("test", lambda _: None)
         chunks = ([0] * 100 for _ in range(3))
         assert len([chunk async for chunk in worker.paced(chunks, 1)]) == 3
         await worker.aclose()

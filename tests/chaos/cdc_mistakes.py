@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from aegis_cluster.cdc.mysql import binlog, schema, statements
 from aegis_cluster.cdc.mysql.tokens import Name
-from aegis_cluster.cdc.postgres.stamps import Stamp
+from aegis_cluster.cdc.postgres.stamps import CatalogFingerprint
 
 
 def a_commit_in_one_phase_waits_for_a_second(monkeypatch):
@@ -19,7 +19,7 @@ def only_statements_that_begin_plainly_are_read(monkeypatch):
     meaning = statements.meaning
 
     def of_plain_ones(sql, *context):
-        return meaning(sql, *context) if sql[:1].isalpha() else statements.Meaning()
+        return meaning(sql, *context) if sql[:1].isalpha() else statements.StatementEffect()
 
     monkeypatch.setattr(statements, "meaning", of_plain_ones)
 
@@ -29,4 +29,4 @@ def an_exchanged_partition_leaves_the_other_table_alone(monkeypatch):
 
 
 def a_table_that_is_published_now_has_always_been(monkeypatch):
-    monkeypatch.setattr(Stamp, "gap", lambda *_: None)
+    monkeypatch.setattr(CatalogFingerprint, "gap", lambda *_: None)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     import pytest
 
-    from aegis_cluster.cdc.envelope import Image
+    from aegis_cluster.cdc.envelope import RowImage
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.source import SourceBatch
     from aegis_cluster.event.model import Event
@@ -187,7 +187,7 @@ def an_update_is_applied_before_the_insert_it_follows(patch: pytest.MonkeyPatch)
 def a_row_with_another_key_is_an_update(patch: pytest.MonkeyPatch) -> None:
     def one_change(
         table: ChangeSource, op: str, position: tuple[int, int], ts_ms: int,
-        before: Image | None, after: Image | None,
+        before: RowImage | None, after: RowImage | None,
     ) -> Iterator[RowChange]:  # fmt: skip
         key = (after or before).key  # type: ignore[union-attr]
         old, new = before and before.values, after and after.values

@@ -109,8 +109,8 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     def has_just_left(self, identity: Identity) -> bool:
         """Whether a producer that keeps its epoch had this identity until its latest transaction
         ended. A takeover would have reset the serial."""
-        is_between = bool(self.serial) and self.phase is Phase.IDLE
-        return is_between and self.outcomes[-1].identity == identity != self.identity
+        is_between_transactions = bool(self.serial) and self.phase is Phase.IDLE
+        return is_between_transactions and self.outcomes[-1].identity == identity != self.identity
 
     def outcome_of(self, identity: Identity) -> EndedTransaction | None:
         """Return the last outcome of an identity; None if it is undecided or too long ago."""

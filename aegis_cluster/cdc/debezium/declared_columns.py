@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.debezium.types import ColumnDeclaration
 from aegis_cluster.cdc.mysql import connection as mysql
-from aegis_cluster.cdc.mysql.connection import library as mysql_library
+from aegis_cluster.cdc.mysql.connection import import_driver as mysql_library
 from aegis_cluster.cdc.mysql.source import MySQLSource
 from aegis_cluster.cdc.postgres import connection as postgres
 from aegis_cluster.cdc.postgres.connection import library as postgres_library
@@ -124,7 +124,7 @@ def _sqlite(connection: sqlite3.Connection, names: Collection[Name]) -> Declared
 
 
 def _postgres(connection: Any, names: Collection[Name]) -> Declared:
-    rows = postgres.ask(connection, _POSTGRES, tuple(names))
+    rows = postgres.fetch_rows(connection, _POSTGRES, tuple(names))
     for schema, table, name, is_required, declared, allowed in rows:
         yield schema, table, name, ColumnDeclaration(declared, tuple(allowed), is_required)
 
@@ -138,5 +138,5 @@ def _mysql(connection: Any, names: Collection[Name]) -> Declared:
             f" {mysql.literal(schema) if schema else 'DATABASE()'} AND TABLE_NAME IN ({wanted})"
             " ORDER BY TABLE_NAME, ORDINAL_POSITION"
         )
-        for table, name, declared, nullable in mysql.ask(connection, sql):
+        for table, name, declared, nullable in mysql.fetch_rows(connection, sql):
             yield schema, table, name, ColumnDeclaration(declared, is_required=nullable == "NO")

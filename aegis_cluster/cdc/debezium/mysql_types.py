@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from aegis_cluster.cdc.debezium import values
 from aegis_cluster.cdc.debezium.values import Field, named, schema_of, struct
-from aegis_cluster.cdc.mysql.values import single
+from aegis_cluster.cdc.mysql.values import shortest_float32
 
 _DECLARED: Final = re.compile(r"(\w+)(?:\((.*)\))?(.*)")
 _MEMBER: Final = re.compile(r"'((?:[^']|'')*)'")
@@ -86,7 +86,7 @@ _FIELDS: Final = {
     "vector": Field(
         schema_of("array", "io.debezium.data.FloatVector")
         | {"items": {"type": "float", "optional": False}},
-        lambda data: [single(number) for (number,) in binary.iter_unpack("<f", data)],
+        lambda data: [shortest_float32(number) for (number,) in binary.iter_unpack("<f", data)],
     ),
 }
 

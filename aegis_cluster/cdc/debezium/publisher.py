@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip, skip_ids
+from aegis_cluster.cdc.bad_changes import SkipPolicy, bad_record, how_to_skip, skip_ids
 from aegis_cluster.cdc.debezium.declared_columns import DeclaredColumns
-from aegis_cluster.cdc.debezium.records import Form, TableRecords, topic_of
+from aegis_cluster.cdc.debezium.records import DebeziumFormat, TableRecords, topic_of
 from aegis_cluster.cdc.debezium.values import DECIMALS
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Truncate
@@ -92,9 +92,9 @@ class DebeziumPublisher(FeedPublisher):
         super().__init__(engine, feed, f"cdc-debezium/{feed}/{prefix}")
         self._config = config
         # Decides which unpublishable changes are skipped, and records them.
-        self._skips = Skips(engine, feed, config.skip, "publisher")
+        self._skips = SkipPolicy(engine, feed, config.skip, "publisher")
         self._declared = DeclaredColumns(source)
-        self._form = Form(
+        self._form = DebeziumFormat(
             prefix, config.decimals, config.schemas, config.tombstones, self._declared.database
         )
         self._tables: dict[ChangeSource, tuple[Columns, TableRecords]] = {}

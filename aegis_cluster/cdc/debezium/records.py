@@ -6,7 +6,7 @@ With schemas, key and envelope are each in `{"schema": …, "payload": …}`, as
 converter writes them. An old row has all columns, even if the database sent only the key. The other
 columns are null, or have an empty value if they are declared NOT NULL.
 
-The `halves` of a change are its rows before and after. `UNCHANGED` is a TOAST value that PostgreSQL
+The `before_and_after` of a change are its rows before and after. `UNCHANGED` is a TOAST value that PostgreSQL
 has not sent.
 """
 
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.cdc.debezium.types import field_of, former_field, natural_field, written
 from aegis_cluster.cdc.debezium.values import Field, empty, named, schema_of, struct
-from aegis_cluster.cdc.events import Delete, halves
+from aegis_cluster.cdc.events import Delete, before_and_after
 from aegis_cluster.cdc.mysql.progress import STEP
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
 from aegis_cluster.cdc.values import UNCHANGED
@@ -57,7 +57,7 @@ _TRANSACTION: Final = struct(
 ) | {"version": 1}
 
 
-class Form(NamedTuple):
+class DebeziumFormat(NamedTuple):
     """The options of the form.
 
     prefix: Debezium's `topic.prefix`.
@@ -77,7 +77,7 @@ class TableRecords:
     columns: the current columns; empty if the table was dropped.
     """
 
-    def __init__(self, form: Form, source: ChangeSource, columns: Columns) -> None:
+    def __init__(self, form: DebeziumFormat, source: ChangeSource, columns: Columns) -> None:
         self.topic = topic_of(form, source)
         self._form = form
         self._columns = columns
@@ -111,7 +111,7 @@ class TableRecords:
     def _key(self, change: ChangeEvent, declared: Declared) -> str | None:
         """Return the key as JSON, or None if the table has no key. The feed has SQLite's row
         numbers as keys of such tables."""
-        before, after = halves(change)
+        before, after = before_and_after(change)
         row = dict(change.key or {})
         if self._connector == "sqlite":
             for name in {*ROWID_NAMES} - {*self._columns, *(after or before or ())}:
@@ -133,7 +133,9 @@ class TableRecords:
 
     def _value(self, change: ChangeEvent, envelope: Mapping[str, Any]) -> dict[str, Any]:
         declared = envelope.get("declared")
-        rows = [None if half is None else self._row(half, declared) for half in halves(change)]
+        rows = [
+            None if half is None else self._row(half, declared) for half in before_and_after(change)
+        ]
         # An old row of an update is whole, and one with a former column is not of today's table.
         if rows[0] is not None and rows[1] is None and rows[0][0].keys() <= self._empty.keys():
             rows[0] = self._empty | rows[0][0], rows[0][1]
@@ -224,7 +226,7 @@ class TableRecords:
         ]
 
 
-def topic_of(form: Form, source: ChangeSource) -> str:
+def topic_of(form: DebeziumFormat, source: ChangeSource) -> str:
     """Return the name of a table's topic. `_` replaces characters that topic names may not have, as
     in Debezium."""
     parts = (form.prefix, source.schema or form.database, source.table)
@@ -260,7 +262,7 @@ _SOURCES: Final = {
 }  # fmt: skip
 
 
-def _source(form: Form, change: ChangeEvent, source: Mapping[str, Any]) -> dict[str, Any]:
+def _source(form: DebeziumFormat, change: ChangeEvent, source: Mapping[str, Any]) -> dict[str, Any]:
     """Return Debezium's `source` block.
 
     source: the `source` block in the feed.

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec.structs import replace
 
 from aegis_cluster.basics.concurrency.tasks import background_tasks
-from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip, send_dead_letter
+from aegis_cluster.cdc.bad_changes import SkipPolicy, bad_record, how_to_skip, send_dead_letter
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
 from aegis_cluster.cdc.feed_follower import FeedFollower
@@ -127,7 +127,7 @@ class Mirror(FeedFollower):
         self._dead_topic = dead_letter or f"{feed}.dead"
         self._check_tables = check_tables
         self.applied = 0
-        self._skips = Skips(engine, feed, skip, "mirror")
+        self._skips = SkipPolicy(engine, feed, skip, "mirror")
         self._target = target
         self._tables: Sequence[str] = copy_value(tables)
         self._database = name_of(target)

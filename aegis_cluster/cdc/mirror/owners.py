@@ -9,7 +9,7 @@ from __future__ import annotations
 import zlib
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cdc.names import spelled
+from aegis_cluster.cdc.names import normalize_case
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
@@ -29,8 +29,8 @@ def schema_number(source: ChangeSource) -> int:
 
 def other_owner(target: Target, feed: str, source: ChangeSource) -> str | None:
     """Return the name of the target's table for `source`, if it has the rows of another table."""
-    # `spelled` normalizes the case of a name as the respective database does.
-    same = target.spelled if spelled(source, "A") == "A" else str
+    # `normalize_case` normalizes the case of a name as the respective database does.
+    same = target.spelled if normalize_case(source, "A") == "A" else str
     for (key, number), schema in target.offsets(feed).items():
         table = key[len(feed) + 1 :] or "*"
         if number == WRITTEN and schema != NOBODY and same(table) == same(source.table):

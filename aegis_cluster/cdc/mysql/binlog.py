@@ -222,7 +222,7 @@ class TableMap:
     """The SQL types of the columns, by name."""
 
 
-Sides = tuple["dict[str, Any] | None", "dict[str, Any] | None"]
+RowImages = tuple["dict[str, Any] | None", "dict[str, Any] | None"]
 """A row before and after a change."""
 
 
@@ -268,7 +268,7 @@ def rotated_to(event: Event) -> tuple[str, int]:
 
 @_decoding()
 def prepared_as(event: Event) -> str:
-    """Return the id of a prepared transaction, as `Meaning.argument` has it."""
+    """Return the id of a prepared transaction, as `StatementEffect.argument` has it."""
     _, form, first, second = _XA_HEAD.unpack_from(event.body)
     names = event.body[_XA_HEAD.size :][: first + second]
     return f"x{names[:first].hex()},x{names[first:].hex()},{form}"
@@ -342,7 +342,7 @@ def table_name(event: Event) -> tuple[str, str]:
 
 
 @_decoding()
-def rows_of(event: Event, table: TableMap) -> list[Sides] | None:
+def rows_of(event: Event, table: TableMap) -> list[RowImages] | None:
     """Return the rows of an event, or None if some columns are missing."""
     op, has_extra, is_compressed = _ROWS[event.type]
     body = event.body
@@ -364,7 +364,7 @@ def rows_of(event: Event, table: TableMap) -> list[Sides] | None:
     if is_compressed:
         body = _uncompressed(body[at:])
         at = 0
-    rows: list[Sides] = []
+    rows: list[RowImages] = []
     while at < len(body):
         sides: list[dict[str, Any]] = []
         for columns in images:

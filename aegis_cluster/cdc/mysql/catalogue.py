@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.cdc.mysql.connection import (
     FORBIDDEN,
-    ask,
     error_of,
+    fetch_rows,
     is_mariadb,
     literal,
     quoted,
@@ -41,7 +41,7 @@ _BUSY: Final = ("1205", "1684")
 """Warnings with which MariaDB leaves a locked table out of its catalogue."""
 
 
-class Definition(NamedTuple):
+class ColumnDefinition(NamedTuple):
     """A column.
 
     kind: its type without parameters.
@@ -87,7 +87,7 @@ class CatalogueTable:
     key: tuple[str, ...]
     database: str = ""
     has_primary: bool = True
-    definitions: Mapping[str, Definition] = field(default_factory=dict)
+    definitions: Mapping[str, ColumnDefinition] = field(default_factory=dict)
     refusal: str = ""
 
     @property
@@ -141,16 +141,16 @@ def tables_of(connection: Any, database: str) -> dict[str, CatalogueTable]:
 def _tables_of(connection: Any, database: str) -> dict[str, CatalogueTable]:
     def listed(view: str, columns: str, rest: str = "") -> list[Any]:
         where = f"TABLE_SCHEMA = {literal(database)}"
-        rows = ask(
+        rows = fetch_rows(
             connection, f"SELECT {columns} FROM information_schema.{view} WHERE {where}{rest}"
         )
         if is_mariadb(connection) and any(
-            row[1] in _BUSY for row in ask(connection, "SHOW WARNINGS")
+            row[1] in _BUSY for row in fetch_rows(connection, "SHOW WARNINGS")
         ):
             raise SourceUnavailable(f"A table of {database} is locked while it is being altered.")
         return rows
 
-    definitions: dict[str, dict[str, Definition]] = {}
+    definitions: dict[str, dict[str, ColumnDefinition]] = {}
     primary: dict[str, set[str]] = {}
     unreadable = set()
     for table, column, key, rights, *values in listed(
@@ -201,8 +201,8 @@ def _text(value: str | bytes | None) -> str:
 def _definition(
     kind: str, declared: str, length: str, charset: str, collation: str, nullable: str, extra: str,
     expression: str,
-) -> Definition:  # fmt: skip
-    return Definition(
+) -> ColumnDefinition:  # fmt: skip
+    return ColumnDefinition(
         kind.lower(), declared, int(length or 0), charset, collation, nullable == "YES",
         "auto_increment" in extra, expression,
     )  # fmt: skip
@@ -236,7 +236,7 @@ def may_read_all(connection: Any, database: str) -> bool:
     )
 
 
-def keeps_values(old: Definition, new: Definition, *, is_strict: bool) -> bool:
+def keeps_values(old: ColumnDefinition, new: ColumnDefinition, *, is_strict: bool) -> bool:
     """Whether every value is known to stay the same when a column gets a new definition.
 
     is_strict: whether the server has refused to cut values or to replace NULL.
@@ -250,7 +250,7 @@ def keeps_values(old: Definition, new: Definition, *, is_strict: bool) -> bool:
     return old.type == new.type or _is_wider(old, new)
 
 
-def _is_wider(old: Definition, new: Definition) -> bool:
+def _is_wider(old: ColumnDefinition, new: ColumnDefinition) -> bool:
     if old.kind in _INTEGER_BITS and new.kind in _INTEGER_BITS:
         more_bits = _INTEGER_BITS[new.kind] - _INTEGER_BITS[old.kind]
         was_unsigned = "unsigned" in old.type

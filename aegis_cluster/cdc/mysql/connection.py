@@ -23,7 +23,7 @@ from aegis_cluster.cdc.mysql.binlog import (
     Event,
     unpacked,
 )
-from aegis_cluster.cdc.mysql.gtids import Ranges
+from aegis_cluster.cdc.mysql.gtids import MySQLGtidSet
 from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
 
@@ -113,7 +113,7 @@ class LostLog(Exception):
     """The server has deleted a part of its log that the feed needs."""
 
 
-def library() -> Any:
+def import_driver() -> Any:
     """Return the module of PyMySQL. Raises `SourceError` if it is not installed."""
     try:
         import pymysql
@@ -127,7 +127,7 @@ def connect(address: Address) -> Any:
     """Open a connection. Its queries return the server's own texts, in UTF-8 and UTC."""
     options = {"connect_timeout": 10, **address.options}
     try:
-        connection = library().connect(
+        connection = import_driver().connect(
             database=address.database, charset="utf8mb4", autocommit=None, conv={},
             read_timeout=SILENT_S, write_timeout=SILENT_S, **options,
         )  # fmt: skip
@@ -135,11 +135,11 @@ def connect(address: Address) -> Any:
         raise SourceError(f"{error}: {install_command('mysql')}.") from error
     # `LENIENT` is a UTF-8 codec that keeps invalid bytes.
     connection.encoding = LENIENT
-    ask(connection, SESSION)
+    fetch_rows(connection, SESSION)
     if known := variables(connection, *_SESSION_OF_SOME):
         more = ", ".join(f"{name} = {_SESSION_OF_SOME[name]}" for name in known)
-        ask(connection, f"SET SESSION {more}")
-    ask(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        fetch_rows(connection, f"SET SESSION {more}")
+    fetch_rows(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
     return connection
 
 
@@ -153,7 +153,7 @@ def is_mariadb(connection: Any) -> bool:
     return "MariaDB" in connection.get_server_info()
 
 
-def ask(connection: Any, sql: str) -> list[Any]:
+def fetch_rows(connection: Any, sql: str) -> list[Any]:
     """Run a query, and return its rows as tuples of texts."""
     with connection.cursor() as cursor:
         cursor.execute(sql)
@@ -163,8 +163,8 @@ def ask(connection: Any, sql: str) -> list[Any]:
 def error_of(connection: Any, sql: str) -> int:
     """Run a query, and return the code with which the server refuses it, or 0."""
     try:
-        ask(connection, sql)
-    except library().MySQLError as error:
+        fetch_rows(connection, sql)
+    except import_driver().MySQLError as error:
         if not connection.open or error.args[0] in _CLIENT_ERRORS:
             raise
         return int(error.args[0])
@@ -174,7 +174,7 @@ def error_of(connection: Any, sql: str) -> int:
 def variables(connection: Any, *names: str) -> dict[str, str]:
     """Return those of these global variables that the server has."""
     listed = ", ".join(f"'{name}'" for name in names)
-    return dict(ask(connection, f"SHOW GLOBAL VARIABLES WHERE Variable_name IN ({listed})"))
+    return dict(fetch_rows(connection, f"SHOW GLOBAL VARIABLES WHERE Variable_name IN ({listed})"))
 
 
 def quoted(name: str) -> str:
@@ -200,19 +200,21 @@ class LogReader:
     ) -> None:
         self._connection = connection
         for names in ("master", "source"):  # older and newer servers use different names
-            ask(connection, f"SET @{names}_heartbeat_period = {HEARTBEAT_NS}")
-            ask(connection, f"SET @{names}_binlog_checksum = @@GLOBAL.binlog_checksum")
-        ask(connection, "SET @mariadb_slave_capability = 4")
+            fetch_rows(connection, f"SET @{names}_heartbeat_period = {HEARTBEAT_NS}")
+            fetch_rows(connection, f"SET @{names}_binlog_checksum = @@GLOBAL.binlog_checksum")
+        fetch_rows(connection, "SET @mariadb_slave_capability = 4")
         command = _DUMP
         request = struct.pack("<IHI", offset, 0, server_id) + file.encode()
-        # `Ranges` is a GTID set of MySQL, as opposed to MariaDB.
-        if not file and isinstance(gtids, Ranges):
+        # `MySQLGtidSet` is a GTID set of MySQL, as opposed to MariaDB.
+        if not file and isinstance(gtids, MySQLGtidSet):
             data = gtids.encoded()
             command = _DUMP_GTID
             request = struct.pack("<HIIQI", _BY_GTID, server_id, 0, offset, len(data)) + data
         elif not file:
-            ask(connection, f"SET @slave_connect_state = {literal(str(gtids))}")
-            ask(connection, "SET @slave_gtid_strict_mode = 0, @slave_gtid_ignore_duplicates = 0")
+            fetch_rows(connection, f"SET @slave_connect_state = {literal(str(gtids))}")
+            fetch_rows(
+                connection, "SET @slave_gtid_strict_mode = 0, @slave_gtid_ignore_duplicates = 0"
+            )
         connection._execute_command(command, request)
         self._is_checked = False
         """Whether the events of this file end with a checksum."""
@@ -234,7 +236,7 @@ class LogReader:
     def _received(self) -> Event:
         try:
             packet = self._connection._read_packet()
-        except library().MySQLError as error:
+        except import_driver().MySQLError as error:
             if error.args and error.args[0] == _LOST_LOG:
                 raise LostLog(str(error.args[-1])) from error
             raise
@@ -277,7 +279,7 @@ class CharacterSets:
         if is_mariadb(connection):  # some of its collations belong to several character sets
             tables.append("COLLATION_CHARACTER_SET_APPLICABILITY")
         for table in tables:
-            for number, name in ask(
+            for number, name in fetch_rows(
                 connection, f"SELECT ID, CHARACTER_SET_NAME FROM information_schema.{table}"
             ):
                 if number is not None and name is not None:
@@ -296,7 +298,7 @@ class CharacterSets:
     def _made(self, name: str) -> Callable[[bytes], Any]:
         if name in UNICODE:
             return UNICODE[name]
-        ((width,),) = ask(
+        ((width,),) = fetch_rows(
             self._connection,
             f"SELECT MAXLEN FROM information_schema.CHARACTER_SETS WHERE CHARACTER_SET_NAME ="
             f" {literal(name)}",
@@ -309,15 +311,15 @@ class CharacterSets:
     def _converted(self, name: str, *texts: bytes) -> Sequence[str]:
         asked = ", ".join(f"CONVERT(_{name} X'{text.hex()}' USING utf8mb4)" for text in texts)
         try:
-            converted: Sequence[str] = ask(self._connection, f"SELECT {asked}")[0]
-        except library().MySQLError as error:
+            converted: Sequence[str] = fetch_rows(self._connection, f"SELECT {asked}")[0]
+        except import_driver().MySQLError as error:
             if error.args[0] != _INVALID_TEXT:
                 raise
             raise ValueError(f"a text is not valid in {name}") from None
         return converted
 
 
-def explained(error: Any) -> SourceError | SourceUnavailable:
+def translate_error(error: Any) -> SourceError | SourceUnavailable:
     """Convert an error of PyMySQL to one that says what happened and what to do."""
     code, text = (*error.args, "", "")[:2]
     if code in _UNKNOWN:

@@ -16,7 +16,7 @@ UNKNOWN: Final = "?"
 """Replaces a set whose text is too long for the connector's stored resume state."""
 
 
-class Domains:
+class MariaDBGtidSet:
     """A set of MariaDB's transactions. Its text is the server's own, which the constructor
     parses."""
 
@@ -49,13 +49,13 @@ class Domains:
             for gtid in self._last.values()
         )
 
-    def after(self, start: Domains) -> Domains:
+    def after(self, start: MariaDBGtidSet) -> MariaDBGtidSet:
         """Return the part of this set that follows another."""
         begun = {domain: _number(gtid) for domain, gtid in start._last.items()}
         later = (
             gtid for domain, gtid in self._last.items() if _number(gtid) > begun.get(domain, 0)
         )
-        return Domains(",".join(later))
+        return MariaDBGtidSet(",".join(later))
 
     def awaits(self, gtid: str) -> bool:
         """Whether the next transaction of a log belongs to the set, from which `passed` has removed
@@ -67,7 +67,7 @@ class Domains:
         self._last = {domain: last for domain, last in self._last.items() if last != gtid}
 
 
-class Ranges:
+class MySQLGtidSet:
     """A set of MySQL's transactions."""
 
     def __init__(self, text: str = "") -> None:
@@ -107,20 +107,20 @@ class Ranges:
     def __bool__(self) -> bool:
         return any(self._ranges.values())
 
-    def after(self, start: Ranges) -> Ranges:
-        """See `Domains.after`."""
-        later = Ranges(str(self))
+    def after(self, start: MySQLGtidSet) -> MySQLGtidSet:
+        """See `MariaDBGtidSet.after`."""
+        later = MySQLGtidSet(str(self))
         for source, ranges in start._ranges.items():
             for first, last in ranges:
                 later._remove(source, first, last)
         return later
 
     def awaits(self, gtid: str) -> bool:
-        """See `Domains.awaits`."""
+        """See `MariaDBGtidSet.awaits`."""
         return gtid in self
 
     def passed(self, gtid: str) -> None:
-        """See `Domains.passed`."""
+        """See `MariaDBGtidSet.passed`."""
         source, number = _parts(gtid)
         self._remove(source, number, number)
 
@@ -155,7 +155,7 @@ class Ranges:
         return data
 
 
-Gtids = Domains | Ranges
+Gtids = MariaDBGtidSet | MySQLGtidSet
 
 
 def _number(gtid: str) -> int:

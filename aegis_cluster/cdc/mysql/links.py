@@ -14,8 +14,8 @@ from aegis_cluster.cdc.mysql.catalogue import MERGE
 from aegis_cluster.cdc.mysql.connection import (
     FORBIDDEN,
     NO_SUCH_TABLE,
-    ask,
-    library,
+    fetch_rows,
+    import_driver,
     literal,
     quoted,
     variables,
@@ -88,7 +88,7 @@ def links_of(
     has_keys = not logs_cascades(connection)
     if has_keys:
         for database in scope.databases:
-            names = ask(
+            names = fetch_rows(
                 connection,
                 "SELECT TABLE_NAME FROM information_schema.KEY_COLUMN_USAGE WHERE TABLE_SCHEMA ="
                 f" {literal(database)} AND REFERENCED_TABLE_NAME IS NOT NULL",
@@ -102,8 +102,8 @@ def links_of(
         seen.add(table := waiting.pop())
         try:
             sql = f"SHOW CREATE TABLE {quoted(table.database)}.{quoted(table.name)}"
-            definition = ask(connection, sql)[0][1]
-        except library().MySQLError as error:
+            definition = fetch_rows(connection, sql)[0][1]
+        except import_driver().MySQLError as error:
             if error.args[0] not in FORBIDDEN | NO_SUCH_TABLE:
                 raise
             hidden.update([table] if error.args[0] in FORBIDDEN else [])

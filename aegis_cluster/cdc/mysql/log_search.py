@@ -10,12 +10,12 @@ from aegis_cluster.cdc.mysql.connection import (
     Address,
     LogReader,
     LostLog,
-    ask,
     connect,
+    fetch_rows,
     is_mariadb,
     literal,
 )
-from aegis_cluster.cdc.mysql.gtids import Domains
+from aegis_cluster.cdc.mysql.gtids import MariaDBGtidSet
 from aegis_cluster.cdc.mysql.progress import STEP, CaptureProgress, LogPosition
 from aegis_cluster.cdc.mysql.settings import (
     log_files,
@@ -61,8 +61,8 @@ def find_prepared(
         if number <= commit.file:
             end = commit.offset if number == commit.file else size
             with contextlib.closing(connect(address)) as connection:
-                # `Domains()` is an empty GTID set: the file and offset say where to start.
-                earlier = LogReader(connection, name, FIRST_OFFSET, server_id, Domains())
+                # `MariaDBGtidSet()` is an empty GTID set: the file and offset say where to start.
+                earlier = LogReader(connection, name, FIRST_OFFSET, server_id, MariaDBGtidSet())
                 if (tables := prepared_in(earlier, transaction, end)) is not None:
                     return tables
     return None
@@ -76,10 +76,10 @@ def gtids_at_end(control: Any, at: LogPosition) -> tuple[str, bool]:
         if at.file not in files:
             raise SourceUnavailable("The server's log has just been reset or purged.")
         name = literal(files[at.file][0])
-        ((gtids,),) = ask(control, f"SELECT BINLOG_GTID_POS({name}, {at.offset})")
+        ((gtids,),) = fetch_rows(control, f"SELECT BINLOG_GTID_POS({name}, {at.offset})")
     else:
         sql = "SELECT @@GLOBAL.gtid_executed, @@GLOBAL.gtid_mode = 'ON'"
-        ((gtids, mode),) = ask(control, sql)
+        ((gtids, mode),) = fetch_rows(control, sql)
         is_on = mode == "1"
     return gtids or "", is_on
 

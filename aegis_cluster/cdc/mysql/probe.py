@@ -12,20 +12,20 @@ from aegis_cluster.cdc.mysql.connection import (
     BUSY,
     CATALOGUE_WAIT_S,
     NO_SUCH_TABLE,
-    ask,
     connect,
     drop,
+    fetch_rows,
+    import_driver,
     is_mariadb,
-    library,
     literal,
 )
 from aegis_cluster.cdc.mysql.gtids import UNKNOWN
 from aegis_cluster.cdc.mysql.progress import LogPosition
 from aegis_cluster.cdc.mysql.schema import Schema
 from aegis_cluster.cdc.mysql.scope import scope_of
-from aegis_cluster.cdc.mysql.tables import OtherType, TableReader
+from aegis_cluster.cdc.mysql.tables import ColumnTypeMismatch, TableReader
 from aegis_cluster.cdc.source import CHUNK_BYTES
-from aegis_cluster.cdc.verify.probe import ALTERED, LiveTable, Probe, Unreadable
+from aegis_cluster.cdc.verify.probe import ALTERED, SourceInspector, SourceTable, Unreadable
 
 if TYPE_CHECKING:
     import contextlib
@@ -40,7 +40,7 @@ _LOCKED: Final = frozenset({1205, 1213})
 ROWS_AT_FIRST: Final = 200
 
 
-class MySQLProbe(Probe):
+class MySQLInspector(SourceInspector):
     """Read-only access to the captured tables. `opened` gets the connections, to close them."""
 
     def __init__(
@@ -48,7 +48,7 @@ class MySQLProbe(Probe):
     ) -> None:
         self._control = connect(address)
         opened.callback(drop, self._control)
-        ask(self._control, f"SET SESSION lock_wait_timeout = {CATALOGUE_WAIT_S}")
+        fetch_rows(self._control, f"SET SESSION lock_wait_timeout = {CATALOGUE_WAIT_S}")
         reading = connect(address)
         locking = connect(address)
         opened.callback(drop, reading)
@@ -57,31 +57,31 @@ class MySQLProbe(Probe):
         self._scope = scope_of(self._control, address, name, choice)
         self._schema = Schema(self._control, self._scope, lambda _: None)
 
-    # A `LiveTable` describes a table as the database has it now, to compare it with the feed.
-    def tables(self) -> list[LiveTable]:
-        """See `Probe`."""
+    # A `SourceTable` describes a table as the database has it now, to compare it with the feed.
+    def tables(self) -> list[SourceTable]:
+        """See `SourceInspector`."""
         # Read the table definitions again.
         self._schema.look()
         return [
-            LiveTable(self._scope.source(name), table.names, table.key, table.rows)
+            SourceTable(self._scope.source(name), table.names, table.key, table.rows)
             for name, table in self._schema.captured.items()
         ]
 
     def wants(self, source: ChangeSource) -> bool:
-        """See `Probe`."""
+        """See `SourceInspector`."""
         return bool(self._scope.wanted([source.full_name]))
 
-    def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
+    def sees(self, table: SourceTable, given: str, *, insist: bool) -> bool:
         """Whether queries see all transactions up to `given`, a log position with its GTIDs.
 
         MySQL without GTIDs needs a lock (`insist`), which waits for the table's writers.
         """
         at, gtids = json.loads(given)
         if not is_mariadb(self._control):
-            ((mode,),) = ask(self._control, "SELECT @@GLOBAL.gtid_mode")
+            ((mode,),) = fetch_rows(self._control, "SELECT @@GLOBAL.gtid_mode")
             if mode == "ON" and gtids != UNKNOWN:
                 sql = f"SELECT GTID_SUBSET({literal(gtids)}, @@GLOBAL.gtid_executed)"
-                return ask(self._control, sql) == [("1",)]
+                return fetch_rows(self._control, sql) == [("1",)]
             if not insist:
                 return False
         described = self._schema.captured.get(table.source.full_name)
@@ -90,13 +90,13 @@ class MySQLProbe(Probe):
         try:
             with self._reader.snapshot(described) as position:
                 return position >= LogPosition(*at)
-        except library().MySQLError as error:
+        except import_driver().MySQLError as error:
             if error.args[0] not in BUSY | NO_SUCH_TABLE:
                 raise
             return False
 
-    def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
-        """See `Probe`."""
+    def chunks(self, table: SourceTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+        """See `SourceInspector`."""
         described = self._schema.captured.get(table.source.full_name)
         after = None
         limit = min(ROWS_AT_FIRST, rows_max)
@@ -110,9 +110,9 @@ class MySQLProbe(Probe):
                     return
                 rows = list(self._reader.rows(described, after=after, limit=limit))
             # A value does not fit its column's type, so the table was probably altered.
-            except OtherType:
+            except ColumnTypeMismatch:
                 break
-            except library().MySQLError as error:
+            except import_driver().MySQLError as error:
                 if error.args[0] not in BUSY | NO_SUCH_TABLE:
                     raise
                 if is_begun or error.args[0] not in _LOCKED:
@@ -131,7 +131,7 @@ class MySQLProbe(Probe):
 
 
 def _cut(
-    table: LiveTable, rows: Iterator[tuple[dict[str, Any], Any]], rows_max: int
+    table: SourceTable, rows: Iterator[tuple[dict[str, Any], Any]], rows_max: int
 ) -> Iterator[list[RowChange]]:
     """Yield rows as changes, in chunks of a limited size."""
     chunk: list[RowChange] = []

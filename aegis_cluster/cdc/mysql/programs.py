@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from aegis_cluster.cdc.mysql.connection import ask, literal
+from aegis_cluster.cdc.mysql.connection import fetch_rows, literal
 from aegis_cluster.cdc.mysql.tokens import Dialect, Name, NotUnderstood, TokenCursor, tokens
 
 
-class Programs:
+class StoredPrograms:
     """The triggers, views and routines that the user sees."""
 
     def __init__(self, connection: Any) -> None:
@@ -30,7 +30,7 @@ class Programs:
     def sees_all(self) -> bool:
         """Whether the user sees the triggers of all databases."""
         if self._sees_all is None:
-            grants = [grant for (grant,) in ask(self._connection, "SHOW GRANTS")]
+            grants = [grant for (grant,) in fetch_rows(self._connection, "SHOW GRANTS")]
             rights = (grant.partition(" ON *.* ")[0] for grant in grants if " ON *.* " in grant)
             self._sees_all = any("TRIGGER" in text or "ALL PRIV" in text for text in rights)
         return self._sees_all
@@ -69,7 +69,7 @@ class Programs:
                     ("VIEW_DEFINITION", "VIEWS", "TABLE_SCHEMA", "TABLE_NAME"),
                     ("ROUTINE_DEFINITION", "ROUTINES", "ROUTINE_SCHEMA", "ROUTINE_NAME"),
                 )
-                for (text,) in ask(
+                for (text,) in fetch_rows(
                     self._connection,
                     f"SELECT {column} FROM information_schema.{view} WHERE {schema} = {database}"
                     f" AND {table} = {quoted_name}",

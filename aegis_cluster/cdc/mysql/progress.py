@@ -31,7 +31,7 @@ from aegis_cluster.errors import SourceError
 from aegis_cluster.limits import FEED_MARK_BYTES_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import PartitionResumeState
 
 STEP: Final = 1 << 32
 GTIDS_MAX: Final = 1_000
@@ -185,10 +185,10 @@ class CaptureProgress:
             raise SourceError("Too many tables are captured or wait for snapshots; name fewer.")
         return data
 
-    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
+    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
     @classmethod
     def stored(
-        cls, points: Sequence[PartitionPoint]
+        cls, points: Sequence[PartitionResumeState]
     ) -> tuple[CaptureProgress | None, frozenset[int]]:
         """Return the progress in the newest mark, or None if there is no mark, and the partitions
         that lack its chunk."""

@@ -31,14 +31,14 @@ from aegis_cluster.cdc.mysql.connection import (
     CharacterSets,
     LogReader,
     LostLog,
-    ask,
     connect,
     drop,
     error_of,
+    fetch_rows,
+    import_driver,
     is_mariadb,
-    library,
 )
-from aegis_cluster.cdc.mysql.gtids import Domains, Ranges
+from aegis_cluster.cdc.mysql.gtids import MariaDBGtidSet, MySQLGtidSet
 from aegis_cluster.cdc.mysql.log_search import (
     FIRST_OFFSET,
     check_contains,
@@ -61,7 +61,7 @@ from aegis_cluster.cdc.mysql.settings import (
 )
 from aegis_cluster.cdc.mysql.snapshots import ASKED_MAX, LogEnd, SnapshotRequest, Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
-from aegis_cluster.cdc.mysql.tables import OtherType, TableReader
+from aegis_cluster.cdc.mysql.tables import ColumnTypeMismatch, TableReader
 from aegis_cluster.cdc.mysql.takeover import Overlap
 from aegis_cluster.cdc.names import hint
 from aegis_cluster.cdc.source import (
@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.tokens import Name
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
-    from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
+    from aegis_cluster.cdc.source import PartitionResumeState, SourceBatch
     from aegis_cluster.cdc.table_choice import TableChoice
 
 MARK_S: Final = 5.0
@@ -121,14 +121,14 @@ class MySQLReader:
     ) -> None:
         self._address = address
         self._warnings = warnings
-        self._again_if_lost = again_if_lost
+        self._resnapshot_if_lost = again_if_lost
         self._rows_max = rows_max
         # All connectors of a feed have the same id, so the server closes the previous one's
         # connection.
         self._server_id = zlib.crc32(feed.encode()) | 1 << 31
         self._connections: list[Any] = []
         self._control = self._connect()
-        ask(self._control, f"SET SESSION lock_wait_timeout = {CATALOGUE_WAIT_S}")
+        fetch_rows(self._control, f"SET SESSION lock_wait_timeout = {CATALOGUE_WAIT_S}")
         self._sets = CharacterSets(self._control)
         self._scope = scope_of(self._control, address, name, tables)
         self._schema = Schema(self._control, self._scope, on_tables)
@@ -167,7 +167,7 @@ class MySQLReader:
 
     # ---- starting
 
-    def start(self, points: Sequence[PartitionPoint]) -> None:
+    def start(self, points: Sequence[PartitionResumeState]) -> None:
         """Continue the stream and snapshots, or begin at the end of the log."""
         check_server(self._control)
         self._filter_warning = check_filters(self._control, self._scope)
@@ -189,7 +189,7 @@ class MySQLReader:
                 error_of(self._control, f"SELECT 1 FROM {table.sql} LIMIT 0")
         self._show_warnings()
 
-    def _continue(self, progress: CaptureProgress, points: Sequence[PartitionPoint]) -> None:
+    def _continue(self, progress: CaptureProgress, points: Sequence[PartitionResumeState]) -> None:
         # `notes` has what the last connector knew about the databases and their tables.
         notes = progress.notes
         if bool(notes.databases) != self._scope.has_schemas:
@@ -236,10 +236,10 @@ class MySQLReader:
         progress.identity = self._stream.identity
 
     def _take_over(
-        self, progress: CaptureProgress, points: Sequence[PartitionPoint], lost: LostLog
+        self, progress: CaptureProgress, points: Sequence[PartitionResumeState], lost: LostLog
     ) -> None:
         """Continue with the log of another server. Raises `lost`, with the reason if this fails."""
-        ((server,),) = ask(self._control, "SELECT @@GLOBAL.server_id")
+        ((server,),) = fetch_rows(self._control, "SELECT @@GLOBAL.server_id")
         is_same = progress.identity.endswith(f"-{server}")
         if is_same and progress.at.file >= min(log_files(self._control)):
             raise lost  # its new log gives the same GTIDs to other transactions
@@ -267,21 +267,23 @@ class MySQLReader:
         progress.identity = self._stream.identity
 
     def _open_log(self, progress: CaptureProgress, file: str) -> None:
-        ((now,),) = ask(self._control, "SELECT UNIX_TIMESTAMP()")
+        ((now,),) = fetch_rows(self._control, "SELECT UNIX_TIMESTAMP()")
         self._open_file(progress, file)
         # A log is known by the second in which it began, so a reset within that second would go
         # unnoticed. Nothing is read before it is over.
         if self._stream.identity.startswith(f"{now}-") and len(log_files(self._control)) == 1:
-            ask(self._control, f"SELECT SLEEP(GREATEST(0, {now} + 1.01 - UNIX_TIMESTAMP(NOW(6))))")
+            fetch_rows(
+                self._control, f"SELECT SLEEP(GREATEST(0, {now} + 1.01 - UNIX_TIMESTAMP(NOW(6))))"
+            )
             self._open_file(progress, file)
 
     def _open_file(self, progress: CaptureProgress, file: str) -> None:
         self._close_log()
-        gtids = (Domains if is_mariadb(self._control) else Ranges)(progress.gtids)
+        gtids = (MariaDBGtidSet if is_mariadb(self._control) else MySQLGtidSet)(progress.gtids)
         offset = progress.at.offset if file else FIRST_OFFSET
         stream = ChangeStream(
             self._schema, progress.at, gtids, progress.first, self._sets.decoder,
-            self._prepared_earlier, self._again_if_lost,
+            self._prepared_earlier, self._resnapshot_if_lost,
         )  # fmt: skip
         self._output.begin(progress, stream)
         self._dump = self._connect()
@@ -305,7 +307,7 @@ class MySQLReader:
 
         progress: the newest one.
         """
-        if not self._again_if_lost:
+        if not self._resnapshot_if_lost:
             raise SourceError(f"{why} So changes are missing. {READ_AGAIN}")
         check_server(self._control)  # otherwise the same would soon happen again
         log.warning("All rows of %s are read again: %s", self._scope.feed, why)
@@ -344,7 +346,9 @@ class MySQLReader:
     @property
     def is_busy(self) -> bool:
         """See `LogReader.is_busy`."""
-        if self._is_behind or not (self._stream.is_between and self._schema.is_settled):
+        if self._is_behind or not (
+            self._stream.is_between_transactions and self._schema.is_settled
+        ):
             return True
         return self._output.progress.reading is not None or self.progress() is not None
 
@@ -356,7 +360,7 @@ class MySQLReader:
         stream = self._stream
         is_past = output.progress.first(stream.at) >= output.position[0]
         is_named = stream.at.file in stream.identities  # otherwise a new file has just begun
-        return stream.is_between and is_past and is_named and not self._overlap
+        return stream.is_between_transactions and is_past and is_named and not self._overlap
 
     def _step(self) -> None:
         snapshots = self._snapshots
@@ -375,11 +379,11 @@ class MySQLReader:
         """A table that is being altered is read later."""
         try:
             yield
-        except library().MySQLError as error:
+        except import_driver().MySQLError as error:
             if error.args[0] not in BUSY | NO_SUCH_TABLE:
                 raise
             self._read_later()
-        except OtherType as error:
+        except ColumnTypeMismatch as error:
             self._read_later()
             if error.table in self._schema.captured.values():
                 raise
@@ -401,7 +405,7 @@ class MySQLReader:
             first = stream.released - len(stream.out) - len(changes)
             for share, lacking in self._overlap.shares(stream.gtid, changes, first):
                 self._output.send(share, lacking)
-            if stream.is_between:
+            if stream.is_between_transactions:
                 self._overlap.passed(stream.gtid)
         elif changes:
             self._changed_at = system.monotonic()
@@ -418,7 +422,7 @@ class MySQLReader:
             # `releasing` emits the changes of a committed transaction into `out`.
             if stream.releasing is not None:
                 size += next(stream.releasing, 0)
-            elif stream.is_between and stop is not None and stream.at >= stop:
+            elif stream.is_between_transactions and stop is not None and stream.at >= stop:
                 break
             else:
                 asked_at = system.monotonic()
@@ -427,9 +431,9 @@ class MySQLReader:
                 if event.type in binlog.HEARTBEATS:
                     self._waited_s += min(system.monotonic() - asked_at, HEARTBEAT_NS / 1e9)
                     self._is_behind = False
-                    self._watch(is_idle=stream.is_between)
+                    self._watch(is_idle=stream.is_between_transactions)
                     break
-            if stream.is_between and self._has_work():
+            if stream.is_between_transactions and self._has_work():
                 break
         # A change is held back until it is known whether it is the last of its transaction.
         is_open = stream.releasing is not None and stream.released > 0
@@ -532,7 +536,7 @@ class MySQLReader:
         """See `Source.progress`. Another thread calls this."""
         return self._snapshots.progress() if self._dump is not None else None
 
-    def consistency(self) -> consistency.Consistency | None:
+    def consistency(self) -> consistency.ConsistentPoint | None:
         """Return which tables are incomplete after the last transaction; None if unknown."""
         output = self._output
         schema = self._schema
@@ -543,7 +547,9 @@ class MySQLReader:
             tables = self._snapshots.waiting
         else:
             return None
-        return consistency.Consistency(frozenset(tables), not self._stream.is_between)
+        return consistency.ConsistentPoint(
+            frozenset(tables), not self._stream.is_between_transactions
+        )
 
     def log_end(self) -> LogEnd:
         """See `Database.log_end`."""
@@ -575,7 +581,7 @@ class MySQLReader:
         request."""
         try:
             self._control.ping(reconnect=False)
-        except library().MySQLError:
+        except import_driver().MySQLError:
             self.close()
             return True
         return False
@@ -590,7 +596,7 @@ class MySQLReader:
 
     def close(self) -> None:
         """Disconnect from the server."""
-        with contextlib.suppress(library().MySQLError):
+        with contextlib.suppress(import_driver().MySQLError):
             self._snapshots.close()
         self._close_log()
         while self._connections:

@@ -53,7 +53,7 @@ def bytes_behind(sizes: Mapping[int, int], at: LogPosition) -> int:
     return max(0, sum(size for file, size in sizes.items() if file >= at.file) - at.offset)
 
 
-def concern(lag: MySQLLag) -> str | None:
+def retention_warning(lag: MySQLLag) -> str | None:
     """Return a warning if the feed is far behind, otherwise None."""
     if lag.kept_seconds is None or lag.seconds < WARN_AT * lag.kept_seconds:
         return None

@@ -23,7 +23,7 @@ from aegis_cluster.cdc.mysql import catalogue
 from aegis_cluster.cdc.mysql.catalogue import CatalogueTable, keeps_values
 from aegis_cluster.cdc.mysql.connection import FORBIDDEN, error_of, quoted
 from aegis_cluster.cdc.mysql.links import KEY, CascadeLink, links_of, logs_cascades, reached
-from aegis_cluster.cdc.mysql.programs import Programs
+from aegis_cluster.cdc.mysql.programs import StoredPrograms
 from aegis_cluster.cdc.mysql.progress import NAMES_MAX, LogPosition, Notes
 from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.mysql.statements import ALL_COLUMNS
@@ -36,7 +36,7 @@ from aegis_cluster.schemas.catalog import MYSQL, Catalog
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.binlog import TableMap
     from aegis_cluster.cdc.mysql.scope import Scope
-    from aegis_cluster.cdc.mysql.statements import Meaning
+    from aegis_cluster.cdc.mysql.statements import StatementEffect
 
 _HIDDEN: Final = re.compile(r"DB_ROW_HASH_\d+|!hidden!.*|[0-9a-f]{32}")
 """Columns that the servers add for indexes on long values and on expressions."""
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Needs:
+class PendingTableWork:
     """The work that tables need, by their names in the feed."""
 
     read: list[str] = field(default_factory=list)
@@ -67,7 +67,7 @@ class Schema:
 
     def __init__(self, connection: Any, scope: Scope, on_tables: Callable[[Tables], None]) -> None:
         self.scope = scope
-        self.needs = Needs()
+        self.needs = PendingTableWork()
         self.tables: dict[str, CatalogueTable] = {}
         """All tables at the last look."""
         self.captured: dict[str, CatalogueTable] = {}
@@ -79,7 +79,7 @@ class Schema:
         self.is_settled = False
         self._connection = connection
         self._on_tables = on_tables
-        self._programs = Programs(connection)
+        self._programs = StoredPrograms(connection)
         self._since = self._until = LogPosition(0, 0)
         """The ends of the log before and after the last look."""
         self._settled: dict[str, CatalogueTable] = {}
@@ -121,7 +121,7 @@ class Schema:
 
         notes: those of the feed's mark; None: all tables are about to be read.
         """
-        self.needs = Needs()
+        self.needs = PendingTableWork()
         self._settled = {}
         self._is_whole = False
         self.doubted.clear()
@@ -331,9 +331,9 @@ class Schema:
 
     # ---- statements
 
-    # A `Meaning` lists what a statement does to tables; those in `read` need a new snapshot.
+    # A `StatementEffect` lists what a statement does to tables; those in `read` need a new snapshot.
     def follow(
-        self, effect: Meaning, begin: LogPosition, end: LogPosition, *, is_strict: bool
+        self, effect: StatementEffect, begin: LogPosition, end: LogPosition, *, is_strict: bool
     ) -> None:
         """Follow a statement that defines something.
 
@@ -395,7 +395,7 @@ class Schema:
         if name in self.tables and self.tables[name].engine.lower() == catalogue.MERGE:
             self.needs.read.append(name)
 
-    def _follow_altered(self, name: str, effect: Meaning, *, is_strict: bool) -> None:
+    def _follow_altered(self, name: str, effect: StatementEffect, *, is_strict: bool) -> None:
         old = self._settled.get(name)
         new = self.tables.get(name)
         if new is None:
@@ -437,7 +437,7 @@ class Schema:
         if not self.is_settled:
             self._written.add(self.scope.plain(table))
 
-    def _follow_links(self, effect: Meaning, *, was_ahead: bool) -> None:
+    def _follow_links(self, effect: StatementEffect, *, was_ahead: bool) -> None:
         """Note what a statement does to the foreign keys.
 
         was_ahead: whether no look has seen the links as they were before the statement.
@@ -467,7 +467,7 @@ class Schema:
                 self._written.add(plain(table))
                 self.cause([CascadeLink(plain(table), plain(table))])
 
-    def is_changed_by(self, effect: Meaning, database: str) -> bool:
+    def is_changed_by(self, effect: StatementEffect, database: str) -> bool:
         """Whether a statement that changes rows may have changed those of a captured table.
 
         database: its session's.
@@ -546,7 +546,9 @@ class Schema:
             self.doubted.add(name)
 
 
-def changes_identity(old: CatalogueTable | None, new: CatalogueTable, effect: Meaning) -> bool:
+def changes_identity(
+    old: CatalogueTable | None, new: CatalogueTable, effect: StatementEffect
+) -> bool:
     """Whether a statement that keeps a table's rows may have given them other keys, or has moved
     them to an engine that cannot be captured.
 

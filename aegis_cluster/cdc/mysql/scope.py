@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from aegis_cluster.cdc.events import ChangeSource
-from aegis_cluster.cdc.mysql.connection import Address, ask
+from aegis_cluster.cdc.mysql.connection import Address, fetch_rows
 from aegis_cluster.cdc.mysql.tokens import Name
 from aegis_cluster.cdc.table_choice import TableChoice
 
@@ -110,5 +110,5 @@ class Scope:
 
 def scope_of(connection: Any, address: Address, name: str, tables: TableChoice) -> Scope:
     """Return the captured tables of a source, whose names are compared as this server does."""
-    ((case,),) = ask(connection, "SELECT @@lower_case_table_names")
+    ((case,),) = fetch_rows(connection, "SELECT @@lower_case_table_names")
     return Scope(name, address.database, address.others, tables, ignores_case=case != "0")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cdc.mysql.connection import ask, is_mariadb, library, variables
+from aegis_cluster.cdc.mysql.connection import fetch_rows, import_driver, is_mariadb, variables
 from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
 from aegis_cluster.errors import SourceError
 
@@ -49,14 +49,12 @@ def check_replication(connection: Any) -> str:
 
 def applied_position(connection: Any) -> str:
     """Return a text for how far MariaDB has applied the changes of others. It is never empty."""
-    return (
-        f"at {ask(connection, 'SELECT @@gtid_slave_pos')[0][0] if is_mariadb(connection) else ''}"
-    )
+    return f"at {fetch_rows(connection, 'SELECT @@gtid_slave_pos')[0][0] if is_mariadb(connection) else ''}"
 
 
 def _is_replicating(connection: Any) -> bool:
     if is_mariadb(connection):  # its SHOW SLAVE STATUS needs one more privilege
-        status = dict(ask(connection, "SHOW GLOBAL STATUS LIKE 'Slaves_running'"))
+        status = dict(fetch_rows(connection, "SHOW GLOBAL STATUS LIKE 'Slaves_running'"))
         return int(status.get("Slaves_running", 0)) > 0
     channels = _show(connection, "SHOW SLAVE STATUS", "SHOW REPLICA STATUS")
     return any("Yes" in channel[10:12] for channel in channels)  # its receiver and its applier
@@ -90,7 +88,7 @@ def log_end(connection: Any) -> LogPosition:
 
 def log_files(connection: Any) -> dict[int, tuple[str, int]]:
     """Return the names and sizes of the log's files, by their numbers."""
-    rows = ask(connection, "SHOW BINARY LOGS")
+    rows = fetch_rows(connection, "SHOW BINARY LOGS")
     return {file_number(name): (name, int(size)) for name, size, *_ in rows}
 
 
@@ -101,6 +99,6 @@ def _status(connection: Any) -> Any:
 def _show(connection: Any, older: str, newer: str) -> list[Any]:
     """Run a statement that MySQL 8.4 has renamed."""
     try:
-        return ask(connection, older)
-    except library().ProgrammingError:
-        return ask(connection, newer)
+        return fetch_rows(connection, older)
+    except import_driver().ProgrammingError:
+        return fetch_rows(connection, newer)

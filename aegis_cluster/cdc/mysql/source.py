@@ -16,11 +16,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.cdc.mysql.connection import Address, LostLog, explained, library
-from aegis_cluster.cdc.mysql.probe import MySQLProbe
+from aegis_cluster.cdc.mysql.connection import Address, LostLog, import_driver, translate_error
+from aegis_cluster.cdc.mysql.probe import MySQLInspector
 from aegis_cluster.cdc.mysql.progress import LogPosition
 from aegis_cluster.cdc.mysql.reader import MySQLReader
-from aegis_cluster.cdc.mysql.retention import MySQLLag, concern
+from aegis_cluster.cdc.mysql.retention import MySQLLag, retention_warning
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
@@ -29,7 +29,7 @@ from aegis_cluster.host import system
 if TYPE_CHECKING:
     from contextlib import ExitStack
 
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import PartitionResumeState
 
 
 class MySQLSource(LogSource[MySQLReader]):
@@ -57,8 +57,8 @@ class MySQLSource(LogSource[MySQLReader]):
         name: str | None = None,
         on_lost_slot: str = "stop",
     ) -> None:
-        # `library` imports the database's driver.
-        library()
+        # `import_driver` imports the database's driver.
+        import_driver()
         self._address = Address.parse(url)
         # The database's name in status reports.
         self._place = (
@@ -71,14 +71,14 @@ class MySQLSource(LogSource[MySQLReader]):
         self._lag: MySQLLag | None = None
         self._lag_at = 0.0
 
-    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
-    async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
+    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
+    async def open(self, feed: str, points: Sequence[PartitionResumeState], rows_max: int) -> None:
         """See `Source.open`."""
 
         def start() -> None:
             self._database = MySQLReader(
                 self._address, self._name, feed, self._tables, self.on_tables, self.warnings,
-                again_if_lost=self._again_if_lost, rows_max=rows_max,
+                again_if_lost=self._resnapshot_if_lost, rows_max=rows_max,
             )  # fmt: skip
             self._database.start(points)
 
@@ -104,23 +104,23 @@ class MySQLSource(LogSource[MySQLReader]):
         if self._lag is None:
             return None
         behind = self._lag.seconds + system.monotonic() - self._lag_at
-        return concern(self._lag._replace(seconds=behind))
+        return retention_warning(self._lag._replace(seconds=behind))
 
     def last_position(self, file: int, offset: int) -> int:
         """Return the highest first number of the changes before a place in the log."""
         return self._opened().first_number(LogPosition(file, offset))
 
-    def probe(self, opened: ExitStack) -> MySQLProbe:
+    def probe(self, opened: ExitStack) -> MySQLInspector:
         """Open the database for a verification.
 
         opened: gets what has to be closed.
         """
-        return MySQLProbe(self._address, self._name, self._tables, opened)
+        return MySQLInspector(self._address, self._name, self._tables, opened)
 
     def _explained(self, error: Exception) -> AegisError | None:
         if isinstance(error, LostLog):  # the next start finds the reason
             return SourceUnavailable(f"MySQL cannot go on with its log: {error}.")
-        return explained(error) if isinstance(error, library().MySQLError) else None
+        return translate_error(error) if isinstance(error, import_driver().MySQLError) else None
 
 
 def _names_of(address: Address, databases: Sequence[str]) -> list[str]:

@@ -29,7 +29,7 @@ XA_ROLLBACK = "XA ROLLBACK"
 _CONTROLS: Final = (BEGIN, COMMIT, ROLLBACK_TO, ROLLBACK, SAVEPOINT, XA_START, XA_END, XA_COMMIT,
                     XA_ROLLBACK)  # fmt: skip
 ALL_COLUMNS: Final = ""
-"""Stands for every column of a table in `Meaning.retyped`."""
+"""Stands for every column of a table in `StatementEffect.retyped`."""
 _HARMLESS: Final = (
     "ANALYZE TABLE", "ANALYZE TABLES", "OPTIMIZE", "FLUSH", "SET PASSWORD", "SET DEFAULT ROLE",
     "RENAME USER", "INSTALL", "UNINSTALL", "RELEASE SAVEPOINT",
@@ -63,7 +63,7 @@ _IF: Final = ("IF EXISTS", "IF NOT EXISTS")
 
 
 @dataclass(slots=True)
-class Meaning:
+class StatementEffect:
     """The effect of a statement. Without any of its fields, it has none."""
 
     control: str = ""
@@ -104,13 +104,13 @@ class Meaning:
     """Whether the statement may have changed any table."""
 
 
-def meaning(sql: str, database: str, dialect: Dialect = Dialect()) -> Meaning:  # noqa: B008
+def meaning(sql: str, database: str, dialect: Dialect = Dialect()) -> StatementEffect:  # noqa: B008
     """Return the effect of a statement.
 
     database: the database of names without one.
     """
     if sql in (BEGIN, COMMIT):  # MySQL has one in every transaction
-        return Meaning(sql)
+        return StatementEffect(sql)
     try:
         words = (token for token in tokens(sql, dialect) if token.keyword != ";")
         return _meaning(TokenCursor(words, database))
@@ -118,20 +118,20 @@ def meaning(sql: str, database: str, dialect: Dialect = Dialect()) -> Meaning:  
         return not_understood()
 
 
-def not_understood() -> Meaning:
+def not_understood() -> StatementEffect:
     """Return the effect of a statement of which nothing is known."""
-    return Meaning(is_unknown=True)
+    return StatementEffect(is_unknown=True)
 
 
-def _meaning(sql: TokenCursor) -> Meaning:
+def _meaning(sql: TokenCursor) -> StatementEffect:
     while sql.take("SET STATEMENT"):
         sql.seek("FOR")
     if control := sql.take(*_CONTROLS):
         if sql.peek(1).value:
             sql.take("SAVEPOINT")
-        return Meaning(control, "".join(token.value for token in sql.rest()).lower())
+        return StatementEffect(control, "".join(token.value for token in sql.rest()).lower())
     if not sql or sql.take(*_HARMLESS):
-        return Meaning()
+        return StatementEffect()
     read = _STATEMENTS.get(sql.next().keyword)
     return not_understood() if read is None else read(sql)
 
@@ -154,18 +154,18 @@ def _object(sql: TokenCursor) -> tuple[str, set[str]]:
     return kind.removesuffix("S"), before
 
 
-def _create(sql: TokenCursor) -> Meaning:
+def _create(sql: TokenCursor) -> StatementEffect:
     kind, before = _object(sql)
     if kind == "INDEX":
         return _index(sql, may_change_key="UNIQUE" in before)
     if kind in _DATABASE and "REPLACE" in before:
-        return Meaning(dropped_database=sql.identifier())
+        return StatementEffect(dropped_database=sql.identifier())
     if kind == "SEQUENCE" and "REPLACE" in before:  # it may replace a table
-        return Meaning(emptied=[sql.name()])
+        return StatementEffect(emptied=[sql.name()])
     if kind != "TABLE":
-        return Meaning()
+        return StatementEffect()
     table = sql.name()
-    effect = Meaning(cascades=_cascades(sql))
+    effect = StatementEffect(cascades=_cascades(sql))
     is_filled = _has_query(sql)
     effect.merges = not is_filled and sql.has("UNION")
     if is_filled:
@@ -190,40 +190,40 @@ def _cascades(sql: TokenCursor) -> bool:
     return sql.has("REFERENCES") and sql.has("CASCADE", "SET")
 
 
-def _drop(sql: TokenCursor) -> Meaning:
+def _drop(sql: TokenCursor) -> StatementEffect:
     kind, before = _object(sql)
     if kind == "INDEX":
         is_primary = sql.peek().value.upper() == "PRIMARY"
         effect = _index(sql, may_change_key=True)
         return _rebuilt(*effect.altered) if is_primary else effect
     if kind in _DATABASE:
-        return Meaning(dropped_database=sql.identifier())
+        return StatementEffect(dropped_database=sql.identifier())
     if kind != "TABLE" or "TEMPORARY" in before:
-        return Meaning()
-    return Meaning(emptied=[part.name() for part in sql.parts()])
+        return StatementEffect()
+    return StatementEffect(emptied=[part.name() for part in sql.parts()])
 
 
-def _index(sql: TokenCursor, *, may_change_key: bool) -> Meaning:
+def _index(sql: TokenCursor, *, may_change_key: bool) -> StatementEffect:
     sql.seek("ON")
-    return Meaning(altered=[sql.name()], may_change_key=may_change_key)
+    return StatementEffect(altered=[sql.name()], may_change_key=may_change_key)
 
 
-def _rebuilt(*tables: Name) -> Meaning:
-    return Meaning(emptied=[*tables], read=[*tables])
+def _rebuilt(*tables: Name) -> StatementEffect:
+    return StatementEffect(emptied=[*tables], read=[*tables])
 
 
-def _truncate(sql: TokenCursor) -> Meaning:
+def _truncate(sql: TokenCursor) -> StatementEffect:
     sql.take("TABLE")
-    return Meaning(emptied=[sql.name()])
+    return StatementEffect(emptied=[sql.name()])
 
 
-def _repair(sql: TokenCursor) -> Meaning:
+def _repair(sql: TokenCursor) -> StatementEffect:
     """A repair may lose rows."""
     sql.seek("TABLE", "TABLES", "VIEW")
     return _rebuilt(*(part.name() for part in sql.parts()))
 
 
-def _rename(sql: TokenCursor) -> Meaning:
+def _rename(sql: TokenCursor) -> StatementEffect:
     if not sql.take("TABLE", "TABLES"):
         raise NotUnderstood
     sql.skip(*_IF)
@@ -237,14 +237,14 @@ def _rename(sql: TokenCursor) -> Meaning:
     return effect
 
 
-def _alter(sql: TokenCursor) -> Meaning:
+def _alter(sql: TokenCursor) -> StatementEffect:
     kind, before = _object(sql)
     if kind != "TABLE":
-        return Meaning()
+        return StatementEffect()
     table = sql.name()
     if sql.take("WAIT", "NOWAIT") == "WAIT":
         sql.next()
-    effect = Meaning(altered=[table], cascades=_cascades(sql), merges=sql.has("UNION"))
+    effect = StatementEffect(altered=[table], cascades=_cascades(sql), merges=sql.has("UNION"))
     keeps_rows = "IGNORE" not in before  # with it, rows that a new index refuses are deleted
     for clause in sql.parts():
         is_list = clause.peek(1).keyword == "PARTITION" or clause.peek().keyword == "ORDER"
@@ -256,7 +256,7 @@ def _alter(sql: TokenCursor) -> Meaning:
     return effect
 
 
-def _keeps_rows(clause: TokenCursor, table: Name, effect: Meaning) -> bool:
+def _keeps_rows(clause: TokenCursor, table: Name, effect: StatementEffect) -> bool:
     """Add the effect of a clause of ALTER TABLE. Returns whether the table is known to keep its
     rows, their keys and their columns."""
     if clause.take(*_HARMLESS_CLAUSES):
@@ -292,7 +292,7 @@ def second_table(clause: TokenCursor) -> Name:
     return clause.name()
 
 
-def _defines(verb: str, clause: TokenCursor, table: Name, effect: Meaning) -> bool:
+def _defines(verb: str, clause: TokenCursor, table: Name, effect: StatementEffect) -> bool:
     """Like `_keeps_rows`, for a clause that defines an index or a column."""
     if clause.has("PRIMARY", "VERSIONING"):
         return False
@@ -309,7 +309,7 @@ def _defines(verb: str, clause: TokenCursor, table: Name, effect: Meaning) -> bo
     return verb == "MODIFY" or clause.identifier() == effect.retyped[-1]
 
 
-def _are_options(clause: TokenCursor, effect: Meaning) -> bool:
+def _are_options(clause: TokenCursor, effect: StatementEffect) -> bool:
     while clause and not clause.take("PARTITION BY", "REMOVE PARTITIONING"):
         clause.take("DEFAULT")
         option = clause.take("ENGINE", *_OPTIONS)
@@ -325,7 +325,7 @@ def _are_options(clause: TokenCursor, effect: Meaning) -> bool:
 # ---- statements that change rows
 
 
-def _writes(sql: TokenCursor, *ends: str) -> Meaning:
+def _writes(sql: TokenCursor, *ends: str) -> StatementEffect:
     """Return the effect of a statement whose tables follow, up to one of the keywords `ends`."""
     sql.skip(*_MODIFIERS, "FROM")
     called = [
@@ -344,29 +344,29 @@ def _writes(sql: TokenCursor, *ends: str) -> Meaning:
             keyword = sql.next().keyword
             depth += {"(": 1, ")": -1}.get(keyword, 0)
             is_table |= keyword in (",", "JOIN", "STRAIGHT_JOIN", "FROM", "USING")
-    return Meaning(written=written, called=called) if written else not_understood()
+    return StatementEffect(written=written, called=called) if written else not_understood()
 
 
-def _load(sql: TokenCursor) -> Meaning:
+def _load(sql: TokenCursor) -> StatementEffect:
     sql.seek("INTO TABLE")
     return _writes(sql)
 
 
-def _with(sql: TokenCursor) -> Meaning:
+def _with(sql: TokenCursor) -> StatementEffect:
     verb = sql.seek("UPDATE", "DELETE")
     return _STATEMENTS[verb](sql) if verb else not_understood()
 
 
-def _select(sql: TokenCursor) -> Meaning:
+def _select(sql: TokenCursor) -> StatementEffect:
     """The server logs `SELECT db.f(…)` for a function that has changed rows."""
-    return Meaning(written=[sql.name()], is_call=True)
+    return StatementEffect(written=[sql.name()], is_call=True)
 
 
-_STATEMENTS: Final[dict[str, Callable[[TokenCursor], Meaning]]] = {
+_STATEMENTS: Final[dict[str, Callable[[TokenCursor], StatementEffect]]] = {
     "CREATE": _create, "DROP": _drop, "ALTER": _alter, "RENAME": _rename, "TRUNCATE": _truncate,
     "REPAIR": _repair, "INSERT": _writes, "REPLACE": _writes, "LOAD": _load, "WITH": _with,
     "UPDATE": lambda sql: _writes(sql, "SET"), "SELECT": _select,
     "DELETE": lambda sql: _writes(sql, "WHERE", "ORDER BY", "LIMIT", "RETURNING"),
-    "GRANT": lambda _: Meaning(changes_rights=True),
-    "REVOKE": lambda _: Meaning(changes_rights=True),
+    "GRANT": lambda _: StatementEffect(changes_rights=True),
+    "REVOKE": lambda _: StatementEffect(changes_rights=True),
 }  # fmt: skip

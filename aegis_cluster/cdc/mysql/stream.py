@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.cdc.envelope import Image, RowChange, changes_of_row, unreadable
+from aegis_cluster.cdc.envelope import RowChange, RowImage, changes_of_row, unreadable
 from aegis_cluster.cdc.mysql import binlog, statements
 from aegis_cluster.cdc.mysql.held import HeldTransaction, Rows, RowsTable
 from aegis_cluster.cdc.mysql.links import KEY
@@ -27,11 +27,11 @@ from aegis_cluster.cdc.source import READ_AGAIN
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mysql.binlog import Event, QueryEvent, Sides, TableMap
+    from aegis_cluster.cdc.mysql.binlog import Event, QueryEvent, RowImages, TableMap
     from aegis_cluster.cdc.mysql.gtids import Gtids
     from aegis_cluster.cdc.mysql.links import CascadeLink
     from aegis_cluster.cdc.mysql.schema import Schema
-    from aegis_cluster.cdc.mysql.statements import Meaning
+    from aegis_cluster.cdc.mysql.statements import StatementEffect
 
 _WRAP: Final = 1 << 32
 _STRICT: Final = 1 << 21 | 1 << 22
@@ -71,8 +71,8 @@ class ChangeStream:
     _prepared_earlier: Callable[[str, LogPosition], set[Name] | None]
     """A function that returns the tables of a transaction that was prepared before the stream began
     and commits at a place, or None if they are unknown."""
-    _again_if_lost: bool = False
-    is_between: bool = True
+    _resnapshot_if_lost: bool = False
+    is_between_transactions: bool = True
     """Whether no transaction is partly read."""
     identity: str = ""
     """Identifies this server's log."""
@@ -176,7 +176,7 @@ class ChangeStream:
         self._is_known = bool(self.gtid) and self.gtid in self.gtids
         self.come_to(event)
         self._begun = self.at
-        self.is_between = False
+        self.is_between_transactions = False
         self.released = 0
         self._position = (self._first(self._end_of(event)), 0)
         self._is_mariadb = event.type == binlog.MARIADB_GTID
@@ -212,7 +212,7 @@ class ChangeStream:
         if self.gtid:
             self.gtids.add(self.gtid)
         self._held = HeldTransaction()
-        self.is_between = True
+        self.is_between_transactions = True
         self.releasing = None
 
     def _prepare(self, event: Event) -> None:
@@ -273,7 +273,7 @@ class ChangeStream:
         if self._is_single or control in (statements.COMMIT, statements.ROLLBACK):
             self._commit()
 
-    def _meaning(self, query: QueryEvent) -> Meaning:
+    def _meaning(self, query: QueryEvent) -> StatementEffect:
         sql: Any = query.sql
         if not sql.isascii() and query.collation is not None and _BY_SERVER not in sql[-80:]:
             try:
@@ -284,7 +284,7 @@ class ChangeStream:
             sql = sql.decode("utf-8", "surrogateescape")
         return statements.meaning(sql, query.database, Dialect(self._is_mariadb, query.sql_mode))
 
-    def _statement(self, effect: Meaning, query: QueryEvent, end: LogPosition) -> None:
+    def _statement(self, effect: StatementEffect, query: QueryEvent, end: LogPosition) -> None:
         schema = self._schema
         scope = self._schema.scope
         self.has_news = True
@@ -311,11 +311,11 @@ class ChangeStream:
         try:
             event.check()
         except SourceError as error:
-            is_alone = self.is_between or self._is_single is not False
-            if self.is_between:
+            is_alone = self.is_between_transactions or self._is_single is not False
+            if self.is_between_transactions:
                 self._position = (self._first(self._end_of(event)), 0)
                 self.gtid = ""
-            self.is_between = False
+            self.is_between_transactions = False
             self._gap(str(error), (self._position[0], self._position[1] + STEP - 1))
             if is_alone:
                 self._commit()
@@ -323,7 +323,7 @@ class ChangeStream:
     def _gap(self, reason: str, position: tuple[int, int] | None = None) -> None:
         """Note that changes of any table may be missing."""
         self.has_news = True
-        if self._again_if_lost:
+        if self._resnapshot_if_lost:
             self._schema.needs.lost = reason
         else:
             self._held.add(self._stop("", position or self._position, reason))
@@ -400,7 +400,7 @@ class ChangeStream:
 
     def _unread(self, name: str, position: tuple[int, int], reason: str) -> list[RowChange]:
         """Return what stands for rows of a table that cannot be read."""
-        if not self._again_if_lost:
+        if not self._resnapshot_if_lost:
             return [self._stop(name, position, reason)]
         if name not in self._schema.needs.stale:
             log.warning("The table %s is read again. %s", name, reason)
@@ -409,7 +409,7 @@ class ChangeStream:
 
 
 def is_triggered(
-    link: CascadeLink, event: Event, sides: Sequence[Sides] | None, key: Sequence[str]
+    link: CascadeLink, event: Event, sides: Sequence[RowImages] | None, key: Sequence[str]
 ) -> bool:
     """Whether rows of a link's parent may have changed its child.
 
@@ -430,7 +430,7 @@ def _differ(old: Mapping[str, Any], new: Mapping[str, Any], columns: set[str]) -
     return len(names) < len(columns) or any(old[name] != new[name] for name in names)
 
 
-def _image(row: dict[str, Any], table: TableMap) -> Image:
+def _image(row: dict[str, Any], table: TableMap) -> RowImage:
     for name in table.hidden:
         del row[name]
-    return Image({name: row[name] for name in table.key}, row)
+    return RowImage({name: row[name] for name in table.key}, row)

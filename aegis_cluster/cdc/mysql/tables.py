@@ -18,11 +18,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cdc.mysql.connection import ask, is_mariadb, library, literal, quoted
+from aegis_cluster.cdc.mysql.connection import (
+    fetch_rows,
+    import_driver,
+    is_mariadb,
+    literal,
+    quoted,
+)
 from aegis_cluster.cdc.mysql.gtids import UNKNOWN
 from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
 from aegis_cluster.cdc.mysql.settings import log_end
-from aegis_cluster.cdc.mysql.values import selected, written
+from aegis_cluster.cdc.mysql.values import selected, text_parser
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
@@ -36,7 +42,7 @@ _BY_NUMBER: Final = ("enum", "set", "bit")
 """Types that are sorted as numbers, but compared as texts unless they are converted."""
 
 
-class OtherType(SourceError):
+class ColumnTypeMismatch(SourceError):
     """A value does not fit its column's type in `table`, which was probably altered since."""
 
     def __init__(self, table: CatalogueTable, error: Exception) -> None:
@@ -72,14 +78,16 @@ class TableReader:
                 yield position, ""
             return
         # `UNKNOWN` replaces a GTID set that was too long to store.
-        ((is_seen,),) = ask(
+        ((is_seen,),) = fetch_rows(
             self._reading,
             f"SELECT @@GLOBAL.gtid_mode = 'ON' AND {literal(gtids)} NOT IN ('', '{UNKNOWN}') AND"
             f" GTID_SUBSET({literal('' if gtids == UNKNOWN else gtids)}, @@GLOBAL.gtid_executed)",
         )
         if is_seen != "1":
-            ask(self._reading, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")  # avoids gap locks
-        ask(self._reading, "START TRANSACTION")
+            fetch_rows(
+                self._reading, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
+            )  # avoids gap locks
+        fetch_rows(self._reading, "START TRANSACTION")
         try:
             yield None, "" if is_seen == "1" else " FOR SHARE"
         finally:
@@ -96,23 +104,23 @@ class TableReader:
         is_locked = False
         try:
             if self._must_lock or not table.has_transactions:
-                ask(self._locking, f"LOCK TABLES {table.sql} READ")
+                fetch_rows(self._locking, f"LOCK TABLES {table.sql} READ")
                 is_locked = True
                 position = log_end(self._locking)
-                ask(self._reading, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
+                fetch_rows(self._reading, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
             else:
-                ask(self._reading, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
-                status = dict(ask(self._reading, "SHOW STATUS LIKE 'binlog_snapshot_%'"))
+                fetch_rows(self._reading, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
+                status = dict(fetch_rows(self._reading, "SHOW STATUS LIKE 'binlog_snapshot_%'"))
                 file = status["Binlog_snapshot_file"]
                 offset = status["Binlog_snapshot_position"]
                 position = LogPosition(file_number(file), int(offset))
             if is_locked and table.has_transactions:
-                ask(self._locking, "UNLOCK TABLES")
+                fetch_rows(self._locking, "UNLOCK TABLES")
                 is_locked = False
             yield position
         finally:
             if is_locked:
-                ask(self._locking, "UNLOCK TABLES")
+                fetch_rows(self._locking, "UNLOCK TABLES")
             if self._reading.open:
                 self._reading.rollback()
 
@@ -130,7 +138,7 @@ class TableReader:
         after, upto: limits for the key.
         ending: the end of the query.
 
-        Raises `OtherType`.
+        Raises `ColumnTypeMismatch`.
         """
         kinds = dict(table.columns)
         keys = [_sorted_by(name, kinds[name]) for name in table.key]
@@ -151,12 +159,12 @@ class TableReader:
         if limit is not None:
             sql += f" LIMIT {limit}"
         sql += ending
-        # `written` returns the parser for the text of a type's values.
-        readers = [written(kind) for _, kind in table.columns]
+        # `text_parser` returns the parser for the text of a type's values.
+        readers = [text_parser(kind) for _, kind in table.columns]
         literals = [_is_literal(table, name) for name in table.key]
         names = table.names
         width = len(table.columns)
-        with closing(self._reading.cursor(library().cursors.SSCursor)) as cursor:
+        with closing(self._reading.cursor(import_driver().cursors.SSCursor)) as cursor:
             cursor.execute(sql)
             for values in cursor:
                 try:
@@ -165,7 +173,7 @@ class TableReader:
                         for name, value, read in zip(names, values, readers, strict=False)
                     }
                 except (ValueError, TypeError, ArithmeticError) as error:
-                    raise OtherType(table, error) from error
+                    raise ColumnTypeMismatch(table, error) from error
                 last_key = [
                     value if is_literal else literal(value)
                     for value, is_literal in zip(values[width:], literals, strict=True)

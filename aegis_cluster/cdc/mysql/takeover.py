@@ -11,17 +11,17 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.cdc.mysql.connection import LostLog, ask, is_mariadb, literal
-from aegis_cluster.cdc.mysql.gtids import UNKNOWN, Domains, Gtids, Ranges
+from aegis_cluster.cdc.mysql.connection import LostLog, fetch_rows, is_mariadb, literal
+from aegis_cluster.cdc.mysql.gtids import UNKNOWN, Gtids, MariaDBGtidSet, MySQLGtidSet
 from aegis_cluster.cdc.mysql.progress import CaptureProgress, LogPosition, Tail
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import RowChange
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import PartitionResumeState
 
 
-# A `PartitionPoint` has the last source position and resume state of a feed's partition.
-def tail_of(point: PartitionPoint) -> Tail:
+# A `PartitionResumeState` has the last source position and resume state of a feed's partition.
+def tail_of(point: PartitionResumeState) -> Tail:
     """Return what a partition has. Raises `LostLog` if its mark does not say so."""
     progress = CaptureProgress.stored([point])[0] if point.mark else None
     progress = progress or CaptureProgress("", LogPosition(0, 0))
@@ -34,11 +34,13 @@ def tail_of(point: PartitionPoint) -> Tail:
 def check_has(connection: Any, gtids: str) -> None:
     """Raise `LostLog` unless the server has these transactions."""
     if is_mariadb(connection):
-        ((logged, applied),) = ask(connection, "SELECT @@gtid_binlog_state, @@gtid_slave_pos")
-        has_all = Domains(gtids).is_within(f"{logged},{applied}")
+        ((logged, applied),) = fetch_rows(
+            connection, "SELECT @@gtid_binlog_state, @@gtid_slave_pos"
+        )
+        has_all = MariaDBGtidSet(gtids).is_within(f"{logged},{applied}")
     else:
         sql = f"SELECT GTID_SUBSET({literal(gtids)}, @@GLOBAL.gtid_executed)"
-        has_all = ask(connection, sql) == [("1",)]
+        has_all = fetch_rows(connection, sql) == [("1",)]
     if not has_all:
         raise LostLog("This server does not have all transactions that the feed has.")
 
@@ -52,22 +54,22 @@ class Overlap:
     """
 
     def __init__(
-        self, kind: type[Gtids] = Ranges, start: str = "", tails: Sequence[Tail] = ()
+        self, kind: type[Gtids] = MySQLGtidSet, start: str = "", tails: Sequence[Tail] = ()
     ) -> None:
         self._tails = tails
         self._sets: list[Any] = [kind(f"{tail.gtids},{tail.gtid}") for tail in tails]
         self._sets = [had.after(kind(start)) for had in self._sets]
 
     @classmethod
-    def of(cls, connection: Any, start: str, points: Sequence[PartitionPoint]) -> Overlap:
+    def of(cls, connection: Any, start: str, points: Sequence[PartitionResumeState]) -> Overlap:
         """Return the overlap of a feed with this server's log. Raises `LostLog`."""
         if start in ("", UNKNOWN):
             raise LostLog("The feed has no GTIDs.")
         tails = [tail_of(point) for point in points]
         for gtids in {start, *(text for tail in tails for text in (tail.gtids, tail.gtid))}:
             check_has(connection, gtids)
-        # `Domains` is a GTID set of MariaDB, and `Ranges` one of MySQL.
-        return cls(Domains if is_mariadb(connection) else Ranges, start, tails)
+        # `MariaDBGtidSet` is a GTID set of MariaDB, and `MySQLGtidSet` one of MySQL.
+        return cls(MariaDBGtidSet if is_mariadb(connection) else MySQLGtidSet, start, tails)
 
     def __bool__(self) -> bool:
         return any(self._sets)

@@ -104,14 +104,14 @@ def _bits(kind: BinlogType) -> Read:
 
 
 def _float(_: BinlogType) -> Read:
-    return _fixed(4, lambda data: single(struct.unpack("<f", data)[0]))
+    return _fixed(4, lambda data: shortest_float32(struct.unpack("<f", data)[0]))
 
 
 def _double(_: BinlogType) -> Read:
     return _fixed(8, lambda data: struct.unpack("<d", data)[0])
 
 
-def single(value: float) -> float:
+def shortest_float32(value: float) -> float:
     """Return the shortest decimal number for a four-byte float: 0.1, not 0.10000000149."""
     for digits in range(6, 9):
         short = float(f"{value:.{digits}g}")
@@ -313,7 +313,7 @@ def instant(text: str) -> datetime | str:
 
 _WRITTEN: Final[dict[str, Callable[[Any], Any]]] = {
     **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint", "year", "bit"), int),
-    "float": lambda text: single(float(text)), "double": float, "decimal": Decimal,
+    "float": lambda text: shortest_float32(float(text)), "double": float, "decimal": Decimal,
     "date": day, "datetime": moment, "timestamp": instant, "uuid": UUID, "json": JsonText,
     "inet4": lambda text: str(IPv4Address(text)), "inet6": lambda text: str(IPv6Address(text)),
 }  # fmt: skip
@@ -325,7 +325,7 @@ _NAMED: Final[dict[str, tuple[int, Callable[[bytes], Any]]]] = {
 """Types that the log has as plain bytes, with their sizes."""
 
 
-def written(data_type: str) -> Callable[[Any], Any] | None:
+def text_parser(data_type: str) -> Callable[[Any], Any] | None:
     """Return the function that parses a query's text for a type of `information_schema`; None: it
     stays text."""
     return _WRITTEN.get(data_type)

@@ -7,23 +7,23 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.postgres.stamps import Stamp
+    from aegis_cluster.cdc.postgres.stamps import CatalogFingerprint
 
-GONE: Final = "\0"
+DROPPED_PREFIX: Final = "\0"
 """The prefix that marks the name of a dropped column. No name contains this character."""
 
 Name = tuple[str, str]
 """A table's schema and name."""
 
 
-class Basis(NamedTuple):
+class TableVersion(NamedTuple):
     """The version of a table that a feed's rows match. If it changes, the rows may have to be read
     again.
 
     oid: the table's id, which it keeps when it is renamed.
     key: the columns of its key, in order.
-    columns: all columns, by their numbers. A dropped column is None, or `GONE` and its name if the
-        feed's rows may still have it. If the last one is `GONE` alone, rows may have values under
+    columns: all columns, by their numbers. A dropped column is None, or `DROPPED_PREFIX` and its name if the
+        feed's rows may still have it. If the last one is `DROPPED_PREFIX` alone, rows may have values under
         names that are not listed.
     stamp: the versions of its system catalog rows; None in a basis of an earlier release.
     """
@@ -31,11 +31,14 @@ class Basis(NamedTuple):
     oid: int
     key: tuple[str, ...]
     columns: tuple[str | None, ...] = ()
-    stamp: Stamp | None = None
+    stamp: CatalogFingerprint | None = None
 
     def _present(self) -> list[str | None]:
         """Return the current columns, by their numbers; None for dropped ones."""
-        return [None if name is None or name.startswith(GONE) else name for name in self.columns]
+        return [
+            None if name is None or name.startswith(DROPPED_PREFIX) else name
+            for name in self.columns
+        ]
 
     @property
     def named(self) -> list[str]:
@@ -45,28 +48,31 @@ class Basis(NamedTuple):
     @property
     def past(self) -> set[str]:
         """The names of the current columns and of known dropped ones."""
-        return {name.removeprefix(GONE) for name in self.columns if name is not None}
+        return {name.removeprefix(DROPPED_PREFIX) for name in self.columns if name is not None}
 
     @property
     def is_unsure(self) -> bool:
         """Whether rows may have values under names that are not listed."""
-        return self.columns[-1:] == (GONE,)
+        return self.columns[-1:] == (DROPPED_PREFIX,)
 
-    def unsure(self) -> Basis:
+    def unsure(self) -> TableVersion:
         """Return the same basis, marked as unsure."""
-        return self if self.is_unsure else self._replace(columns=(*self.columns, GONE))
+        return self if self.is_unsure else self._replace(columns=(*self.columns, DROPPED_PREFIX))
 
-    def void(self) -> Basis:
+    def void(self) -> TableVersion:
         """Return the same basis with a key that no table has, so that the feed's rows are void."""
-        return self._replace(key=(GONE,))
+        return self._replace(key=(DROPPED_PREFIX,))
 
-    def after(self, have: Basis) -> Basis:
+    def after(self, have: TableVersion) -> TableVersion:
         """Return this basis for rows that were read with an older one."""
-        past = (name if name is None else GONE + name.removeprefix(GONE) for name in have.columns)
+        past = (
+            name if name is None else DROPPED_PREFIX + name.removeprefix(DROPPED_PREFIX)
+            for name in have.columns
+        )
         columns = zip_longest(self.columns, past)
         return self._replace(columns=tuple(now or before for now, before in columns))
 
-    def had(self, columns: Sequence[str], now: Basis) -> bool:
+    def had(self, columns: Sequence[str], now: TableVersion) -> bool:
         """Whether these were the columns at some time between this basis and a later one, if no
         column was renamed meanwhile. Columns get rising numbers. So when a column existed, all
         earlier ones that exist now did too."""
@@ -76,7 +82,7 @@ class Basis(NamedTuple):
             known.pop()
         return [name for name, is_there in known if is_there or name in columns] == [*columns]
 
-    def is_void(self, now: Basis) -> bool:
+    def is_void(self, now: TableVersion) -> bool:
         """Whether the table was created again or has another key, so that the feed's rows are
         void. Another column may have taken the name of one in the key."""
         moved = (
@@ -87,7 +93,7 @@ class Basis(NamedTuple):
         return (self.oid, self.key) != (now.oid, now.key) or any(moved)
 
 
-OUTDATED: Final = Basis(0, ())
+OUTDATED: Final = TableVersion(0, ())
 """The basis of a table that exists and is no longer captured."""
 
 
@@ -99,10 +105,10 @@ class CapturedTable(NamedTuple):
     """
 
     quoted: str
-    basis: Basis
+    basis: TableVersion
     filled: frozenset[str]
 
-    def still_fits(self, have: Basis) -> bool:
+    def still_fits(self, have: TableVersion) -> bool:
         """Whether the feed's rows, which match an older basis, are still right.
 
         The stream does not show that a column was renamed, or added with a value. A new column may

@@ -1,7 +1,7 @@
 """Reads which tables of a PostgreSQL database can be captured, with their columns and keys.
 
-A `Basis` is a table's oid, key and columns. Its stamp has the versions of its system catalog rows,
-which reveal changes that replication does not send (a `Gap`). Heirs are inheritance children.
+A `TableVersion` is a table's oid, key and columns. Its stamp has the versions of its system catalog rows,
+which reveal changes that replication does not send (a `MissedChanges`). Heirs are inheritance children.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.names import Tables, is_table, table_hint
-from aegis_cluster.cdc.postgres.basis import Basis, CapturedTable, Name
-from aegis_cluster.cdc.postgres.description import Sending, described, traces
+from aegis_cluster.cdc.postgres.basis import CapturedTable, Name, TableVersion
+from aegis_cluster.cdc.postgres.description import PublishedColumns, read_catalog, traces
 from aegis_cluster.cdc.postgres.publication import PublishedPart
 from aegis_cluster.cdc.postgres.rows import TableRows
 from aegis_cluster.cdc.postgres.stamps import has_only_newer_rows, read_stamps
-from aegis_cluster.cdc.postgres.types import OWN_TYPES, TypeTable
+from aegis_cluster.cdc.postgres.types import FIRST_USER_OID, TypeTable
 from aegis_cluster.cdc.source import replace_warnings
 from aegis_cluster.errors import SourceError
 from aegis_cluster.schemas.catalog import NOT_CHOSEN, Catalog
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.connection import RunQuery
     from aegis_cluster.cdc.postgres.publication import Publication
-    from aegis_cluster.cdc.postgres.stamps import Gap
+    from aegis_cluster.cdc.postgres.stamps import MissedChanges
     from aegis_cluster.cdc.table_choice import TableChoice
 
 log = logging.getLogger(__name__)
@@ -113,14 +113,14 @@ class Catalogue:
 
     def __init__(
         self,
-        ask: Ask,
+        ask: RunQuery,
         database: str,
         feed: str,
         wanted: TableChoice,
         publication: Publication,
         warnings: dict[str, str],
     ) -> None:
-        self.there: dict[Name, Basis] = {}
+        self.there: dict[Name, TableVersion] = {}
         """All tables of the database, as last read."""
         self.present: set[Name] = set()
         """The tables to capture that exist, even if they cannot be captured."""
@@ -134,7 +134,7 @@ class Catalogue:
         self._warnings = warnings
         self._keyless: set[str] = set()
         # The columns and key that the feed gets of each table, by oid.
-        self._sending: dict[int, Sending] = {}
+        self._sending: dict[int, PublishedColumns] = {}
         self._version = int(ask("SHOW server_version_num")[0][0]) // 10_000
         self._declared: dict[tuple[int, int], str] = {}
         self._types = TypeTable()
@@ -163,16 +163,18 @@ class Catalogue:
             named = tuple(
                 column_name if generated else column for column_name, column, generated in columns
             )
-            self.there[name] = Basis(row.oid, tuple(row.key), named)
+            self.there[name] = TableVersion(row.oid, tuple(row.key), named)
             reason = self._obstacle(row, sent) if self.is_wanted(name) else NOT_CHOSEN
-            self._sending[row.oid] = Sending(sent, tuple(row.key), (reason or "").rstrip("."))
+            self._sending[row.oid] = PublishedColumns(
+                sent, tuple(row.key), (reason or "").rstrip(".")
+            )
             if not self.is_wanted(name):
                 continue
             self.present.add(name)
             if reason is not None:
                 warnings[row.quoted] = f"Table {row.quoted} of {self.database} {reason}"
                 continue
-            basis = Basis(row.oid, tuple(row.key), sent)
+            basis = TableVersion(row.oid, tuple(row.key), sent)
             tables[name] = CapturedTable(row.quoted, basis, frozenset(filter(None, row.filled)))
             if not row.key and row.quoted not in self._keyless:
                 self._keyless.add(row.quoted)
@@ -253,13 +255,13 @@ class Catalogue:
 
     def catalog(self) -> Catalog:
         """Describe the tables of the last `look` for the feed."""
-        return described(self._ask, self._sending)
+        return read_catalog(self._ask, self._sending)
 
     def traces(self) -> object:
         """Return a value that changes whenever partitions or enums do."""
         return traces(self._ask)
 
-    def since(self, before: Mapping[Name, Basis], catalog: Catalog) -> Tables:
+    def since(self, before: Mapping[Name, TableVersion], catalog: Catalog) -> Tables:
         """Return the current tables, compared with earlier ones."""
         names = {basis.oid: name for name, basis in before.items()}
         return Tables(
@@ -303,7 +305,7 @@ class Catalogue:
         """Return the condition in SQL for the rows that the stream has."""
         return self._publication.sent.get(oid, PublishedPart()).rows or "true"
 
-    def gap(self, table: CapturedTable, have: Basis) -> Gap | None:
+    def gap(self, table: CapturedTable, have: TableVersion) -> MissedChanges | None:
         """Return the changes of a table that the stream may have missed since a basis, or None."""
         _, key, columns, stamp = table.basis
         is_rewritten = partial(has_only_newer_rows, self._ask, table.quoted)
@@ -346,8 +348,8 @@ class Catalogue:
 
     def _reader(self, oid: int) -> Callable[[str], Any]:
         """Return the parser of a type. Types that the database defines are looked up once."""
-        # `OWN_TYPES` is the lowest oid of a user-defined type.
-        if oid not in self._known_types and oid >= OWN_TYPES:
+        # `FIRST_USER_OID` is the lowest oid of a user-defined type.
+        if oid not in self._known_types and oid >= FIRST_USER_OID:
             self._known_types.add(oid)
             for base, element, category, kind, name in self._ask(
                 # An array whose elements are not separated by commas stays text.

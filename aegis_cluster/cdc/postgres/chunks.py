@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP
 from aegis_cluster.cdc.names import table_hint
-from aegis_cluster.cdc.postgres.rows import copied
+from aegis_cluster.cdc.postgres.rows import parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import (
     ASKED_MAX,
     DONE,
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.postgres.basis import Name
     from aegis_cluster.cdc.postgres.catalogue import Catalogue
-    from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.connection import RunQuery
     from aegis_cluster.cdc.postgres.output import Output
     from aegis_cluster.cdc.postgres.publication import Publication
     from aegis_cluster.cdc.postgres.snapshot import SnapshotTable
@@ -58,7 +58,7 @@ class Snapshots:
     """Reads the tables one after the other."""
 
     # Runs an SQL statement, and returns its rows.
-    _ask: Ask
+    _ask: RunQuery
     _catalogue: Catalogue
     _publication: Publication
     _output: Output
@@ -351,7 +351,7 @@ class Snapshots:
         moment = self._output.moment()
         changes = []
         for line in lines:
-            values = copied(line)
+            values = parse_copy_line(line)
             key = rows.record_key(values)
             if window is None or not window.is_newer(key):
                 position = self._output.next()

@@ -24,7 +24,7 @@ IDLE_BEATS_MAX: Final = 8
 IDLE_BYTES: Final = 16 * MIB
 
 
-class Confirming:
+class SlotConfirmer:
     """Has one mark on its way at a time."""
 
     def __init__(self, output: Output) -> None:

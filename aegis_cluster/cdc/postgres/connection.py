@@ -11,7 +11,7 @@ from aegis_cluster.databases.postgres import connect as connect
 from aegis_cluster.databases.postgres import library as library
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
-Ask = Callable[..., list[Any]]
+RunQuery = Callable[..., list[Any]]
 """Runs a statement with its values, and returns the result's rows."""
 LOCK_MS: Final = 200
 """The connector's timeout for a lock, in ms. It is short because other sessions wait behind the
@@ -50,13 +50,13 @@ def connect_reader(dsn: str, **more: Any) -> Any:
     if not more:  # a replication connection always does this, and has no such setting
         connection.autocommit = True
         # A pooler may drop the options, and makes up the number of the server's process.
-        ((pid, source),) = ask(connection, _DIRECT)
+        ((pid, source),) = fetch_rows(connection, _DIRECT)
         if pid != connection.get_backend_pid() and source != "client":
             connection.close()
             raise SourceError(POOLED)
     # Servers before 17 do not have this setting.
     setting = "FROM pg_settings WHERE name = 'transaction_timeout'"
-    ask(connection, f"SELECT set_config(name, '0', false) {setting}")
+    fetch_rows(connection, f"SELECT set_config(name, '0', false) {setting}")
     return connection
 
 
@@ -67,16 +67,16 @@ def rows_encoding(connection: Any) -> str:
     return "SQL_ASCII" if is_raw else "UTF8"
 
 
-def ask(connection: Any, sql: str, *values: Any) -> list[Any]:
+def fetch_rows(connection: Any, sql: str, *values: Any) -> list[Any]:
     """Run a statement, and return the result's rows."""
     with connection.cursor() as cursor:
         cursor.execute(sql, values or None)
         return list(cursor.fetchall()) if cursor.description else []
 
 
-def asking(connection: Any) -> Ask:
-    """Return `ask` for one connection."""
-    return partial(ask, connection)
+def query_runner(connection: Any) -> RunQuery:
+    """Return `fetch_rows` for one connection."""
+    return partial(fetch_rows, connection)
 
 
 def lsn_of(text: str) -> int:
@@ -85,7 +85,7 @@ def lsn_of(text: str) -> int:
     return (int(high, 16) << 32) | int(low, 16)
 
 
-def explained(error: Any, slot: str) -> SourceError | SourceUnavailable:
+def translate_error(error: Any, slot: str) -> SourceError | SourceUnavailable:
     """Convert an error of psycopg2 to one that says what happened and what to do."""
     text = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
     code = error.pgcode or ""

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.cdc.postgres.types import OWN_TYPES
+from aegis_cluster.cdc.postgres.types import FIRST_USER_OID
 from aegis_cluster.schemas.catalog import (
     IS_VIEW,
     POSTGRES,
@@ -17,7 +17,7 @@ from aegis_cluster.schemas.catalog import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.connection import RunQuery
 
 _NAMES: Final = (
     "ARRAY(SELECT attname::text FROM unnest({}) WITH ORDINALITY k (attnum, place)"
@@ -42,13 +42,13 @@ SELECT conrelid, confrelid, {_NAMES.format("conkey", "conrelid")},
     {_NAMES.format("confkey", "confrelid")}
 FROM pg_constraint WHERE contype IN ('p', 'f') AND conrelid = ANY (%s::oid[]) ORDER BY oid
 """
-# `OWN_TYPES` is the lowest oid of a user-defined type.
+# `FIRST_USER_OID` is the lowest oid of a user-defined type.
 _TYPES: Final = f"""
 SELECT t.oid, t.typtype, CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.typelem END,
     format_type(t.typbasetype, t.typtypmod),
     ARRAY(SELECT enumlabel::text FROM pg_enum WHERE enumtypid = t.oid ORDER BY enumsortorder)
 FROM pg_type t LEFT JOIN pg_type item ON item.oid = t.typelem
-WHERE t.oid >= {OWN_TYPES} AND (t.typtype IN ('d', 'e') OR item.typtype IN ('d', 'e'))
+WHERE t.oid >= {FIRST_USER_OID} AND (t.typtype IN ('d', 'e') OR item.typtype IN ('d', 'e'))
 """
 """Selects domains, enums and their arrays."""
 _TRACES: Final = """
@@ -58,7 +58,7 @@ FROM (SELECT xmin FROM pg_inherits UNION ALL SELECT xmin FROM pg_enum) written
 _BY_CODE_POINTS: Final = {"C", "POSIX", "C.UTF-8", "C.utf8", "ucs_basic", "pg_c_utf8", None}
 
 
-class Sending(NamedTuple):
+class PublishedColumns(NamedTuple):
     """The columns and key that the feed gets of a table; `obstacle` says why it gets none."""
 
     columns: Sequence[str | None]
@@ -67,12 +67,12 @@ class Sending(NamedTuple):
 
 
 # `ask` runs an SQL statement, and returns its rows.
-def traces(ask: Ask) -> object:
+def traces(ask: RunQuery) -> object:
     """Return a value that changes with partitions and enums, which the stream does not describe."""
     return ask(_TRACES)
 
 
-def described(ask: Ask, sending: Mapping[int, Sending]) -> Catalog:
+def read_catalog(ask: RunQuery, sending: Mapping[int, PublishedColumns]) -> Catalog:
     """Return the catalog.
 
     sending: for the tables that have rows of their own, by id.
@@ -93,7 +93,9 @@ def described(ask: Ask, sending: Mapping[int, Sending]) -> Catalog:
             references[oid].append(Reference(tuple(key_columns), names[other], tuple(targets)))
     tables = []
     for oid, schema, name, kind, parents in relations:
-        _, record_key, obstacle = sending.get(oid, Sending((), (), "" if kind == "p" else IS_VIEW))
+        _, record_key, obstacle = sending.get(
+            oid, PublishedColumns((), (), "" if kind == "p" else IS_VIEW)
+        )
         tables.append(
             CatalogTable(
                 schema, name, tuple(columns[oid]), keys.get(oid, record_key), record_key,
@@ -105,7 +107,7 @@ def described(ask: Ask, sending: Mapping[int, Sending]) -> Catalog:
 
 
 def _columns(
-    ask: Ask, oids: list[int], sending: Mapping[int, Sending]
+    ask: RunQuery, oids: list[int], sending: Mapping[int, PublishedColumns]
 ) -> defaultdict[int, list[Column]]:
     types = {oid: rest for oid, *rest in ask(_TYPES)}
     columns: defaultdict[int, list[Column]] = defaultdict(list)

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster.cdc.postgres.rows import Moment
+from aegis_cluster.cdc.postgres.rows import TransactionFields
 from aegis_cluster.cdc.postgres.snapshot import RequestedTable, SnapshotProgress
 from aegis_cluster.cdc.source import SourceBatch
 
@@ -47,9 +47,9 @@ class Output:
         self.position = (self.position[0], self.position[1] + 1)
         return self.position
 
-    def moment(self) -> Moment:
+    def moment(self) -> TransactionFields:
         """Return the LSN and time for rows that are read between the stream's transactions."""
-        return Moment(self.position[0], time.time_ns() // 1_000_000, None)
+        return TransactionFields(self.position[0], time.time_ns() // 1_000_000, None)
 
     def mark(self, lsn: int = 0, *, more: bool = True) -> int:
         """Write a mark to every partition. Returns its number, which is above the LSN."""

@@ -1,6 +1,6 @@
 """Reads PostgreSQL's tables for a verification, in the same way as a snapshot does.
 
-A table's `basis` has its oid, key and columns. A `Moment` has the LSN and time of a change.
+A table's `basis` has its oid, key and columns. A `TransactionFields` has the LSN and time of a change.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP
 from aegis_cluster.cdc.postgres.catalogue import Catalogue
-from aegis_cluster.cdc.postgres.connection import asking, connect_reader
+from aegis_cluster.cdc.postgres.connection import connect_reader, query_runner
 from aegis_cluster.cdc.postgres.publication import Publication
-from aegis_cluster.cdc.postgres.rows import Moment, copied
+from aegis_cluster.cdc.postgres.rows import TransactionFields, parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import unseen
 from aegis_cluster.cdc.postgres.table_reader import Altered, TableReader, key_of
-from aegis_cluster.cdc.verify.probe import ALTERED, LiveTable, Probe, Unreadable
+from aegis_cluster.cdc.verify.probe import ALTERED, SourceInspector, SourceTable, Unreadable
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import Change
@@ -27,28 +27,28 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.snapshot import SnapshotTable
 
 
-class PostgresProbe(Probe):
+class PostgresInspector(SourceInspector):
     """Read-only access to the captured tables. `opened` gets the connections, to close them."""
 
     def __init__(self, options: Options, opened: contextlib.ExitStack) -> None:
         control, self._reading = (
             opened.enter_context(contextlib.closing(connect_reader(options.dsn))) for _ in range(2)
         )
-        self._ask = asking(control)
+        self._ask = query_runner(control)
         self._catalogue = Catalogue(
             self._ask, options.database, options.feed, options.tables,
             Publication(self._ask, options.slot), {},
         )  # fmt: skip
         self._oids: dict[Name, int] = {}
 
-    # A `LiveTable` describes a table as the database has it now, to compare it with the feed.
-    def tables(self) -> list[LiveTable]:
-        """See `Probe`."""
+    # A `SourceTable` describes a table as the database has it now, to compare it with the feed.
+    def tables(self) -> list[SourceTable]:
+        """See `SourceInspector`."""
         tables = self._catalogue.look()
         self._oids = {name: table.basis.oid for name, table in tables.items()}
         estimates = dict(self._ask("SELECT oid, reltuples::int8 FROM pg_class WHERE reltuples > 0"))
         return [
-            LiveTable(
+            SourceTable(
                 self._catalogue.source(name), tuple(table.basis.named), table.basis.key,
                 estimates.get(table.basis.oid),
             )
@@ -56,25 +56,26 @@ class PostgresProbe(Probe):
         ]  # fmt: skip
 
     def wants(self, source: ChangeSource) -> bool:
-        """See `Probe`."""
+        """See `SourceInspector`."""
         return self._catalogue.is_wanted((source.schema, source.table))
 
-    def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
-        """See `Probe`."""
+    def sees(self, table: SourceTable, given: str, *, insist: bool) -> bool:
+        """See `SourceInspector`."""
         # `given` lists transactions that the feed has. All must be visible to queries.
         return not unseen(self._ask, map(int, given.split()))
 
-    def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
-        """See `Probe`."""
+    def chunks(self, table: SourceTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+        """See `SourceInspector`."""
         reader = TableReader(self._reading, self._ask, self._catalogue, rows_max)
         target = reader.target(self._oids.get(table.name, 0), table.name, None)
         try:
             for lines in (_chunks if target.key else _whole)(reader, target):
                 change = target.rows.change
-                moment = Moment(0, time.time_ns() // 1_000_000, None)
-                # `copied` splits a line of COPY's output into values.
+                moment = TransactionFields(0, time.time_ns() // 1_000_000, None)
+                # `parse_copy_line` splits a line of COPY's output into values.
                 rows = (
-                    change(SNAPSHOT_OP, (0, 0), moment, None, copied(row)) for row in lines or ()
+                    change(SNAPSHOT_OP, (0, 0), moment, None, parse_copy_line(row))
+                    for row in lines or ()
                 )
                 yield None if lines is None else [*rows]
         except Altered:

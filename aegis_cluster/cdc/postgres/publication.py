@@ -1,7 +1,7 @@
 """Manages the publication that a slot reads, and stores the state of its tables there.
 
-The publication is named after the slot. Its comment has each table's `Basis` (its oid, key and
-columns, with a `Stamp` of its system catalog rows' versions), so that the next connector finds what
+The publication is named after the slot. Its comment has each table's `TableVersion` (its oid, key and
+columns, with a `CatalogFingerprint` of its system catalog rows' versions), so that the next connector finds what
 changed while none was running.
 
 An administrator may have created or altered it. Snapshots follow its lists of columns and its row
@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from aegis_cluster.cdc.names import quoted
-from aegis_cluster.cdc.postgres.basis import Basis
+from aegis_cluster.cdc.postgres.basis import TableVersion
 from aegis_cluster.cdc.postgres.connection import LOCK_MS, library
-from aegis_cluster.cdc.postgres.stamps import Stamp
+from aegis_cluster.cdc.postgres.stamps import CatalogFingerprint
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.basis import CapturedTable, Name
-    from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.connection import RunQuery
 
 PUBLISH_MS: Final = 3_000
 """The lock timeout for creating the publication, in ms. The locks block neither readers nor
@@ -76,7 +76,7 @@ class PublishedPart(NamedTuple):
 class Publication:
     """The publication of one slot."""
 
-    def __init__(self, ask: Ask, slot: str) -> None:
+    def __init__(self, ask: RunQuery, slot: str) -> None:
         self.tables: dict[Name, int] = {}
         """The published tables that are not left out, with their ids."""
         self._published: dict[Name, int] = {}
@@ -86,7 +86,7 @@ class Publication:
         """Partitioned tables under whose names it sends the changes of partitions."""
         self.left_out: set[int] = set()
         """The ids of tables that are published although they are not to be captured."""
-        self.saved: dict[Name, Basis] = {}
+        self.saved: dict[Name, TableVersion] = {}
         """The tables in the comment."""
         self.adopted: str | None = None
         """The comment with which a connector has found it; None: a connector has created it."""
@@ -203,17 +203,17 @@ class Publication:
         else:
             self.adopted = text if comments and text != _CREATED else None
         stamps = {
-            (schema, table): msgspec.json.decode(key[0], type=Stamp)
+            (schema, table): msgspec.json.decode(key[0], type=CatalogFingerprint)
             for schema, table, oid, key, _ in rows
             if oid == _STAMPED
         }
         self.saved = {
-            (schema, table): Basis(oid, key, columns, stamps.get((schema, table)))
+            (schema, table): TableVersion(oid, key, columns, stamps.get((schema, table)))
             for schema, table, oid, key, columns in rows
         }
         return is_ours
 
-    def save(self, basis: Mapping[Name, Basis]) -> None:
+    def save(self, basis: Mapping[Name, TableVersion]) -> None:
         """Write the comment."""
         self.saved = dict(basis)
         rows: list[tuple[object, ...]] = []

@@ -18,22 +18,28 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.cdc.consistency import ALL_TABLES, Consistency
-from aegis_cluster.cdc.pace import Pace
+from aegis_cluster.cdc.consistency import ALL_TABLES, ConsistentPoint
+from aegis_cluster.cdc.pace import AdaptiveLinger
 from aegis_cluster.cdc.postgres.catalogue import Catalogue
 from aegis_cluster.cdc.postgres.chunks import Snapshots
-from aegis_cluster.cdc.postgres.confirming import Confirming
+from aegis_cluster.cdc.postgres.confirming import SlotConfirmer
 from aegis_cluster.cdc.postgres.connection import (
     LOCK_MS,
-    asking,
     connect_reader,
     library,
     lsn_of,
+    query_runner,
     rows_encoding,
 )
 from aegis_cluster.cdc.postgres.output import MarkToken, Output
 from aegis_cluster.cdc.postgres.publication import Publication
-from aegis_cluster.cdc.postgres.retention import PostgresLag, RetainedLog, concern, given_up, kept
+from aegis_cluster.cdc.postgres.retention import (
+    PostgresLag,
+    RetainedLog,
+    dropped_slot_message,
+    retained_log,
+    retention_warning,
+)
 from aegis_cluster.cdc.postgres.slot import SlotStream
 from aegis_cluster.cdc.postgres.snapshot import (
     ANNOUNCED,
@@ -59,7 +65,7 @@ from aegis_cluster.host import system
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.names import Tables
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import PartitionResumeState
     from aegis_cluster.cdc.table_choice import TableChoice
 
 WAIT_S: Final = 0.05
@@ -119,7 +125,7 @@ class PostgresReader:
         self._rows_max = rows_max
         self._slot_ms = slot_ms
         self._control = connect_reader(options.dsn)
-        self._ask = asking(self._control)
+        self._ask = query_runner(self._control)
         self._reading: Any = None
         self._slot_stream: SlotStream | None = None
         self._stream = ChangeStream(lambda relation: self._watch.described(relation))
@@ -142,19 +148,19 @@ class PostgresReader:
         self.ask_for = self._snapshots.ask_for
         self.has_asked = self._snapshots.has_asked
         self.progress = self._snapshots.progress
-        self._confirming = Confirming(self._output)
+        self._confirming = SlotConfirmer(self._output)
         self.confirm = self._output.confirm
         self._has_slot = False
         self._wal_end = 0
         # Chooses the linger time from the rate of changes.
-        self._pace = Pace()
+        self._pace = AdaptiveLinger()
         self._failure: SourceUnavailable | None = None
         """The error that ended reading, or None."""
 
     # ---- starting
 
-    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
-    def start(self, points: Sequence[PartitionPoint], *, is_stuck: bool = False) -> None:
+    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
+    def start(self, points: Sequence[PartitionResumeState], *, is_stuck: bool = False) -> None:
         """Continue the stream and snapshots, or begin with a new slot.
 
         is_stuck: the server has refused to send a part of its log.
@@ -217,7 +223,7 @@ class PostgresReader:
         self._snapshots.is_first = progress is None
         output.mark()  # the slot is created once the feed has this mark
 
-    def _has_passed_feed(self, points: Sequence[PartitionPoint], confirmed: int) -> bool:
+    def _has_passed_feed(self, points: Sequence[PartitionResumeState], confirmed: int) -> bool:
         """Whether the slot has given up changes that the feed has lost. Raises `SourceError` then,
         unless all rows may be read again."""
         passed = behind(points, confirmed)
@@ -328,7 +334,7 @@ class PostgresReader:
         snapshots = self._snapshots
         if snapshots.read_whole():
             return
-        if stream.is_between:
+        if stream.is_between_transactions:
             if output.is_settled:
                 snapshots.take_requests()
                 self._watch.look()
@@ -340,7 +346,7 @@ class PostgresReader:
         mark = snapshots.read_torn() if changes else None
         if changes:
             output.position = max(output.position, changes[-1].position)
-        elif stream.is_between:
+        elif stream.is_between_transactions:
             # All changes that were sent have been returned. The rest of the server's log has none
             # for this slot.
             stream.passes(slot.server_lsn)
@@ -362,7 +368,7 @@ class PostgresReader:
         """A mark must follow all that any partition has, and must not hide that one lacks rows."""
         stream = self._stream
         output = self._output
-        if not stream.is_between or self._snapshots.owes_rows:
+        if not stream.is_between_transactions or self._snapshots.owes_rows:
             return False
         is_past = output.is_settled or stream.end_lsn > output.position[0]
         upto = max(stream.end_lsn, self._wal_end)
@@ -383,7 +389,7 @@ class PostgresReader:
             if stream.is_replaying:
                 size += stream.replay(self._rows_max, CHUNK_BYTES - size)
                 continue
-            if stream.is_between and out and self._is_mark_due(slot):
+            if stream.is_between_transactions and out and self._is_mark_due(slot):
                 break
             taken = stream.take_from(slot.read(), self._rows_max, CHUNK_BYTES - size)
             size += taken
@@ -432,7 +438,7 @@ class PostgresReader:
         self._ask("SELECT pg_drop_replication_slot(%s)", self._slot)
 
     def _look_at_slot(self, slot: SlotStream) -> RetainedLog | None:
-        have = kept(self._ask, self._slot)
+        have = retained_log(self._ask, self._slot)
         slot.is_awaited = have is not None and have.is_standby
         return have
 
@@ -442,15 +448,15 @@ class PostgresReader:
         if self._slot_stream is None or have is None:
             return None
         if not have.is_above(keeps_max):
-            return concern(self._slot, have, keeps_max)
+            return retention_warning(self._slot, have, keeps_max)
         self._drop_slot(self._slot_stream)
-        self._failure = SourceUnavailable(given_up(self._slot, have))
+        self._failure = SourceUnavailable(dropped_slot_message(self._slot, have))
         log.warning(str(self._failure))
         return None
 
     def lag(self) -> PostgresLag:
         """See `PostgresSource.lag`."""
-        have = kept(self._ask, self._slot)
+        have = retained_log(self._ask, self._slot)
         now_ms = time.time_ns() // 1_000_000
         since_ms = self._stream.commit_ms or now_ms
         size = 0 if have is None else have.size
@@ -463,12 +469,12 @@ class PostgresReader:
         """See `LogReader.is_busy`."""
         return self._snapshots.is_busy
 
-    def consistency(self) -> Consistency | None:
+    def consistency(self) -> ConsistentPoint | None:
         """Return which tables are incomplete after the last transaction; None if unknown."""
         output = self._output
-        is_open = not self._stream.is_between
+        is_open = not self._stream.is_between_transactions
         if output.progress.stage != DONE:
-            return Consistency(frozenset([ALL_TABLES]), is_open)
+            return ConsistentPoint(frozenset([ALL_TABLES]), is_open)
         if not output.is_settled or any(batch.changes for batch in output.batches):
             return None
         # Check for new partitions and enum members, which the stream does not report.
@@ -476,7 +482,7 @@ class PostgresReader:
         if not is_open and not self._snapshots.is_reading_whole:
             self._watch.make_sure()
         tables = frozenset(".".join(asked.name) for asked in output.progress.asked)
-        return Consistency(tables, is_open) if self._watch.is_sure else None
+        return ConsistentPoint(tables, is_open) if self._watch.is_sure else None
 
     def log_end(self) -> int:
         """See `Database.log_end`. The message makes the server send all that precedes it."""
@@ -488,7 +494,7 @@ class PostgresReader:
         """Reserve `count` positions once all changes up to `end` were returned; else None."""
         stream = self._stream
         output = self._output
-        is_past = stream.end_lsn >= end and stream.is_between and output.is_settled
+        is_past = stream.end_lsn >= end and stream.is_between_transactions and output.is_settled
         if not is_past or output.batches or self.is_busy or not self._watch.look_at:
             return None
         positions = [output.next() for _ in range(count)]

@@ -10,7 +10,13 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Final
 
-from aegis_cluster.cdc.postgres.connection import Ask, asking, connect, explained, library
+from aegis_cluster.cdc.postgres.connection import (
+    RunQuery,
+    connect,
+    library,
+    query_runner,
+    translate_error,
+)
 from aegis_cluster.cdc.postgres.publication import Publication
 from aegis_cluster.cdc.source import Installation
 
@@ -56,7 +62,7 @@ def uninstall_from(dsn: str, slot: str) -> None:
             ask(f"COMMENT ON PUBLICATION {publication.quoted} IS %s", comment or None)
 
 
-def _comment_to_keep(publication: Publication, ask: Ask) -> str | None:
+def _comment_to_keep(publication: Publication, ask: RunQuery) -> str | None:
     """Return the comment of an administrator's publication; None if it is a connector's."""
     publication.load()
     # `adopted` is the comment that the publication had before a connector first used it.
@@ -70,10 +76,10 @@ def _comment_to_keep(publication: Publication, ask: Ask) -> str | None:
 
 
 @contextmanager
-def _session(dsn: str, slot: str) -> Iterator[Ask]:
+def _session(dsn: str, slot: str) -> Iterator[RunQuery]:
     try:
         with closing(connect(dsn)) as connection:
             connection.autocommit = True
-            yield asking(connection)
+            yield query_runner(connection)
     except library().Error as error:
-        raise explained(error, slot) from error
+        raise translate_error(error, slot) from error

@@ -55,7 +55,7 @@ class RetainedLog(NamedTuple):
         return limit is not None and self.size > limit
 
 
-def kept(ask: Callable[..., list[Any]], slot: str) -> RetainedLog | None:
+def retained_log(ask: Callable[..., list[Any]], slot: str) -> RetainedLog | None:
     """Return the log that a slot keeps, or None if there is no such slot or it is lost."""
     rows = ask(
         "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::int8,"
@@ -67,7 +67,7 @@ def kept(ask: Callable[..., list[Any]], slot: str) -> RetainedLog | None:
     return RetainedLog(*rows[0]) if rows else None
 
 
-def concern(slot: str, have: RetainedLog, own_max: int | None) -> str | None:
+def retention_warning(slot: str, have: RetainedLog, own_max: int | None) -> str | None:
     """Return a warning if the slot keeps too much log or delays commits, otherwise None."""
     warnings = [_too_much(slot, have, own_max), _WAITS if have.is_standby else None]
     return " ".join(filter(None, warnings)) or None
@@ -95,7 +95,7 @@ def _too_much(slot: str, have: RetainedLog, own_max: int | None) -> str | None:
     return f"The slot {slot} keeps {_megabytes(have.size)} of the server's log, as {why}; {ends}."
 
 
-def given_up(slot: str, have: RetainedLog) -> str:
+def dropped_slot_message(slot: str, have: RetainedLog) -> str:
     """Return the message about a dropped slot."""
     return (
         f"The slot {slot} kept {_megabytes(have.size)} of the server's log, which is more than"

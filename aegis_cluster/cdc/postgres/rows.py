@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
 
 Position = tuple[int, int]
-Raw = Sequence["bytes | Unchanged | None"]
+TextRow = Sequence["bytes | Unchanged | None"]
 """The values of a row as PostgreSQL's texts."""
 
 
@@ -63,7 +63,7 @@ class _Form:
             (at, writers[index]) for at, index in enumerate(indexes) if writers[index] is not as_is
         ]
 
-    def filled(self, values: Raw) -> bytes | None:
+    def filled(self, values: TextRow) -> bytes | None:
         """Return the row in JSON, or None if a writer cannot write a value."""
         chosen: list[Any] = (
             [*values] if self._is_whole else [values[index] for index in self._indexes]
@@ -150,14 +150,14 @@ class TableRows:
 
     # ---- one row
 
-    def values(self, values: Raw) -> dict[str, Any]:
+    def values(self, values: TextRow) -> dict[str, Any]:
         """Return a row's values in Python, by column."""
         return {
             name: raw if raw is None or isinstance(raw, Unchanged) else read(raw.decode())
             for name, read, raw in zip(self.names, self._readers, values, strict=True)
         }
 
-    def record_key(self, values: Raw) -> bytes | None:
+    def record_key(self, values: TextRow) -> bytes | None:
         """Return the record's key, or None if the table has no key."""
         if not self.key:
             return None
@@ -174,7 +174,7 @@ class TableRows:
         }
         return encode_row_key({name: row[name] for name in self.key})
 
-    def has_same_key(self, old: Raw, new: Raw) -> bool:
+    def has_same_key(self, old: TextRow, new: TextRow) -> bool:
         for index in self._key_indexes:
             if old[index] != new[index]:
                 return self.record_key(old) == self.record_key(new)
@@ -186,9 +186,9 @@ class TableRows:
         self,
         op: str,
         position: Position,
-        moment: Moment,
-        before: Raw | None,
-        after: Raw | None,
+        moment: TransactionFields,
+        before: TextRow | None,
+        after: TextRow | None,
         *,
         key_only: bool = False,
         key: bytes | None = None,
@@ -223,7 +223,7 @@ class TableRows:
     def complete(
         self,
         changes: Sequence[EncodedChange],
-        moments: Sequence[Moment],
+        moments: Sequence[TransactionFields],
         columns: Sequence[list[Any]],
         *,
         key_only: bool,
@@ -270,9 +270,9 @@ class TableRows:
         self,
         op: str,
         position: Position,
-        moment: Moment,
-        before: Raw | None,
-        after: Raw | None,
+        moment: TransactionFields,
+        before: TextRow | None,
+        after: TextRow | None,
         *,
         key_only: bool,
         key: bytes | None,
@@ -288,17 +288,19 @@ class TableRows:
         )  # fmt: skip
         return self._encoded(change, moment, key)
 
-    def truncate(self, position: Position, moment: Moment) -> EncodedChange:
+    def truncate(self, position: Position, moment: TransactionFields) -> EncodedChange:
         """Return a truncate of the table."""
         change = RowChange(
             self.source, "t", position, moment.ts_ms, None, transaction_id=moment.transaction_id
         )
         return self._encoded(change, moment, None)
 
-    def _encoded(self, change: RowChange, moment: Moment, key: bytes | None) -> EncodedChange:
+    def _encoded(
+        self, change: RowChange, moment: TransactionFields, key: bytes | None
+    ) -> EncodedChange:
         value = change.record_value(self.feed, moment.now_ms)
         return EncodedChange(
-            self.source, change.op, change.position, change.ts_ms, key, value, change.is_everywhere
+            self.source, change.op, change.position, change.ts_ms, key, value, change.is_broadcast
         )
 
 
@@ -306,7 +308,7 @@ def _digits(numbers: list[int]) -> list[bytes]:
     return to_json(numbers)[1:-1].split(b",")
 
 
-class Moment:
+class TransactionFields:
     """The common fields of the changes in one transaction, or in one chunk of a snapshot."""
 
     __slots__ = ("lsn", "now_ms", "source", "transaction_id", "ts_ms")
@@ -323,7 +325,7 @@ class Moment:
         )  # fmt: skip
 
 
-def copied(line: bytes) -> list[bytes | None]:
+def parse_copy_line(line: bytes) -> list[bytes | None]:
     """Return the values in a line of COPY's text format."""
     values = line.split(b"\t")
     if b"\\" not in line:

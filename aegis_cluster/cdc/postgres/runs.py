@@ -1,6 +1,6 @@
 """Changes of one kind to one table, whose rows are written together, by column.
 
-An envelope is a change's JSON in Debezium's form. A `Moment` has the LSN, time and id of its
+An envelope is a change's JSON in Debezium's form. A `TransactionFields` has the LSN, time and id of its
 transaction, and `as_last` flags the last change of that transaction.
 """
 
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cdc.envelope import EncodedChange
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.postgres.rows import Moment, Position, Raw, TableRows
+    from aegis_cluster.cdc.postgres.rows import Position, TableRows, TextRow, TransactionFields
 
 UNWRITTEN: Final = b"}"
 """The envelope of a change in a run: only its end, which `as_last` can mark."""
@@ -30,10 +30,10 @@ class ChangeRun:
         self._op = op
         self._key_only = key_only
         self._changes: list[EncodedChange] = []
-        self._moments: list[Moment] = []
+        self._moments: list[TransactionFields] = []
         self._values: list[Any] = []
 
-    def add(self, position: Position, moment: Moment, values: Raw) -> EncodedChange:
+    def add(self, position: Position, moment: TransactionFields, values: TextRow) -> EncodedChange:
         """Add a change to the run, and return it.
 
         values: of one row, or of the old and then the new one; as many for each change.

@@ -31,9 +31,9 @@ from aegis_cluster.errors import SourceError
 from aegis_cluster.limits import FEED_MARK_BYTES_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.connection import RunQuery
     from aegis_cluster.cdc.postgres.rows import TableRows
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import PartitionResumeState
 
 ANNOUNCED: Final = "announced"
 """The slot is about to be created, and nothing was read."""
@@ -83,7 +83,7 @@ class XidSnapshot(NamedTuple):
         return any(xid in running or (xid - xmax) % _XID < _AHEAD_MAX for xid in given)
 
 
-def unseen(ask: Ask, transactions: Iterable[int]) -> str:
+def unseen(ask: RunQuery, transactions: Iterable[int]) -> str:
     """Return those of some committed transactions that readers do not see yet, as a text."""
     seen = XidSnapshot.parse(ask("SELECT pg_current_snapshot()::text")[0][0])
     return " ".join(str(xid) for xid in transactions if not seen.sees(xid))
@@ -188,10 +188,10 @@ class SnapshotProgress:
             raise SourceError("Too many tables wait for their snapshots; ask for fewer at a time.")
         return data
 
-    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
+    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
     @classmethod
     def stored(
-        cls, points: Sequence[PartitionPoint], server: str
+        cls, points: Sequence[PartitionResumeState], server: str
     ) -> tuple[SnapshotProgress | None, frozenset[int]]:
         """Return the progress in the newest mark, or None if there is no mark, and the partitions
         that lack its chunk."""
@@ -211,7 +211,7 @@ class SnapshotProgress:
         return progress, frozenset() if chunk is None else lacking
 
 
-def behind(points: Sequence[PartitionPoint], lsn: int) -> list[PartitionPoint]:
+def behind(points: Sequence[PartitionResumeState], lsn: int) -> list[PartitionResumeState]:
     """Return the partitions that have not allowed their slot to go so far; see `confirming`."""
     numbers = {n: mark[2] for n, mark in marks_of(points, _MARK).items()}
     # Inherited: a release up to 0.3 may have moved the slot, without a mark.

@@ -19,16 +19,21 @@ from aegis_cluster.basics.quantities import parse_size
 from aegis_cluster.cdc.postgres.connection import (
     TIMED_OUT,
     UNDEFINED,
-    asking,
     connect,
-    explained,
     library,
+    query_runner,
+    translate_error,
 )
 from aegis_cluster.cdc.postgres.output import MarkToken
-from aegis_cluster.cdc.postgres.probe import PostgresProbe
+from aegis_cluster.cdc.postgres.probe import PostgresInspector
 from aegis_cluster.cdc.postgres.reader import Options, PostgresReader
 from aegis_cluster.cdc.postgres.removal import installation_in, uninstall_from
-from aegis_cluster.cdc.postgres.retention import PostgresLag, concern, given_up, kept
+from aegis_cluster.cdc.postgres.retention import (
+    PostgresLag,
+    dropped_slot_message,
+    retained_log,
+    retention_warning,
+)
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.databases.address import Address
@@ -36,7 +41,7 @@ from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.source import Installation, PartitionPoint
+    from aegis_cluster.cdc.source import Installation, PartitionResumeState
 
 SLOT_MS: Final = 20_000
 SLOT_MS_MAX: Final = 3_600_000
@@ -102,15 +107,17 @@ class PostgresSource(LogSource[PostgresReader]):
         self._dsn = dsn
         # The database's name in status reports.
         self._place = name_of(Address(dsn, True))
-        self._options = Options(dsn, database, self._name, self._slot, wanted, self._again_if_lost)
+        self._options = Options(
+            dsn, database, self._name, self._slot, wanted, self._resnapshot_if_lost
+        )
         self._tries = 0
         """The number of attempts to create a slot that took too long."""
         self._is_stuck = False
         """Whether the log has changes from a time without the publication. The server fails there
         even if the publication has its name again."""
 
-    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
-    async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
+    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
+    async def open(self, feed: str, points: Sequence[PartitionResumeState], rows_max: int) -> None:
         """See `Source.open`."""
 
         def start() -> None:
@@ -145,23 +152,23 @@ class PostgresSource(LogSource[PostgresReader]):
         psycopg2 = library()
         with contextlib.suppress(psycopg2.Error), contextlib.closing(connect(self._dsn)) as session:
             session.autocommit = True
-            ask = asking(session)
+            ask = query_runner(session)
             # The amount of WAL that the slot retains.
-            have = kept(ask, self._slot)
+            have = retained_log(ask, self._slot)
             if have is None or have.is_read:  # another connector checks it
                 return None
             if not have.is_above(self._keeps_max):
-                return concern(self._slot, have, self._keeps_max)
+                return retention_warning(self._slot, have, self._keeps_max)
             ask("SELECT pg_drop_replication_slot(%s)", self._slot)
-            log.warning(given_up(self._slot, have))
+            log.warning(dropped_slot_message(self._slot, have))
         return None
 
-    def probe(self, opened: contextlib.ExitStack) -> PostgresProbe:
+    def probe(self, opened: contextlib.ExitStack) -> PostgresInspector:
         """Open the database for a verification.
 
         opened: gets what has to be closed.
         """
-        return PostgresProbe(self._options, opened)
+        return PostgresInspector(self._options, opened)
 
     def installation(self) -> Installation:
         """Return the slot and the publication that the capture has in the database."""
@@ -183,7 +190,7 @@ class PostgresSource(LogSource[PostgresReader]):
             if error.pgcode == TIMED_OUT:
                 self._tries += 1
             self._is_stuck |= error.pgcode == UNDEFINED and "publication" in str(error)
-            return explained(error, self._slot)
+            return translate_error(error, self._slot)
         if isinstance(error, UnicodeDecodeError):
             return SourceError(
                 "A key has text that is not UTF-8. Correct it, or exclude its table."

@@ -1,7 +1,7 @@
 """Finds changes of a table's rows that PostgreSQL does not send, by their traces in its catalogue.
 
 A setting that was changed and changed back looks as before. But its row in the catalogue has
-another id, or was written by another transaction (`xmin`). A table's `Stamp` has these numbers, so
+another id, or was written by another transaction (`xmin`). A table's `CatalogFingerprint` has these numbers, so
 it also shows what has happened between two comparisons, or while no connector ran.
 """
 
@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.cdc.postgres.connection import library
-from aegis_cluster.cdc.postgres.types import OWN_TYPES
+from aegis_cluster.cdc.postgres.types import FIRST_USER_OID
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.connection import RunQuery
 
 _BY_SCHEMA: Final = """
     UNION ALL SELECT 's' || s.oid || ':' || d.xmin FROM family, pg_depend d,
@@ -88,7 +88,7 @@ class ColumnStamp(NamedTuple):
         return any(self.parts.get(part, was) != was for part, was in before.parts.items())
 
 
-class Gap(NamedTuple):
+class MissedChanges(NamedTuple):
     """Changes that were not sent.
 
     reason: the end of a sentence about the table.
@@ -100,7 +100,7 @@ class Gap(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Stamp:
+class CatalogFingerprint:
     """The traces in the catalogue of one table.
 
     published: identifies the rows by which it is published; empty: it is not.
@@ -125,11 +125,11 @@ class Stamp:
 
     def gap(
         self,
-        before: Stamp | None,
+        before: CatalogFingerprint | None,
         names: Sequence[str | None],
         key: Collection[str],
         is_rewritten: Callable[[str], bool],
-    ) -> Gap | None:
+    ) -> MissedChanges | None:
         """Return what the stream may have missed since an earlier stamp, or None.
 
         before: None: an earlier release has read the table.
@@ -137,11 +137,15 @@ class Stamp:
         is_rewritten: see `has_only_newer_rows`.
         """
         if before is None:
-            return Gap("was read without its publication's limits") if self.is_narrowed else None
+            return (
+                MissedChanges("was read without its publication's limits")
+                if self.is_narrowed
+                else None
+            )
         if self.published != before.published:
-            return Gap("was out of its publication, or that was altered")
+            return MissedChanges("was out of its publication, or that was altered")
         if None not in (self.key, before.key) and self.key != before.key:
-            return Gap("had no primary key for a while")
+            return MissedChanges("had no primary key for a while")
         columns = zip(names, self.columns, before.columns, strict=False)
         altered = {name: (now, was) for name, now, was in columns if name and now != was}
         changed = {name for name, (now, was) in altered.items() if now.has_other_form(was)}
@@ -152,31 +156,35 @@ class Stamp:
         may_differ = self.file != before.file and (altered or not self.is_listed)
         if may_differ and is_rewritten(before.horizon):
             if not self.is_listed:
-                return Gap("was rewritten, and may have been UNLOGGED")
+                return MissedChanges("was rewritten, and may have been UNLOGGED")
             changed |= {*altered}
         if not changed:
             # Readers that materialize its new parent have skipped its rows.
             is_attached = before.ties is not None and {*(self.ties or ())} - {*before.ties}
-            return Gap("has become a part of another table", False) if is_attached else None
-        return Gap(f"may have other values in {', '.join(sorted(changed))}", bool(changed & {*key}))
+            return (
+                MissedChanges("has become a part of another table", False) if is_attached else None
+            )
+        return MissedChanges(
+            f"may have other values in {', '.join(sorted(changed))}", bool(changed & {*key})
+        )
 
 
 def read_stamps(
-    ask: Ask, publication: str, oids: Collection[int], narrowed: Collection[int], version: int
-) -> dict[int, Stamp]:
+    ask: RunQuery, publication: str, oids: Collection[int], narrowed: Collection[int], version: int
+) -> dict[int, CatalogFingerprint]:
     """Return the stamps of tables, by their ids.
 
     version: the server's, such as 15.
     """
     rows = ask(_STAMPS.format(_BY_SCHEMA if version >= 15 else ""), publication, [*oids])
-    # `OWN_TYPES` is the lowest oid of a user-defined type.
-    own_types = {kind for *_, columns, _ in rows for kind, _ in columns if kind >= OWN_TYPES}
+    # `FIRST_USER_OID` is the lowest oid of a user-defined type.
+    own_types = {kind for *_, columns, _ in rows for kind, _ in columns if kind >= FIRST_USER_OID}
     parts: defaultdict[int, dict[str, str]] = defaultdict(dict)
     if own_types:
         for kind, part, written in ask(_PARTS, [*own_types]):
             parts[kind][part] = written
     return {
-        oid: Stamp(
+        oid: CatalogFingerprint(
             " ".join([writer, *ways, *parents]) if ways else "", is_listed, oid in narrowed, key,
             file, tuple(ColumnStamp(kind, by, parts[kind]) for kind, by in columns), horizon,
             tuple(ties),
@@ -185,8 +193,8 @@ def read_stamps(
     }  # fmt: skip
 
 
-def has_only_newer_rows(ask: Ask, quoted: str, horizon: str) -> bool:
-    """Whether all rows of a table may have been written since a `Stamp.horizon`.
+def has_only_newer_rows(ask: RunQuery, quoted: str, horizon: str) -> bool:
+    """Whether all rows of a table may have been written since a `CatalogFingerprint.horizon`.
 
     `ALTER TABLE` writes each row again if it gives the table a new file. `VACUUM FULL`, `CLUSTER`
     and `SET TABLESPACE` keep the rows' transactions, so one older row shows that it was one of

@@ -4,7 +4,7 @@ The position of a change is the LSN of its transaction's commit, and its place i
 transaction that is *streamed* before its commit is written to a file, which is read once it commits
 and deleted if it rolls back. So a large transaction takes disk space and no memory.
 
-A run collects changes of one kind to one table, to encode them together. A `Moment` has the fields
+A run collects changes of one kind to one table, to encode them together. A `TransactionFields` has the fields
 that a transaction's changes share. `UNCHANGED` is a TOAST value that was not sent.
 """
 
@@ -19,7 +19,7 @@ from typing import IO, TYPE_CHECKING, ClassVar, Final, NoReturn
 import msgspec
 
 from aegis_cluster.cdc.postgres import pgoutput
-from aegis_cluster.cdc.postgres.rows import Moment, TableRows
+from aegis_cluster.cdc.postgres.rows import TableRows, TransactionFields
 from aegis_cluster.cdc.postgres.runs import ChangeRun
 from aegis_cluster.cdc.values import UNCHANGED
 from aegis_cluster.errors import AegisError, PeerViolation
@@ -119,7 +119,7 @@ class ChangeStream:
         self._rows_of = describe
         self._tables: dict[int, TableRows] = {}
         self._begin: _Begin | None = None
-        self._moment = Moment(0, 0, None)
+        self._moment = TransactionFields(0, 0, None)
         self._sequence = self._unpaused = 0
         self._runs: dict[object, ChangeRun] = {}
         """The unwritten changes, by the head of their messages, or by their table if they have
@@ -134,7 +134,7 @@ class ChangeStream:
         self._replay_end = 0
 
     @property
-    def is_between(self) -> bool:
+    def is_between_transactions(self) -> bool:
         """Whether no transaction is partly returned."""
         return self._begin is None
 
@@ -246,7 +246,7 @@ class ChangeStream:
         self._sequence = 0
         self._message = None
         self._begin = begin = _Begin(lsn, pgoutput.EPOCH_MS + time_us // 1000, xid)
-        self._moment = Moment(lsn, begin.time_ms, str(xid))
+        self._moment = TransactionFields(lsn, begin.time_ms, str(xid))
 
     def _commit(self, end_lsn: int) -> None:
         begin = self._begin

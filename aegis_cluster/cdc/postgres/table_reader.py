@@ -12,7 +12,7 @@ from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.catalogue import HIDDEN
 from aegis_cluster.cdc.postgres.connection import library, rows_encoding
-from aegis_cluster.cdc.postgres.rows import copied
+from aegis_cluster.cdc.postgres.rows import parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import SnapshotTable, XidSnapshot
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.errors import SourceError
@@ -20,7 +20,7 @@ from aegis_cluster.errors import SourceError
 if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.basis import Name
     from aegis_cluster.cdc.postgres.catalogue import Catalogue
-    from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.connection import RunQuery
 
 UNSEEN: Final = Backoff(0.02, 0.02)
 """The pause before a chunk is read again, if it did not see a transaction that the feed has."""
@@ -42,7 +42,7 @@ class TableReader:
     ask: runs a statement on another connection, outside of the snapshot.
     """
 
-    def __init__(self, connection: Any, ask: Ask, catalogue: Catalogue, rows_max: int) -> None:
+    def __init__(self, connection: Any, ask: RunQuery, catalogue: Catalogue, rows_max: int) -> None:
         self._connection = connection
         self._ask = ask
         self._catalogue = catalogue
@@ -196,8 +196,8 @@ class TableReader:
 
 def key_of(target: SnapshotTable, line: bytes) -> list[str]:
     """Return the key of a row, as texts."""
-    # `copied` splits a line of COPY's output into values.
-    values = copied(line)
+    # `parse_copy_line` splits a line of COPY's output into values.
+    values = parse_copy_line(line)
     indexes = [target.rows.names.index(column) for column, _ in target.key]
     return [(values[index] or b"").decode() for index in indexes]
 

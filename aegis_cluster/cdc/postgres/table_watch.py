@@ -1,6 +1,6 @@
 """Finds tables that were created, dropped, renamed or altered, and requests new snapshots of them.
 
-The stream has only changes of rows. So the catalogue is compared with each table's `Basis` from
+The stream has only changes of rows. So the catalogue is compared with each table's `TableVersion` from
 time to time, and at the start with the one that the last connector saved.
 
 A basis is the oid, key and columns that the change feed's rows match. It is void if those rows have
@@ -23,7 +23,7 @@ from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.names import Tables
-    from aegis_cluster.cdc.postgres.basis import Basis, CapturedTable, Name
+    from aegis_cluster.cdc.postgres.basis import CapturedTable, Name, TableVersion
     from aegis_cluster.cdc.postgres.catalogue import Catalogue
     from aegis_cluster.cdc.postgres.output import Output
     from aegis_cluster.cdc.postgres.pgoutput import Relation
@@ -48,7 +48,7 @@ class TableWatch:
     _output: Output
     _stream: ChangeStream
     _on_tables: Callable[[Tables], None]
-    basis: dict[Name, Basis] = field(default_factory=dict)
+    basis: dict[Name, TableVersion] = field(default_factory=dict)
     """The version of each table that the feed's rows match."""
     look_at: float = 0.0
     is_sure: bool = False
@@ -84,7 +84,7 @@ class TableWatch:
         self._publish_only(tables)
         self.basis = dict(publication.saved)
 
-    def _report(self, known: Mapping[Name, Basis]) -> dict[Name, CapturedTable]:
+    def _report(self, known: Mapping[Name, TableVersion]) -> dict[Name, CapturedTable]:
         """Read the tables, and notify the connector if they differ from the known ones."""
         catalogue = self._catalogue
         traces = self._catalogue.traces()
@@ -137,7 +137,7 @@ class TableWatch:
         self._publication.keep(tables)
         self._stream.unwanted = (self._stream.unwanted - before) | self._publication.left_out
 
-    def _save(self, basis: Mapping[Name, Basis]) -> None:
+    def _save(self, basis: Mapping[Name, TableVersion]) -> None:
         self._publication.save(
             {
                 name: table if self._covers(name, table, table) else table.unsure()
@@ -145,7 +145,7 @@ class TableWatch:
             }
         )
 
-    def _covers(self, name: Name, have: Basis, now: Basis) -> bool:
+    def _covers(self, name: Name, have: TableVersion, now: TableVersion) -> bool:
         """Whether two bases cover all names and columns of a table in the stream since the last
         comparison."""
         return all(
@@ -196,7 +196,7 @@ class TableWatch:
         if self.basis != (publication.saved if self._unsaved is None else before):
             self._unsaved = output.progress.number
 
-    def _compare(self, name: Name, have: Basis | None, table: CapturedTable | None) -> bool:
+    def _compare(self, name: Name, have: TableVersion | None, table: CapturedTable | None) -> bool:
         """Compare one table with the feed's rows. Returns False if too many tables already wait for
         snapshots."""
         catalogue = self._catalogue

@@ -21,7 +21,7 @@ FORMS: Final = (
     ("bytea_output", "hex"), ("extra_float_digits", "1"), ("client_encoding", "UTF8"),
 )  # fmt: skip
 """Settings that the text forms below need."""
-OWN_TYPES: Final = 16_384
+FIRST_USER_OID: Final = 16_384
 """The lowest id of a type that a database defines."""
 SESSION: Final = " ".join(f"-c {name}={value}" for name, value in FORMS)
 

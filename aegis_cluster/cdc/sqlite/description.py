@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 _OTHERS: Final = {"view": IS_VIEW, "virtual": "is virtual, so it is not captured"}
 
 
-def described(
+def read_catalog(
     connection: sqlite3.Connection, there: Sequence[TableSchema], obstacles: Mapping[str, str]
 ) -> Catalog:
     """Return the catalog.

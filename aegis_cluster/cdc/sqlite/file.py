@@ -29,10 +29,10 @@ from aegis_cluster.errors import SourceError
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import PartitionResumeState
     from aegis_cluster.cdc.table_choice import TableChoice
 
-BUSY_S: Final = 5.0
+BUSY_TIMEOUT_S: Final = 5.0
 """The timeout of a statement that waits for a writer."""
 _TOO_OLD: Final = (3, 37, 0)
 START: Final = "s"
@@ -40,14 +40,16 @@ START: Final = "s"
 GONE: Final = "g"  # the table was dropped
 CANDIDATE: Final = "x"  # a row that OR REPLACE may delete; not a change yet
 # Finds log entries after an id.
-NEWS: Final = f"SELECT 1 FROM {LOG} WHERE id > ? AND op <> '{CANDIDATE}'"
+NEW_ENTRIES_SQL: Final = f"SELECT 1 FROM {LOG} WHERE id > ? AND op <> '{CANDIDATE}'"
 
 
 class CapturedFile:
     """The state that the reader, the triggers and the snapshots of one file share."""
 
-    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
-    def __init__(self, path: Path, choice: TableChoice, points: Sequence[PartitionPoint]) -> None:
+    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
+    def __init__(
+        self, path: Path, choice: TableChoice, points: Sequence[PartitionResumeState]
+    ) -> None:
         if sqlite3.sqlite_version_info < _TOO_OLD:
             raise SourceError(
                 f"SQLite {sqlite3.sqlite_version} is too old to capture changes; 3.37 will do."
@@ -57,7 +59,7 @@ class CapturedFile:
         self.name = path.stem
         self.is_wanted = functools.cache(lambda name: choice.has(self.source(name)))
         self.connection = sqlite3.connect(
-            path, isolation_level=None, timeout=BUSY_S, check_same_thread=False
+            path, isolation_level=None, timeout=BUSY_TIMEOUT_S, check_same_thread=False
         )
         self.connection.text_factory = text_of
         self.schemas: dict[int, TableSchema] = {}

@@ -11,7 +11,7 @@ from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.sqlite.schema import SNAPSHOTS, describe, user_tables
 from aegis_cluster.cdc.sqlite.table_rows import chunks_of, estimate, image_of, text_of
-from aegis_cluster.cdc.verify.probe import LiveTable, Probe, Unreadable
+from aegis_cluster.cdc.verify.probe import SourceInspector, SourceTable, Unreadable
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.table_choice import TableChoice
 
 
-class SQLiteProbe(Probe):
+class SQLiteInspector(SourceInspector):
     """Read-only access to the captured tables. `opened` gets the connection, to close it."""
 
     def __init__(self, path: Path, choice: TableChoice, opened: contextlib.ExitStack) -> None:
@@ -34,9 +34,9 @@ class SQLiteProbe(Probe):
         opened.callback(self._connection.close)
         self._connection.text_factory = text_of
 
-    # A `LiveTable` describes a table as the database has it now, to compare it with the feed.
-    def tables(self) -> list[LiveTable]:
-        """See `Probe`."""
+    # A `SourceTable` describes a table as the database has it now, to compare it with the feed.
+    def tables(self) -> list[SourceTable]:
+        """See `SourceInspector`."""
         connection = self._connection
         tables = []
         # The connector's table of snapshots has a row for each captured table.
@@ -48,19 +48,19 @@ class SQLiteProbe(Probe):
             if name in captured and self._choice.has(source):
                 table = describe(connection, name)
                 key = table.key or (table.rowid or "",)
-                tables.append(LiveTable(source, table.columns, key, estimate(connection, table)))
+                tables.append(SourceTable(source, table.columns, key, estimate(connection, table)))
         return tables
 
     def wants(self, source: ChangeSource) -> bool:
-        """See `Probe`."""
+        """See `SourceInspector`."""
         return self._choice.has(source)
 
-    def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
+    def sees(self, table: SourceTable, given: str, *, insist: bool) -> bool:
         """Whether queries see all captured changes: always, since triggers log them atomically."""
         return True
 
-    def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
-        """See `Probe`."""
+    def chunks(self, table: SourceTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+        """See `SourceInspector`."""
         try:
             described = describe(self._connection, table.source.table)
             for rows in chunks_of(self._connection, described, rows_max):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cdc.names import hint, quoted, without_case
 from aegis_cluster.cdc.source import Installation
-from aegis_cluster.cdc.sqlite.file import BUSY_S
+from aegis_cluster.cdc.sqlite.file import BUSY_TIMEOUT_S
 from aegis_cluster.cdc.sqlite.schema import (
     LOG,
     PREFIX,
@@ -34,7 +34,7 @@ def installation_in(path: Path) -> Installation:
     if not path.is_file():
         return Installation(str(path), kept=f"There is no database at {path}.")
     # `explaining` converts the driver's errors to this package's.
-    with closing(SQLite(str(path), timeout=BUSY_S)) as database, database.explaining():
+    with closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database, database.explaining():
         connection = database.open()
         objects = _objects(connection)
         feeds = []
@@ -46,7 +46,7 @@ def installation_in(path: Path) -> Installation:
 def uninstall_from(path: Path) -> None:
     if not path.is_file():
         return
-    with closing(SQLite(str(path), timeout=BUSY_S)) as database, database.explaining():
+    with closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database, database.explaining():
         connection = database.open()
         with database.transaction():
             objects = _objects(connection)
@@ -115,7 +115,7 @@ def drop_column(path: Path, table: str, column: str) -> None:
     """Drop a column of a table that may be captured. Raises `SourceError`, `SourceUnavailable`."""
     if not path.is_file():
         raise SourceError(f"There is no database at {path}.")
-    with closing(SQLite(str(path), timeout=BUSY_S)) as database, database.explaining():
+    with closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database, database.explaining():
         connection = database.open()
         with database.transaction():
             rows = connection.execute("SELECT name FROM pragma_table_xinfo(?)", (table,))

@@ -58,7 +58,7 @@ def text(value: str) -> str:
     return "'" + value.replace("'", "''") + "'"
 
 
-def holes(values: Iterable[Any], hole: str = "?") -> tuple[list[str], list[Any]]:
+def placeholders_for(values: Iterable[Any], hole: str = "?") -> tuple[list[str], list[Any]]:
     """Return the placeholders for values in a statement, and the values. Text that is not UTF-8,
     which SQLite allows, is passed as bytes."""
     pairs = [(hole, value) if _is_sound(value) else _as_bytes(hole, value) for value in values]

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
-from aegis_cluster.cdc.envelope import SNAPSHOT_OP, Image, RowChange
+from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange, RowImage
 from aegis_cluster.cdc.progress import SnapshotProgress
 from aegis_cluster.cdc.source import (
     CHUNK_ROWS_MAX,
     SourceBatch,
 )
-from aegis_cluster.cdc.sqlite.file import NEWS, CapturedFile
+from aegis_cluster.cdc.sqlite.file import NEW_ENTRIES_SQL, CapturedFile
 from aegis_cluster.cdc.sqlite.schema import (
     SNAPSHOTS,
     TableSchema,
@@ -35,7 +35,7 @@ from aegis_cluster.errors import SourceError
 from aegis_cluster.limits import FEED_MARK_BYTES_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import PartitionResumeState
 
 
 @dataclass(slots=True)
@@ -62,8 +62,8 @@ class ConfirmToken:
     snapshots_done: int = 0
 
 
-# A `PartitionPoint` has the last source position and resume state of a feed's partition.
-def _marks_in(points: Sequence[PartitionPoint]) -> dict[int, list[Any]]:
+# A `PartitionResumeState` has the last source position and resume state of a feed's partition.
+def _marks_in(points: Sequence[PartitionResumeState]) -> dict[int, list[Any]]:
     return {
         partition: msgpack.unpackb(point.mark, unicode_errors="surrogateescape")
         for partition, point in enumerate(points)
@@ -89,7 +89,7 @@ class Snapshots:
         self._lacking: frozenset[int] = frozenset()
         """Partitions that lack the last chunk."""
 
-    def number_after(self, points: Sequence[PartitionPoint]) -> None:
+    def number_after(self, points: Sequence[PartitionResumeState]) -> None:
         """Give new snapshots higher numbers than those in the feed's marks. In a restored file, or
         after a removal, one would otherwise continue behind the last chunk of another."""
         numbers = [mark[0] for mark in _marks_in(points).values() if type(mark[0]) is int]
@@ -98,7 +98,7 @@ class Snapshots:
             self._file.run("DELETE FROM sqlite_sequence WHERE name = ?", SNAPSHOTS)
             self._file.run("INSERT INTO sqlite_sequence VALUES (?, ?)", SNAPSHOTS, max(numbers))
 
-    def resume(self, points: Sequence[PartitionPoint]) -> None:
+    def resume(self, points: Sequence[PartitionResumeState]) -> None:
         """Find the unfinished snapshots in the file, and the last chunk in the feed's marks."""
         rows = self._file.run(
             f"SELECT id, schema FROM {SNAPSHOTS} WHERE NOT done AND started ORDER BY id"
@@ -187,11 +187,11 @@ class Snapshots:
 
     def _is_behind(self) -> bool:
         """Whether tables or rows have changed since the end of the log was read."""
-        # `NEWS` finds log entries after an id; `seen` is the last id that was read.
-        is_changed = self._file.one(f"{NEWS} LIMIT 1", self._file.seen) is not None
+        # `NEW_ENTRIES_SQL` finds log entries after an id; `seen` is the last id that was read.
+        is_changed = self._file.one(f"{NEW_ENTRIES_SQL} LIMIT 1", self._file.seen) is not None
         return is_changed or self._file.pragma("schema_version") != self._file.schema_version
 
-    def _read_change(self, table: TableSchema, row: Image) -> RowChange:
+    def _read_change(self, table: TableSchema, row: RowImage) -> RowChange:
         """Return the change for a row of a snapshot."""
         source = self._file.source(table.name)
         return RowChange(

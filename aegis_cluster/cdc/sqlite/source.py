@@ -30,7 +30,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cdc.consistency import Consistency
+from aegis_cluster.cdc.consistency import ConsistentPoint
 from aegis_cluster.cdc.envelope import RowChange, changes_of_row
 from aegis_cluster.cdc.names import Tables, hint, without_case
 from aegis_cluster.cdc.source import (
@@ -42,8 +42,15 @@ from aegis_cluster.cdc.source import (
 )
 from aegis_cluster.cdc.source_thread import SourceThread
 from aegis_cluster.cdc.sqlite.commits import CommitWatcher
-from aegis_cluster.cdc.sqlite.file import BUSY_S, CANDIDATE, GONE, NEWS, START, CapturedFile
-from aegis_cluster.cdc.sqlite.probe import SQLiteProbe
+from aegis_cluster.cdc.sqlite.file import (
+    BUSY_TIMEOUT_S,
+    CANDIDATE,
+    GONE,
+    NEW_ENTRIES_SQL,
+    START,
+    CapturedFile,
+)
+from aegis_cluster.cdc.sqlite.probe import SQLiteInspector
 from aegis_cluster.cdc.sqlite.removal import installation_in, uninstall_from
 from aegis_cluster.cdc.sqlite.schema import (
     LOG,
@@ -63,7 +70,7 @@ from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.progress import SnapshotProgress
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import PartitionResumeState
 
 POLL_S: Final = 0.02
 """The interval between checks of a database that has changed recently."""
@@ -119,8 +126,8 @@ class SQLiteSource(SourceThread["_Database"]):
         """The time of the start, or of the last batch."""
         self._has_read = self._is_current = False
 
-    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
-    async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
+    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
+    async def open(self, feed: str, points: Sequence[PartitionResumeState], rows_max: int) -> None:
         """See `Source.open`."""
         self._has_read = self._is_current = False
         self._active_at = system.monotonic()
@@ -178,12 +185,12 @@ class SQLiteSource(SourceThread["_Database"]):
         """Return the highest first number of the changes up to an id of the log."""
         return offset
 
-    def probe(self, opened: contextlib.ExitStack) -> SQLiteProbe:
+    def probe(self, opened: contextlib.ExitStack) -> SQLiteInspector:
         """Open the database for a verification.
 
         opened: gets what has to be closed.
         """
-        return SQLiteProbe(self._path, self._choice, opened)
+        return SQLiteInspector(self._path, self._choice, opened)
 
     @property
     def path(self) -> Path:
@@ -202,7 +209,7 @@ class SQLiteSource(SourceThread["_Database"]):
         if isinstance(error, sqlite3.OperationalError):
             if "locked" in str(error) or "busy" in str(error):
                 return SourceUnavailable(
-                    f"{self._path} was locked by another process for {BUSY_S:g} s; trying again."
+                    f"{self._path} was locked by another process for {BUSY_TIMEOUT_S:g} s; trying again."
                 )
             return SourceError(f"SQLite cannot go on with {self._path}: {error}.")
         if isinstance(error, sqlite3.DatabaseError):
@@ -218,7 +225,7 @@ class _Database:
         path: Path,
         choice: TableChoice,
         feed: str,
-        points: Sequence[PartitionPoint],
+        points: Sequence[PartitionResumeState],
         rows_max: int,
         on_tables: Callable[[Tables], None],
         warnings: dict[str, str],
@@ -248,7 +255,7 @@ class _Database:
 
     # ---- starting
 
-    def _prepare(self, feed: str, points: Sequence[PartitionPoint]) -> None:
+    def _prepare(self, feed: str, points: Sequence[PartitionResumeState]) -> None:
         with self._file.transaction():
             for statement in SETUP:
                 self._file.run(statement)
@@ -290,7 +297,7 @@ class _Database:
         has_trimmed = self._file.state("trimmed") is not None
         return self._has_snapshots() and self._file.floor == (0, 0) and has_trimmed
 
-    def _has_passed_feed(self, points: Sequence[PartitionPoint]) -> bool:
+    def _has_passed_feed(self, points: Sequence[PartitionResumeState]) -> bool:
         """Whether the file has given up changes or snapshots that the feed has lost since."""
         had = zip(json.loads(self._file.state(_POSITIONS) or "[]"), points, strict=False)
         has_passed = any(tuple(then) > now.position for then, now in had)
@@ -423,7 +430,7 @@ class _Database:
         positions = [self._file.next_position() for _ in range(count)]
         return BatchBoundary(positions[0] if positions else self._file.floor)
 
-    def consistency(self) -> Consistency | None:
+    def consistency(self) -> ConsistentPoint | None:
         """Return which tables are incomplete after the last transaction; None if unknown."""
         if (
             self._group_end is not None
@@ -431,10 +438,12 @@ class _Database:
         ):
             return None
         # New triggers may have logged a request for a snapshot.
-        # `NEWS` finds log entries after an id.
-        if self._file.one(f"{NEWS} AND op IN ('{START}', '{GONE}') LIMIT 1", self._file.seen):
+        # `NEW_ENTRIES_SQL` finds log entries after an id.
+        if self._file.one(
+            f"{NEW_ENTRIES_SQL} AND op IN ('{START}', '{GONE}') LIMIT 1", self._file.seen
+        ):
             return None
-        return Consistency(frozenset(table.name for _, table in self._snapshots.pending))
+        return ConsistentPoint(frozenset(table.name for _, table in self._snapshots.pending))
 
     # ---- confirmed changes
 
@@ -466,7 +475,7 @@ class _Database:
         except sqlite3.OperationalError:
             pass  # a writer holds the lock, and trimming can wait
         finally:
-            self._file.run(f"PRAGMA busy_timeout = {int(BUSY_S * 1000)}")
+            self._file.run(f"PRAGMA busy_timeout = {int(BUSY_TIMEOUT_S * 1000)}")
             self._file.run(f"PRAGMA synchronous = {durable}")
         self._trim_at = system.monotonic() + TRIM_S
 

@@ -7,10 +7,10 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.cdc.envelope import Image
+from aegis_cluster.cdc.envelope import RowImage
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.source import CHUNK_BYTES
-from aegis_cluster.cdc.sqlite.schema import holes, row_order, rows_sql
+from aegis_cluster.cdc.sqlite.schema import placeholders_for, row_order, rows_sql
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.sqlite.schema import TableSchema
@@ -37,7 +37,7 @@ def rows_between(
     values = []
     for sign, key in ((">", after), ("<=", end)):
         if key is not None:
-            bound, given = holes(key)  # placeholders, and their values
+            bound, given = placeholders_for(key)  # placeholders, and their values
             where.append(f"{order} {sign} ({', '.join(bound)})")
             values += given
     condition = f" WHERE {' AND '.join(where)}" if where else ""
@@ -84,14 +84,14 @@ def estimate(connection: sqlite3.Connection, table: TableSchema) -> int | None:
     return None if highest is None else max(0, int(highest))
 
 
-def image_of(table: TableSchema, columns: Sequence[Any], rowid: int | None) -> Image:
+def image_of(table: TableSchema, columns: Sequence[Any], rowid: int | None) -> RowImage:
     """Return a row with its key."""
     # The log may have more columns than the table, and an old entry may have fewer.
     values = dict(zip(table.columns, columns, strict=False))
     key = {name: values[name] for name in table.key}
     if table.rowid is not None and (not key or None in key.values()):
         key[table.rowid] = rowid
-    return Image(key, values)
+    return RowImage(key, values)
 
 
 def size_of(columns: Sequence[Any]) -> int:

@@ -17,8 +17,8 @@ from aegis_cluster.cdc.names import Tables, hint, quoted, without_case
 from aegis_cluster.cdc.source import (
     replace_warnings,
 )
-from aegis_cluster.cdc.sqlite.description import described
-from aegis_cluster.cdc.sqlite.file import GONE, NEWS, START, CapturedFile
+from aegis_cluster.cdc.sqlite.description import read_catalog
+from aegis_cluster.cdc.sqlite.file import GONE, NEW_ENTRIES_SQL, START, CapturedFile
 from aegis_cluster.cdc.sqlite.schema import (
     LOG,
     ROWIDS,
@@ -106,7 +106,7 @@ class Triggers:
             self._file.set_state(_ORDERED, 1)
         obstacles = {table.name: NOT_CHOSEN for table in there if table.name not in chosen}
         obstacles |= {name: f"cannot be captured: {reason}" for name, reason in left_out.items()}
-        catalog = described(self._file.connection, there, obstacles)
+        catalog = read_catalog(self._file.connection, there, obstacles)
         self._on_tables(reported._replace(catalog=catalog))
         self._file.schema_version = self._file.pragma("schema_version")
 
@@ -246,5 +246,7 @@ class Triggers:
         if self._file.state(_ORDERED) is None:
             return True
         after = max(self._file.seen, self._file.floor[0])
-        # `NEWS` finds log entries after an id.
-        return self._file.one(f"{NEWS} AND schema = ? LIMIT 1", after, schema) is not None
+        # `NEW_ENTRIES_SQL` finds log entries after an id.
+        return (
+            self._file.one(f"{NEW_ENTRIES_SQL} AND schema = ? LIMIT 1", after, schema) is not None
+        )

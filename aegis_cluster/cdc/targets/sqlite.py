@@ -16,7 +16,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
 from aegis_cluster.cdc.names import quoted, without_case
-from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES, describe, holes, unique_constraints
+from aegis_cluster.cdc.sqlite.schema import (
+    ROWID_NAMES,
+    describe,
+    placeholders_for,
+    unique_constraints,
+)
 from aegis_cluster.cdc.sqlite.table_rows import chunks_of, text_of
 from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import JsonText
@@ -280,8 +285,8 @@ class SQLiteTarget(Addressed, Target):
 
     def bound(self, table: str, row: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
         """See `Target`."""
-        # `holes` returns the SQL placeholders and their parameters.
-        return holes([_for_sqlite(value) for value in row.values()], PLACEHOLDER)
+        # `placeholders_for` returns the SQL placeholders and their parameters.
+        return placeholders_for([_for_sqlite(value) for value in row.values()], PLACEHOLDER)
 
     def ask(self, sql: str, *values: Any) -> list[Any]:
         """See `Target`."""

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.cdc.consistency import Consistency
+from aegis_cluster.cdc.consistency import ConsistentPoint
 from aegis_cluster.cdc.envelope import EncodedChange
 from aegis_cluster.cdc.source import BatchBoundary, SourceBatch
 from aegis_cluster.errors import SourceUnavailable
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.column_filter import Tracker
+    from aegis_cluster.cdc.column_filter import ColumnFilter
     from aegis_cluster.cdc.envelope import Change
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.schemas.catalog import Catalog
@@ -83,7 +83,7 @@ class Checkpoints:
     _source: Any
     _feed: str
     # Filters and masks columns.
-    tracker: Tracker
+    tracker: ColumnFilter
     _requests: list[_Request] = field(default_factory=list)
     _watches: list[Watch] = field(default_factory=list)
     _more: bool = True
@@ -134,7 +134,7 @@ class Checkpoints:
         if hasattr(self._source, "consistency"):
             point = await self._source.consistency()
         else:  # a source of the application's own
-            point = None if self._source.progress() else Consistency(frozenset(), batch.more)
+            point = None if self._source.progress() else ConsistentPoint(frozenset(), batch.more)
         return replace(batch, consistency=point and point.within(batch.changes))
 
     async def _read(self) -> SourceBatch:
@@ -173,7 +173,7 @@ class Checkpoints:
                 if (change.source.schema, change.source.table) != watch.table:
                     continue
                 # A change of the whole table, such as a truncate.
-                if change.is_everywhere:
+                if change.is_broadcast:
                     watch.unchanged.clear()
                 else:
                     watch.unchanged.discard(change.record_key)

@@ -23,7 +23,13 @@ from aegis_cluster.cdc.verify import spill
 from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint, feed_ends
 from aegis_cluster.cdc.verify.feed_rows import FeedRows
 from aegis_cluster.cdc.verify.mirror_rows import MirrorRows
-from aegis_cluster.cdc.verify.probe import ALTERED, LiveTables, ProbeThread, Unreadable, chunk_rows
+from aegis_cluster.cdc.verify.probe import (
+    ALTERED,
+    InspectorThread,
+    SourceTables,
+    Unreadable,
+    chunk_rows,
+)
 from aegis_cluster.cdc.verify.report import (
     TableComparison,
     VerifyProgress,
@@ -36,14 +42,14 @@ from aegis_cluster.client.user_functions import as_nothing, call
 from aegis_cluster.host import system
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.column_filter import Tracker
+    from aegis_cluster.cdc.column_filter import ColumnFilter
     from aegis_cluster.cdc.envelope import Change
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.targets.target import Target
     from aegis_cluster.cdc.verify.config import VerifyConfig
     from aegis_cluster.cdc.verify.feed_rows import Record
     from aegis_cluster.cdc.verify.requests import ConnectorLink
-    from aegis_cluster.cdc.verify.spill import Compared
+    from aegis_cluster.cdc.verify.spill import ComparedTable
     from aegis_cluster.engine import StreamingEngine
 
 POLL_RECORDS: Final = 1_000
@@ -61,7 +67,7 @@ class Comparison:
         self,
         engine: StreamingEngine,
         source: Source,
-        tracker: Tracker,
+        tracker: ColumnFilter,
         link: ConnectorLink,
         config: VerifyConfig,
         on_progress: Callable[[VerifyProgress], object],
@@ -73,8 +79,8 @@ class Comparison:
         self.link = link
         self.config = config
         self._on_progress = on_progress
-        self.live = LiveTables(source, config.rows_per_second)
-        self.worker = ProbeThread(source.name, spill.explained)
+        self.live = SourceTables(source, config.rows_per_second)
+        self.worker = InspectorThread(source.name, spill.translate_error)
         """The thread that uses the temporary file and the mirrors."""
         self.feed_rows: FeedRows
         self.mirrors: list[MirrorRows] = []
@@ -83,9 +89,9 @@ class Comparison:
         self._unanswered: str | None = None
         """Why a checkpoint is missing. No difference is certain then."""
 
-    # `Compared` is a table under comparison. Its `live` is the definition in the database.
+    # `ComparedTable` is a table under comparison. Its `live` is the definition in the database.
     async def open(
-        self, tables: Sequence[Compared], targets: Sequence[tuple[Target, Sequence[str]]]
+        self, tables: Sequence[ComparedTable], targets: Sequence[tuple[Target, Sequence[str]]]
     ) -> None:
         """Open the temporary file and the mirrors. Closing `worker` closes them."""
         offsets = await self._engine.offsets(self.feed)
@@ -122,7 +128,7 @@ class Comparison:
         return VerifyCheckpoint(await self.feed_ends())
 
     async def compare(
-        self, tables: Sequence[Compared], start: VerifyCheckpoint
+        self, tables: Sequence[ComparedTable], start: VerifyCheckpoint
     ) -> dict[int, list[TableComparison]]:
         """Return the results of each table by its number, that of the feed first."""
         results, again = await self._round(tables, start, is_last=False)
@@ -131,8 +137,8 @@ class Comparison:
         return results
 
     async def _round(
-        self, tables: Sequence[Compared], start: VerifyCheckpoint, *, is_last: bool
-    ) -> tuple[dict[int, list[TableComparison]], list[Compared]]:
+        self, tables: Sequence[ComparedTable], start: VerifyCheckpoint, *, is_last: bool
+    ) -> tuple[dict[int, list[TableComparison]], list[ComparedTable]]:
         """Read tables between two checkpoints. Also returns those that need another round."""
         run = self.worker.run
         feed_rows = self.feed_rows
@@ -197,7 +203,7 @@ class Comparison:
                         await self.worker.run(mirror.apply, records)
                 await self.report(VerifyProgress("reading the feed", done, total))
 
-    async def _read(self, table: Compared, start: VerifyCheckpoint) -> list[TableComparison]:
+    async def _read(self, table: ComparedTable, start: VerifyCheckpoint) -> list[TableComparison]:
         """Read a table and its mirrors. A result has a reason if its rows were not compared."""
         run = self.worker.run
         name = table.live.source.full_name
@@ -226,7 +232,7 @@ class Comparison:
         return [replace(result, rows=done) for result in results]
 
     def _add(
-        self, table: Compared, chunk: Sequence[Change], copies: Sequence[FeedRows | MirrorRows]
+        self, table: ComparedTable, chunk: Sequence[Change], copies: Sequence[FeedRows | MirrorRows]
     ) -> None:
         records: list[Record] = []
         for change in self._tracker.tracked(SourceBatch(chunk)).changes:
@@ -238,7 +244,7 @@ class Comparison:
         for copy in copies:
             copy.add(table, records)
 
-    async def _read_mirror(self, mirror: MirrorRows, table: Compared, total: int) -> None:
+    async def _read_mirror(self, mirror: MirrorRows, table: ComparedTable, total: int) -> None:
         rate = self.config.rows_per_second
         done = 0
         step = f"reading {table.live.source.full_name} in {mirror.name}"
@@ -247,7 +253,7 @@ class Comparison:
             await self.report(VerifyProgress(step, done, total))
 
     async def _await_mirror(
-        self, mirror: MirrorRows, table: Compared, start: VerifyCheckpoint
+        self, mirror: MirrorRows, table: ComparedTable, start: VerifyCheckpoint
     ) -> TableComparison | None:
         """Wait until a mirror has passed a checkpoint. Returns None if it does not copy the
         table."""
@@ -274,7 +280,11 @@ class Comparison:
         return None
 
     def _judge(
-        self, table: Compared, results: list[TableComparison], doubt: str | None, unsure: str | None
+        self,
+        table: ComparedTable,
+        results: list[TableComparison],
+        doubt: str | None,
+        unsure: str | None,
     ) -> bool:
         """Complete the results of a table; see `judge`. Returns whether another round would know
         more."""

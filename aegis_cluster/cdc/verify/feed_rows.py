@@ -19,7 +19,12 @@ import msgspec
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.values import PLACEHOLDER
 from aegis_cluster.cdc.verify.report import CHANGED, EXTRA, MISSING, UNSETTLED
-from aegis_cluster.cdc.verify.spill import Compared, Suspect, differing, shortened
+from aegis_cluster.cdc.verify.spill import (
+    ComparedTable,
+    DifferingRow,
+    differing_columns,
+    digest_long_values,
+)
 
 if TYPE_CHECKING:
     import sqlite3
@@ -68,9 +73,9 @@ class FeedRows:
     cut: the partitions whose first records were removed.
     """
 
-    # `Compared` is a table under comparison. Its `live` is the definition in the database.
+    # `ComparedTable` is a table under comparison. Its `live` is the definition in the database.
     def __init__(
-        self, spill: sqlite3.Connection, tables: Iterable[Compared], cut: Iterable[int]
+        self, spill: sqlite3.Connection, tables: Iterable[ComparedTable], cut: Iterable[int]
     ) -> None:
         self._spill = spill
         self._tables = {table.live.name: table for table in tables}
@@ -121,7 +126,7 @@ class FeedRows:
         """The tables that are not compared, and whose last change is not a truncate."""
         return {ChangeSource(*other) for (other, _), has_rows in self._others.items() if has_rows}
 
-    def _state_after(self, table: Compared, key: str, envelope: Envelope) -> bytes | None:
+    def _state_after(self, table: ComparedTable, key: str, envelope: Envelope) -> bytes | None:
         after = envelope["after"]
         source = envelope["source"]
         if after is None:
@@ -140,7 +145,7 @@ class FeedRows:
         kept = {name: old[name] for name in old if tags.get(name) == "unchanged"}
         return _row(table, after | kept)
 
-    def _state(self, table: Compared, key: str) -> bytes | None:
+    def _state(self, table: ComparedTable, key: str) -> bytes | None:
         self._flush()
         select = "SELECT state FROM feed WHERE tbl = ? AND key = ?"
         states: tuple[bytes] | None = self._spill.execute(select, (table.number, key)).fetchone()
@@ -158,7 +163,7 @@ class FeedRows:
 
     # ---- one table
 
-    def begin(self, table: Compared) -> None:
+    def begin(self, table: ComparedTable) -> None:
         """Begin to compare a table. The suspects of the last time are remembered."""
         for statement in (
             "DELETE FROM earlier WHERE tbl = ?",
@@ -168,7 +173,7 @@ class FeedRows:
             self._spill.execute(statement, (table.number,))
         self._spill.execute("DELETE FROM live")
 
-    def add(self, table: Compared, rows: Sequence[Record]) -> None:
+    def add(self, table: ComparedTable, rows: Sequence[Record]) -> None:
         """Add rows that were read from the table."""
         if table.live.key:  # a row that has moved may be read twice
             self._spill.executemany(
@@ -181,7 +186,7 @@ class FeedRows:
                 [(table.number, _row(table, row["after"])) for _, _, row in rows],
             )
 
-    def end(self, table: Compared) -> None:
+    def end(self, table: ComparedTable) -> None:
         """Find the suspects of a table whose rows were all added."""
         self._spill.execute(_SUSPECTS, (table.number,))
 
@@ -191,7 +196,7 @@ class FeedRows:
             off = f"DROP TRIGGER on_{event}"
             self._spill.execute(_TRIGGER.format(event, *names) if is_on else off)
 
-    def has_suspects(self, table: Compared, *, touched: bool) -> bool:
+    def has_suspects(self, table: ComparedTable, *, touched: bool) -> bool:
         """Whether a table has suspects.
 
         touched: only those that the feed has changed since.
@@ -199,7 +204,7 @@ class FeedRows:
         select = "SELECT 1 FROM suspects WHERE tbl = ? AND is_touched >= ? LIMIT 1"
         return self._spill.execute(select, (table.number, touched)).fetchone() is not None
 
-    def suspects(self, table: Compared) -> Iterator[Suspect]:
+    def suspects(self, table: ComparedTable) -> Iterator[DifferingRow]:
         """Yield the rows that differ. The feed's change may have mended a row, so a changed one
         counts only if it was a suspect the last time, too."""
         is_cut = bool(self._cut[table.number])
@@ -212,29 +217,29 @@ class FeedRows:
                 more = (live or 0) - (had or 0)
                 kind = EXTRA if more < 0 else UNSETTLED if is_cut else MISSING
                 shown = dict(zip(table.columns, json.loads(key), strict=True))
-                yield Suspect(kind, shown, (), None, rows=abs(more))
+                yield DifferingRow(kind, shown, (), None, rows=abs(more))
             elif live is None or had is None:
                 kind = EXTRA if live is None else UNSETTLED if is_cut and not is_known else MISSING
-                yield Suspect(kind, json.loads(key), (), key, typed)
+                yield DifferingRow(kind, json.loads(key), (), key, typed)
             else:
                 ours = json.loads(live)
                 theirs = json.loads(had)
-                columns = differing(table.columns, ours, theirs)
+                columns = differing_columns(table.columns, ours, theirs)
                 is_lost = is_cut and {*columns} <= _unsent(table, theirs)
-                yield Suspect(
+                yield DifferingRow(
                     UNSETTLED if is_lost else CHANGED, json.loads(key), columns, key, typed
                 )
 
 
-def _unsent(table: Compared, row: list[Any]) -> set[str]:
+def _unsent(table: ComparedTable, row: list[Any]) -> set[str]:
     return {name for name, value in zip(table.columns, row, strict=True) if value == PLACEHOLDER}
 
 
-def _row(table: Compared, row: Mapping[str, Any]) -> bytes:
+def _row(table: ComparedTable, row: Mapping[str, Any]) -> bytes:
     """Return the values of the table's current columns. A row that is older than a column has NULL
     there, as in every copy."""
-    # `shortened` replaces long values with digests.
-    return _json(shortened(map(row.get, table.columns)))
+    # `digest_long_values` replaces long values with digests.
+    return _json(digest_long_values(map(row.get, table.columns)))
 
 
 def _typed(key: str, envelope: Envelope) -> str | None:

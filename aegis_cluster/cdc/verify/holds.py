@@ -32,7 +32,7 @@ HOLD_S: Final = 15.0
 """The longest time for which a feed is held."""
 
 
-class Cutoff(NamedTuple):
+class SnapshotPosition(NamedTuple):
     """The place of a snapshot in its database's log.
 
     snapshot: PostgreSQL's `pg_current_snapshot()`.
@@ -59,7 +59,7 @@ class HoldReport(NamedTuple):
 class _FeedHold:
     name: str
     until: float
-    cutoff: Cutoff | None = None
+    cutoff: SnapshotPosition | None = None
     is_ended: bool = False
     is_exact: bool = True
     is_quiet: bool = True
@@ -92,7 +92,7 @@ class Holds:
             await _wait(self._free, hold.until)
         self._hold = _FeedHold(name, system.monotonic() + HOLD_S)
 
-    async def advance(self, name: str, cutoff: Cutoff) -> None:
+    async def advance(self, name: str, cutoff: SnapshotPosition) -> None:
         """Send all that a snapshot has, and nothing else. Raises `SourceError` if the hold is
         over."""
         hold = self._named(name)
@@ -178,7 +178,7 @@ class Holds:
         hold.is_exact &= is_whole
         return later.index(True) if is_whole else 0
 
-    def _are_later(self, changes: Sequence[Change], cutoff: Cutoff) -> list[bool]:
+    def _are_later(self, changes: Sequence[Change], cutoff: SnapshotPosition) -> list[bool]:
         """Return for each change whether a snapshot lacks it."""
         if not cutoff.snapshot:
             last = self._source.last_position(cutoff.file, cutoff.offset)

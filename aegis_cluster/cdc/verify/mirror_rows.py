@@ -16,19 +16,19 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from aegis_cluster.cdc.envelope import encode_row_key, event_from
-from aegis_cluster.cdc.events import halves
+from aegis_cluster.cdc.events import before_and_after
 from aegis_cluster.cdc.mirror.owners import other_owner
 from aegis_cluster.cdc.names import is_table, quoted
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.cdc.verify.report import CHANGED, EXTRA, FEED, MISSING
-from aegis_cluster.cdc.verify.spill import Suspect, differing, shortened
+from aegis_cluster.cdc.verify.spill import DifferingRow, differing_columns, digest_long_values
 
 if TYPE_CHECKING:
     import sqlite3
 
     from aegis_cluster.cdc.targets.target import Target
     from aegis_cluster.cdc.verify.feed_rows import Record
-    from aegis_cluster.cdc.verify.spill import Compared
+    from aegis_cluster.cdc.verify.spill import ComparedTable
 
 
 class MirrorRows:
@@ -49,8 +49,8 @@ class MirrorRows:
     ) -> None:
         self.name = f"./{FEED}" if target.name == FEED else target.name
         self.target = target
-        # `Compared` is a table under comparison. Its `live` is the definition in the database.
-        self.tables: dict[tuple[str, str], Compared] = {}
+        # `ComparedTable` is a table under comparison. Its `live` is the definition in the database.
+        self.tables: dict[tuple[str, str], ComparedTable] = {}
         """The tables that are being compared."""
         self.emptied: set[int] = set()
         """The tables that the feed has truncated meanwhile."""
@@ -71,7 +71,7 @@ class MirrorRows:
             f"CREATE TABLE {self._moved} (tbl, key, PRIMARY KEY (tbl, key)) WITHOUT ROWID"
         )
 
-    def offsets(self, table: Compared) -> dict[int, int] | None:
+    def offsets(self, table: ComparedTable) -> dict[int, int] | None:
         """Return the next offset that is applied to a table, by partition. None: the target has
         only other tables of the feed. The caller has a transaction."""
         if not is_table(table.live.source, self._copied):
@@ -89,7 +89,7 @@ class MirrorRows:
 
     # ---- one table
 
-    def begin(self, table: Compared) -> None:
+    def begin(self, table: ComparedTable) -> None:
         """Begin to compare a table."""
         self.tables[table.live.name] = table
         self.emptied.discard(table.number)
@@ -99,12 +99,12 @@ class MirrorRows:
         for name in (self._wrong, self._moved):
             self._spill.execute(f"DELETE FROM {name} WHERE tbl = ?", (table.number,))
 
-    def add(self, table: Compared, records: Sequence[Record]) -> None:
+    def add(self, table: ComparedTable, records: Sequence[Record]) -> None:
         """Add rows that were read from the table."""
         rows = self._stored(table, [row for record in records for row in _rows_in(record)])
         self._count(table, rows, 1, [key for _, key, _ in records])
 
-    def read(self, table: Compared, rows_max: int) -> Generator[Sequence[Any] | None]:
+    def read(self, table: ComparedTable, rows_max: int) -> Generator[Sequence[Any] | None]:
         """Add the mirror's rows, and yield them in chunks."""
         present = self._present[table.number]
         with self.target.reading():
@@ -117,7 +117,7 @@ class MirrorRows:
                     self._count(table, rows, -1, [None] * len(rows))
                     yield chunk
 
-    def end(self, table: Compared) -> None:
+    def end(self, table: ComparedTable) -> None:
         """Find the rows that differ, once all were added."""
         self._spill.execute(
             f"INSERT INTO {self._wrong} SELECT ?, key, max(iif(n > 0, row, NULL)),"
@@ -127,7 +127,9 @@ class MirrorRows:
             (table.number,),
         )
 
-    def _stored(self, table: Compared, rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    def _stored(
+        self, table: ComparedTable, rows: Sequence[Mapping[str, Any]]
+    ) -> list[dict[str, Any]]:
         """Return rows as the target would have them. Values of columns that it lacks stay."""
         present = self._present[table.number]
         lacking = [name for name in _names(table) if name not in present]
@@ -143,13 +145,17 @@ class MirrorRows:
         ]
 
     def _count(
-        self, table: Compared, rows: Iterable[Mapping[str, Any]], sign: int, keys: Iterable[Any]
+        self,
+        table: ComparedTable,
+        rows: Iterable[Mapping[str, Any]],
+        sign: int,
+        keys: Iterable[Any],
     ) -> None:
-        # `shortened` replaces long values with digests.
+        # `digest_long_values` replaces long values with digests.
         self._spill.executemany(
             f"INSERT INTO {self._rows} VALUES (?, ?, {sign}, ?)",
             [
-                (_key(table, row), _packed(shortened(map(row.get, table.columns))), key)
+                (_key(table, row), _packed(digest_long_values(map(row.get, table.columns))), key)
                 for row, key in zip(rows, keys, strict=True)
             ],
         )
@@ -174,29 +180,31 @@ class MirrorRows:
                 [(table.number, _key(table, row)) for row in self._stored(table, changed)],
             )
 
-    def _differing(self, table: Compared, condition: str = "") -> sqlite3.Cursor:
+    def _differing(self, table: ComparedTable, condition: str = "") -> sqlite3.Cursor:
         return self._spill.execute(
             f"SELECT key, live, had, more, less, record_key FROM {self._wrong} WHERE tbl = ? AND"
             f" (tbl, key) NOT IN {self._moved}{condition}",
             (table.number,),
         )
 
-    def suspects(self, table: Compared) -> Iterator[Suspect]:
+    def suspects(self, table: ComparedTable) -> Iterator[DifferingRow]:
         """Yield the rows that differ."""
         for key, live, had, more, less, record_key in self._differing(table):
             shown = dict(zip(table.live.key or table.columns, _unpacked(key), strict=True))
             shown = json.loads(record_key or encode_row_key(shown))
             if live and had:
-                columns = differing(table.columns, _unpacked(live), _unpacked(had))
-                yield Suspect(CHANGED, shown, columns, record_key)
+                columns = differing_columns(table.columns, _unpacked(live), _unpacked(had))
+                yield DifferingRow(CHANGED, shown, columns, record_key)
             else:
-                yield Suspect(MISSING if live else EXTRA, shown, (), record_key, rows=more or less)
+                yield DifferingRow(
+                    MISSING if live else EXTRA, shown, (), record_key, rows=more or less
+                )
 
-    def has_extra(self, table: Compared) -> bool:
+    def has_extra(self, table: ComparedTable) -> bool:
         """Whether there are rows that only the mirror has."""
         return self._differing(table, " AND live IS NULL LIMIT 1").fetchone() is not None
 
-    def delete_extra(self, table: Compared, target: Target) -> None:
+    def delete_extra(self, table: ComparedTable, target: Target) -> None:
         """Delete the rows that only the mirror has.
 
         target: a clone in its transaction. All changes that it has were noted.
@@ -221,7 +229,7 @@ class MirrorRows:
             target.write(f"DELETE FROM {target.named(name)} WHERE {' AND '.join(where)}", bound)
 
 
-def _names(table: Compared) -> list[str]:
+def _names(table: ComparedTable) -> list[str]:
     return [*dict.fromkeys((*table.live.key, *table.columns))]
 
 
@@ -229,17 +237,17 @@ def _rows_in(record: Record) -> Iterator[Mapping[str, Any]]:
     """Yield the old and the new row of a change, each with its key."""
     _, key, envelope = record
     change = event_from(envelope, None if key is None else key.encode(), json_as_text=True)
-    return ({**row, **(change.key or {})} for row in halves(change) if row is not None)
+    return ({**row, **(change.key or {})} for row in before_and_after(change) if row is not None)
 
 
 def _plain(value: Any) -> Any:
     return value if isinstance(value, (str, bytes, float)) else str(value)
 
 
-def _key(table: Compared, row: Mapping[str, Any]) -> bytes:
+def _key(table: ComparedTable, row: Mapping[str, Any]) -> bytes:
     if table.live.key:
         return _packed([row.get(name) for name in table.live.key])
-    return _packed(shortened(map(row.get, table.columns)))
+    return _packed(digest_long_values(map(row.get, table.columns)))
 
 
 def _packed(values: list[Any]) -> bytes:

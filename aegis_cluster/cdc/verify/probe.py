@@ -25,7 +25,7 @@ ALTERED: Final = "The table was altered while it was compared; verify it again."
 _AGAIN: Final = Backoff(0.05, 5.0)
 
 
-class LiveTable(NamedTuple):
+class SourceTable(NamedTuple):
     """A captured table.
 
     key: its key's columns; empty: its changes have no key.
@@ -47,29 +47,29 @@ class Unreadable(Exception):
     """A table cannot be read to its end. The argument says why."""
 
 
-class Probe(Protocol):
+class SourceInspector(Protocol):
     """An open database, which is only read. One thread uses it."""
 
-    def tables(self) -> list[LiveTable]:
+    def tables(self) -> list[SourceTable]:
         """Return the captured tables as they are now."""
 
     def wants(self, source: ChangeSource) -> bool:
         """Whether a table of this name is to be captured, if it exists."""
 
     # `given` describes the transactions that the change feed had when it had caught up.
-    def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
+    def sees(self, table: SourceTable, given: str, *, insist: bool) -> bool:
         """Whether readers of a table see all transactions that the feed had at a checkpoint: a
         server writes a commit to its log before others see it.
 
         insist: take a short lock if nothing else shows that.
         """
 
-    def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+    def chunks(self, table: SourceTable, rows_max: int) -> Generator[Sequence[Change] | None]:
         """Yield all rows as a snapshot has them, without positions; None while the table is locked.
         A table without a key is read as of one moment. Raises `Unreadable`."""
 
 
-class ProbeThread:
+class InspectorThread:
     """A thread for calls that block, and the things that it has opened.
 
     explained: returns the error to raise in the place of a driver's, or None.
@@ -129,7 +129,7 @@ def chunk_rows(rows_per_second: int) -> int:
     return max(1, min(CHUNK_ROWS_MAX, rows_per_second // 5))
 
 
-class LiveTables:
+class SourceTables:
     """A source's probe for an event loop; an async context manager."""
 
     def __init__(self, source: Any, rows_per_second: int) -> None:
@@ -137,10 +137,10 @@ class LiveTables:
             raise Misuse(f"A {type(source).__name__} cannot be verified.")
         self._source = source
         self._rate = rows_per_second
-        self._worker = ProbeThread(source.name, source._explained)
-        self._probe: Probe
+        self._worker = InspectorThread(source.name, source._explained)
+        self._probe: SourceInspector
 
-    async def __aenter__(self) -> LiveTables:
+    async def __aenter__(self) -> SourceTables:
         """Connect. Raises `SourceError`, `SourceUnavailable`."""
 
         def connect() -> None:
@@ -156,16 +156,16 @@ class LiveTables:
     async def __aexit__(self, *_: object) -> None:
         await self._worker.aclose()
 
-    async def tables(self) -> list[LiveTable]:
-        """See `Probe.tables`."""
+    async def tables(self) -> list[SourceTable]:
+        """See `SourceInspector.tables`."""
         return await self._worker.run(self._probe.tables)
 
     def wants(self, source: ChangeSource) -> bool:
-        """See `Probe.wants`."""
+        """See `SourceInspector.wants`."""
         return self._probe.wants(source)
 
-    async def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
-        """See `Probe.sees`.
+    async def sees(self, table: SourceTable, given: str, *, insist: bool) -> bool:
+        """See `SourceInspector.sees`.
 
         insist: also try again for `BLOCKED_S`.
         """
@@ -177,6 +177,6 @@ class LiveTables:
             await pauses.wait()
         return True
 
-    def chunks(self, table: LiveTable) -> AsyncIterator[Sequence[Change]]:
-        """See `Probe.chunks`."""
+    def chunks(self, table: SourceTable) -> AsyncIterator[Sequence[Change]]:
+        """See `SourceInspector.chunks`."""
         return self._worker.paced(self._probe.chunks(table, chunk_rows(self._rate)), self._rate)

@@ -28,14 +28,16 @@ from aegis_cluster.cdc.verify.verdicts import unexplained
 if TYPE_CHECKING:
     from aegis_cluster.cdc.verify.comparison import Comparison
     from aegis_cluster.cdc.verify.feed_rows import FeedRows
-    from aegis_cluster.cdc.verify.spill import Compared, Suspect
+    from aegis_cluster.cdc.verify.spill import ComparedTable, DifferingRow
 
 REQUEST_BYTES: Final = 1 << 19
 
 
-# `Compared` is a table under comparison. Its `live` is the definition in the database.
+# `ComparedTable` is a table under comparison. Its `live` is the definition in the database.
 async def repair(
-    comparison: Comparison, tables: Sequence[Compared], results: dict[int, list[TableComparison]]
+    comparison: Comparison,
+    tables: Sequence[ComparedTable],
+    results: dict[int, list[TableComparison]],
 ) -> None:
     """Mend the copies that differ, and compare these tables again."""
     mended = []
@@ -70,7 +72,7 @@ async def repair(
 
 
 async def _mend(
-    comparison: Comparison, table: Compared, copies: Sequence[FeedRows | MirrorRows]
+    comparison: Comparison, table: ComparedTable, copies: Sequence[FeedRows | MirrorRows]
 ) -> None:
     run = comparison.worker.run
     whole = Snapshot(table.live.source.full_name)
@@ -103,7 +105,7 @@ async def _mend(
         await comparison.link.ask(whole)
 
 
-async def _delete_extra(comparison: Comparison, mirror: MirrorRows, table: Compared) -> None:
+async def _delete_extra(comparison: Comparison, mirror: MirrorRows, table: ComparedTable) -> None:
     """Delete rows in a mirror. The feed cannot do that, since their keys are known only in the
     target's types."""
     run = comparison.worker.run
@@ -125,7 +127,7 @@ async def _delete_extra(comparison: Comparison, mirror: MirrorRows, table: Compa
     await run(transaction.close)
 
 
-def _requests(suspects: Iterable[Suspect]) -> Iterator[dict[str, str | None]]:
+def _requests(suspects: Iterable[DifferingRow]) -> Iterator[dict[str, str | None]]:
     """Yield the keys of suspects, as many at a time as fit into a request."""
     keys: dict[str, str | None] = {}
     size = 0

@@ -20,7 +20,7 @@ from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.cdc.control_topic import POLL_S, known_topic_of, make_topic
 from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint
-from aegis_cluster.cdc.verify.holds import Cutoff  # noqa: TC001 - msgspec reads it
+from aegis_cluster.cdc.verify.holds import SnapshotPosition  # noqa: TC001 - msgspec reads it
 from aegis_cluster.cdc.verify.resend import BEHIND, resend
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
@@ -46,7 +46,7 @@ class Unanswered(Exception):
     """The connector has not done what it was asked for. The argument says why."""
 
 
-class Reach(msgspec.Struct, tag="checkpoint"):
+class CatchUpRequest(msgspec.Struct, tag="checkpoint"):
     """Asks for the offsets at which the feed has all that the database has committed."""
 
 
@@ -73,20 +73,20 @@ class BeginHold(msgspec.Struct, tag="hold"):
 
 class AdvanceHold(msgspec.Struct, tag="advance"):
     name: str
-    cutoff: Cutoff
+    cutoff: SnapshotPosition
 
 
 class EndHold(msgspec.Struct, tag="release"):
     name: str
 
 
-Request = Reach | Resend | Snapshot | BeginHold | AdvanceHold | EndHold
+Request = CatchUpRequest | Resend | Snapshot | BeginHold | AdvanceHold | EndHold
 
 
 async def carry_out(request: Request, connector: Connector) -> Any:
     """Do what a request asks of a connector that runs. Raises `SourceError`,
     `SourceUnavailable`."""
-    if isinstance(request, Reach):
+    if isinstance(request, CatchUpRequest):
         return await connector.checkpoints.reach()
     if isinstance(request, BeginHold):
         return await connector.holds.begin(request.name)
@@ -143,7 +143,7 @@ class ConnectorLink:
         `ConfigError` if the connector has other settings for tables."""
         try:
             async with self._engine.cluster.delays.timeout(self._wait_s) as waiting:
-                return VerifyCheckpoint(*await self.ask(Reach()))
+                return VerifyCheckpoint(*await self.ask(CatchUpRequest()))
         except TimeoutError:
             if not waiting.expired():
                 raise
@@ -238,7 +238,7 @@ class Responder:
         feed = self._source.name
         topic = self._topic = await make_topic(engine, feed)
         async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
-            while known_topic_of(engine, feed) == topic:  # `Control` keeps that up to date
+            while known_topic_of(engine, feed) == topic:  # `ConnectorControl` keeps that up to date
                 for message in await subscriber.poll(timeout=REPEAT_S):
                     kind, _, name = str(message.key).partition("/")
                     is_ours = (kind, name.rpartition("/")[0]) == ("ask", feed)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cdc.envelope import RowChange
 from aegis_cluster.cdc.source import CHUNK_BYTES, CHUNK_ROWS_MAX, SourceBatch
 from aegis_cluster.cdc.values import decode_row
-from aegis_cluster.cdc.verify.probe import LiveTables, Unreadable
+from aegis_cluster.cdc.verify.probe import SourceTables, Unreadable
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import Change
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint
-    from aegis_cluster.cdc.verify.probe import LiveTable
+    from aegis_cluster.cdc.verify.probe import SourceTable
 
 BEHIND: Final = "The connector is behind or reads tables, for longer than `wait`."
 
@@ -49,7 +49,7 @@ async def resend(
     """
     checkpoints = connector.checkpoints
     absent: dict[bytes | None, str | None] = {key.encode(): typed for key, typed in keys.items()}
-    async with LiveTables(source, rows_per_second) as live:
+    async with SourceTables(source, rows_per_second) as live:
         with checkpoints.watching(name, set(absent)) as watch:
 
             async def send(rows: Sequence[Change]) -> VerifyCheckpoint:
@@ -90,7 +90,7 @@ async def resend(
                 await send(rows[at : at + CHUNK_ROWS_MAX])
 
 
-def _delete(table: LiveTable, record_key: Any, typed: str | None) -> RowChange:
+def _delete(table: SourceTable, record_key: Any, typed: str | None) -> RowChange:
     key = (
         json.loads(record_key)
         if typed is None

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.errors import AegisError, SourceError
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.verify.probe import LiveTable
+    from aegis_cluster.cdc.verify.probe import SourceTable
 
 LONG: Final = 64
 """The length above which a value is replaced by a digest."""
 
 
-class Compared(NamedTuple):
+class ComparedTable(NamedTuple):
     """A table that is compared.
 
     number: stands for it in the file.
@@ -28,12 +28,12 @@ class Compared(NamedTuple):
     """
 
     number: int
-    live: LiveTable
+    live: SourceTable
     columns: tuple[str, ...]
     kinds: frozenset[str]
 
 
-class Suspect(NamedTuple):
+class DifferingRow(NamedTuple):
     """A row that differs.
 
     key: its record's key; None: it has none.
@@ -59,14 +59,14 @@ def open_spill() -> sqlite3.Connection:
     return connection
 
 
-def explained(error: Exception) -> AegisError | None:
+def translate_error(error: Exception) -> AegisError | None:
     """Return the error to raise if the file has failed."""
     if isinstance(error, sqlite3.OperationalError):
         return SourceError(f"Rows cannot be compared in a temporary file (TMPDIR): {error}.")
     return None
 
 
-def shortened(values: Iterable[Any]) -> list[Any]:
+def digest_long_values(values: Iterable[Any]) -> list[Any]:
     """Return the values, with a digest in the place of each long one."""
     return [
         _digest(value) if type(value) in _SIZED and len(value) > LONG else value for value in values
@@ -81,7 +81,9 @@ def _digest(value: str | bytes) -> str:
     return f"…{hashlib.blake2b(data, digest_size=16).hexdigest()}"
 
 
-def differing(columns: Iterable[str], ours: list[Any], theirs: list[Any]) -> tuple[str, ...]:
+def differing_columns(
+    columns: Iterable[str], ours: list[Any], theirs: list[Any]
+) -> tuple[str, ...]:
     """Return the columns in which two rows differ. 1, 1.0 and True are different."""
     both = zip(columns, ours, theirs, strict=True)
     return tuple(column for column, our, their in both if repr(our) != repr(their))

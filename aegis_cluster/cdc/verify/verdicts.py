@@ -23,7 +23,7 @@ from aegis_cluster.cdc.verify.report import (
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.selection import CDCConfig
-    from aegis_cluster.cdc.verify.spill import Compared, Suspect
+    from aegis_cluster.cdc.verify.spill import ComparedTable, DifferingRow
 
 _SHORTENED_BY_RETENTION: Final = (
     "Retention has removed the feed's oldest records, so it cannot be known whether it had these"
@@ -46,13 +46,13 @@ def kinds_of(settings: CDCConfig, *, has_key: bool) -> frozenset[str]:
     return frozenset(kinds)
 
 
-def unexplained(table: Compared, suspects: Iterable[Suspect]) -> Iterator[Suspect]:
+def unexplained(table: ComparedTable, suspects: Iterable[DifferingRow]) -> Iterator[DifferingRow]:
     return (suspect for suspect in suspects if suspect.kind in table.kinds)
 
 
 def judge(
     result: TableComparison,
-    suspects: Iterable[Suspect],
+    suspects: Iterable[DifferingRow],
     keys_max: int,
     doubt: str | None,
     unsure: str | None,

@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cdc.names import is_table, spelled, table_hint
+from aegis_cluster.cdc.names import is_table, normalize_case, table_hint
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.verify import report
 from aegis_cluster.cdc.verify.repair import repair
@@ -20,7 +20,7 @@ from aegis_cluster.cdc.verify.report import (
     TableComparison,
     VerifyReport,
 )
-from aegis_cluster.cdc.verify.spill import Compared
+from aegis_cluster.cdc.verify.spill import ComparedTable
 from aegis_cluster.cdc.verify.verdicts import kinds_of
 from aegis_cluster.errors import ConfigError
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.table_settings import TableSettings
     from aegis_cluster.cdc.targets.target import Target
     from aegis_cluster.cdc.verify.comparison import Comparison
-    from aegis_cluster.cdc.verify.probe import LiveTable
+    from aegis_cluster.cdc.verify.probe import SourceTable
 
 _GONE: Final = "It was dropped or cannot be captured, and the feed has not emptied it."
 _FILTERED: Final = "Its settings leave out changes, so the feed is no copy of it."
@@ -78,13 +78,13 @@ async def verify(
     return VerifyReport(comparison.feed, listed, [*start.warnings])
 
 
-def _planned(number: int, table: LiveTable, settings: CDCConfig) -> Compared:
-    wanted = {spelled(table.source, name) for name in settings.columns or table.columns}
-    columns = tuple(name for name in table.columns if spelled(table.source, name) in wanted)
-    return Compared(number, table, columns, kinds_of(settings, has_key=bool(table.key)))
+def _planned(number: int, table: SourceTable, settings: CDCConfig) -> ComparedTable:
+    wanted = {normalize_case(table.source, name) for name in settings.columns or table.columns}
+    columns = tuple(name for name in table.columns if normalize_case(table.source, name) in wanted)
+    return ComparedTable(number, table, columns, kinds_of(settings, has_key=bool(table.key)))
 
 
-def _chosen(tables: Sequence[LiveTable], names: Sequence[str] | None) -> list[LiveTable]:
+def _chosen(tables: Sequence[SourceTable], names: Sequence[str] | None) -> list[SourceTable]:
     """Return the tables with these names or patterns. Raises `ConfigError` if one matches none."""
     for name in names or ():
         if not any(is_table(table.source, [name]) for table in tables):

@@ -247,7 +247,7 @@ class FeedRows:
             return False
         else:
             try:
-                await commands.wish(self._engine, feed, wishes)
+                await commands.request_snapshots(self._engine, feed, wishes)
             except Forbidden as error:
                 advice = how_to_allow(str(error.details.get("user", "")), feed, "read,write")
                 raise Forbidden(

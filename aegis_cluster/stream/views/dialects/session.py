@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.verify.holds import Cutoff
+    from aegis_cluster.cdc.verify.holds import SnapshotPosition
     from aegis_cluster.errors import AegisError
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
     from aegis_cluster.stream.views.definitions import ViewDefinition
@@ -125,7 +125,7 @@ class SourceSession(ABC):
         return frozenset()
 
     @abstractmethod
-    def begin_at_cutoff(self, tables: Sequence[str]) -> Cutoff:
+    def begin_at_cutoff(self, tables: Sequence[str]) -> SnapshotPosition:
         """As `begin`, and return the snapshot's position in the database's log."""
 
     @abstractmethod

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc.engine import running_connector
 from aegis_cluster.cdc.verify.holds import HOLD_S, HoldReport
-from aegis_cluster.cdc.verify.probe import ProbeThread
+from aegis_cluster.cdc.verify.probe import InspectorThread
 from aegis_cluster.cdc.verify.requests import (
     AdvanceHold,
     BeginHold,
@@ -126,7 +126,7 @@ class _Database:
     def __init__(self, address: str, opened: AsyncExitStack) -> None:
         self.kind = session_class(address)
         self._address = address
-        self._thread = ProbeThread("views", self.kind.explanation)
+        self._thread = InspectorThread("views", self.kind.explanation)
         self._session: SourceSession | None = None
         opened.push_async_callback(self.close)
 

@@ -1,6 +1,6 @@
 """Asks MySQL or MariaDB about queries, and for their answers.
 
-An answer is a query's result in a snapshot, whose binlog position is the `Cutoff`. A query is
+An answer is a query's result in a snapshot, whose binlog position is the `SnapshotPosition`. A query is
 `unfollowed` if it reads something that is not captured, and `varying` if time changes its result.
 """
 
@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlglot import exp
 
 from aegis_cluster.cdc.mysql import connection as mysql
-from aegis_cluster.cdc.mysql.catalogue import Definition
+from aegis_cluster.cdc.mysql.catalogue import ColumnDefinition
 from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
 from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.values import exact_document, or_text
-from aegis_cluster.cdc.verify.holds import Cutoff
+from aegis_cluster.cdc.verify.holds import SnapshotPosition
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import MYSQL, Catalog, CatalogTable
@@ -105,10 +105,10 @@ class MySQLSession(SourceSession):
     def __init__(self, address: str) -> None:
         self._address = mysql.Address.parse(address)
         options = {"connect_timeout": 10, **self._address.options}
-        self._connection = mysql.library().connect(
+        self._connection = mysql.import_driver().connect(
             database=self._address.database, charset="utf8mb4", autocommit=True, conv={}, **options
         )
-        self._ask = partial(mysql.ask, self._connection)
+        self._ask = partial(mysql.fetch_rows, self._connection)
         self._ask("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         self._ask("SET SESSION sql_select_limit = 18446744073709551615")
         # The rules that translate MySQL's types and functions to DuckDB's SQL.
@@ -120,12 +120,15 @@ class MySQLSession(SourceSession):
         mysql.drop(self._connection)
 
     def interrupt(self) -> None:
-        with suppress(mysql.library().MySQLError), closing(mysql.connect(self._address)) as other:
-            mysql.ask(other, f"KILL QUERY {self._connection.thread_id()}")
+        with (
+            suppress(mysql.import_driver().MySQLError),
+            closing(mysql.connect(self._address)) as other,
+        ):
+            mysql.fetch_rows(other, f"KILL QUERY {self._connection.thread_id()}")
 
     @staticmethod
     def explanation(error: Exception) -> AegisError | None:
-        if not isinstance(error, mysql.library().MySQLError):
+        if not isinstance(error, mysql.import_driver().MySQLError):
             return None
         text = f"The server says: {error.args[-1] if error.args else error}"
         return (SourceUnavailable if is_unavailable(error) else SourceError)(text)
@@ -187,7 +190,7 @@ class MySQLSession(SourceSession):
         """Return None without the privilege SHOW VIEW."""
         try:
             ((_, text, *_),) = self._ask(f"SHOW CREATE VIEW {mysql.quoted(name)}")
-        except mysql.library().MySQLError as error:
+        except mysql.import_driver().MySQLError as error:
             if error.args[0] not in mysql.FORBIDDEN:
                 raise
             return None
@@ -207,7 +210,7 @@ class MySQLSession(SourceSession):
         for table in sorted({name.rpartition(".")[2] for name in tables}):
             if rows := self._ask(_DEFINITIONS.format(mysql.literal(table))):
                 columns = tuple(
-                    Definition(kind, text, collation=collation or "").described(name)
+                    ColumnDefinition(kind, text, collation=collation or "").described(name)
                     for name, kind, text, collation, _ in rows
                 )
                 key = tuple(name for name, *_, role in rows if role == "PRI")
@@ -260,14 +263,14 @@ class MySQLSession(SourceSession):
             return frozenset()
         try:
             return frozenset(self._ask(_WRITERS.format(", ".join(map(mysql.literal, tables)))))
-        except mysql.library().MySQLError as error:
+        except mysql.import_driver().MySQLError as error:
             if error.args[0] not in mysql.FORBIDDEN:
                 raise
             return None
 
-    def begin_at_cutoff(self, tables: Sequence[str]) -> Cutoff:
+    def begin_at_cutoff(self, tables: Sequence[str]) -> SnapshotPosition:
         if self._is_mariadb:
-            return Cutoff("", *self._begin_in_mariadb())
+            return SnapshotPosition("", *self._begin_in_mariadb())
         for _ in range(_LOCK_ATTEMPTS):
             # MySQL names no snapshot's position. With one connection per lock, a deadlock ends by
             # their timeout, and never costs a writer its transaction.
@@ -276,7 +279,7 @@ class MySQLSession(SourceSession):
                     self._lock(table, locks)
                 position = log_end(self._connection)
                 self._ask("START TRANSACTION WITH CONSISTENT SNAPSHOT")
-                return Cutoff("", *position)
+                return SnapshotPosition("", *position)
         raise SourceUnavailable("A long transaction writes to the tables. Try again later")
 
     def _lock(self, table: str, locks: ExitStack) -> None:

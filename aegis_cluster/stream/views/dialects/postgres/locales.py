@@ -15,7 +15,7 @@ from aegis_cluster.stream.views.dialects.terms import character_class, text_lite
 from aegis_cluster.stream.views.syntax import Unsupported
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.connection import RunQuery
 
 _COLLATION: Final = """
 SELECT collnamespace::regnamespace || '.' || quote_ident(collname), collisdeterministic,
@@ -41,7 +41,7 @@ _MOMENTS: Final = "86400, 4102444800, 435600"
 class PgLocales:
     """The collations and the time zone of one session. Its methods raise `Unsupported`."""
 
-    def __init__(self, ask: Ask) -> None:
+    def __init__(self, ask: RunQuery) -> None:
         self._ask = ask
         self._collation = cache(self._look_up)
         self.order = cache(self._order)

@@ -8,11 +8,11 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.cdc.postgres.types import OWN_TYPES
+from aegis_cluster.cdc.postgres.types import FIRST_USER_OID
 from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, tree_in
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.connection import RunQuery
 
 _TYPE: Final = """
 SELECT typname, typtype, typbasetype, CASE WHEN typcategory = 'A' THEN typelem ELSE 0 END, typlen,
@@ -98,7 +98,7 @@ class PgRelation(NamedTuple):
 class PgObjects:
     """The objects of one database. It asks once for each."""
 
-    def __init__(self, ask: Ask) -> None:
+    def __init__(self, ask: RunQuery) -> None:
         self._ask = ask
         self.type = cache(self._type)
         self.function = cache(self._function)
@@ -110,8 +110,8 @@ class PgObjects:
         ((name, kind, base, item, size, title, members),) = self._ask(_TYPE, oid)
         if base:
             return self._type(base)
-        # `OWN_TYPES` is the lowest oid of objects that are not built in.
-        if oid >= OWN_TYPES:
+        # `FIRST_USER_OID` is the lowest oid of objects that are not built in.
+        if oid >= FIRST_USER_OID:
             name = "anyenum" if kind == "e" else f"user {name}"
         return PgType(oid, name, title, item, size, kind == "p", tuple(members))
 
@@ -120,14 +120,14 @@ class PgObjects:
         types = [*map(self.type, arguments)]
         title = f"{name}({', '.join(kind.title for kind in types)})"
         signature = _signature(oid, name, types)
-        return PgFunction(name, signature, title, oid < OWN_TYPES, volatility, has_query)
+        return PgFunction(name, signature, title, oid < FIRST_USER_OID, volatility, has_query)
 
     def _operator(self, oid: int) -> PgFunction:
         query = "SELECT oprname, oprleft, oprright FROM pg_operator WHERE oid = %s"
         ((name, *sides),) = self._ask(query, oid)
         types = [self.type(side) for side in sides if side]
         title = " ".join([*(kind.title for kind in types[:-1]), name, types[-1].title])
-        return PgFunction(name, _signature(oid, name, types), title, oid < OWN_TYPES)
+        return PgFunction(name, _signature(oid, name, types), title, oid < FIRST_USER_OID)
 
     def _relation(self, oid: int) -> PgRelation:
         (row,) = self._ask(_RELATION, oid, oid)
@@ -136,7 +136,7 @@ class PgObjects:
         )
         full_name = f"{schema}.{name}"
         obstacle = ""
-        if kind not in "rp" or oid < OWN_TYPES:
+        if kind not in "rp" or oid < FIRST_USER_OID:
             obstacle = "is no table of the database's users"
         elif not has_key:
             obstacle = "has no primary key, no log, or row security"
@@ -159,5 +159,5 @@ class PgObjects:
 
 
 def _signature(oid: int, name: str, types: list[PgType]) -> str:
-    owner = "" if oid < OWN_TYPES else "user "
+    owner = "" if oid < FIRST_USER_OID else "user "
     return f"{owner}{name}({','.join(kind.name for kind in types)})"

@@ -1,6 +1,6 @@
 """Asks PostgreSQL about queries, and for their answers.
 
-An answer is a query's result in a snapshot, which CDC knows by its `Cutoff`. A query is
+An answer is a query's result in a snapshot, which CDC knows by its `SnapshotPosition`. A query is
 `unfollowed` if it reads something that is not captured, and `varying` if time changes its result.
 """
 
@@ -13,12 +13,12 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from aegis_cluster.cdc.mysql.values import single
-from aegis_cluster.cdc.postgres.connection import asking
-from aegis_cluster.cdc.postgres.description import Sending, described
-from aegis_cluster.cdc.postgres.types import OWN_TYPES, TypeTable
+from aegis_cluster.cdc.mysql.values import shortest_float32
+from aegis_cluster.cdc.postgres.connection import query_runner
+from aegis_cluster.cdc.postgres.description import PublishedColumns, read_catalog
+from aegis_cluster.cdc.postgres.types import FIRST_USER_OID, TypeTable
 from aegis_cluster.cdc.values import JsonText, exact_document
-from aegis_cluster.cdc.verify.holds import Cutoff
+from aegis_cluster.cdc.verify.holds import SnapshotPosition
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.databases.postgres import connect, library
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
@@ -96,7 +96,7 @@ class PostgresSession(SourceSession):
     def __init__(self, address: str) -> None:
         self._connection = connect(address, client_encoding="UTF8", application_name="aegis view")
         self._connection.autocommit = True
-        self._ask = asking(self._connection)
+        self._ask = query_runner(self._connection)
         self._ask(f"{_FORMS}; SET default_transaction_read_only = on")
         self._objects = PgObjects(self._ask)
         self._locales = PgLocales(self._ask)
@@ -169,12 +169,12 @@ class PostgresSession(SourceSession):
                 self._ask("ROLLBACK")
 
     def catalog(self, tables: Sequence[str]) -> Catalog:
-        # `Sending` has the columns and the key that CDC would send of a table.
+        # `PublishedColumns` has the columns and the key that CDC would send of a table.
         sending = {
-            oid: Sending(columns, tuple(key), "")
+            oid: PublishedColumns(columns, tuple(key), "")
             for oid, columns, key in self._ask(_SENT, [name.rpartition(".")[2] for name in tables])
         }
-        return described(self._ask, sending)
+        return read_catalog(self._ask, sending)
 
     def translate(self, query: str, inputs: Sequence[CapturedInput]) -> Translation:
         connection = self._connection
@@ -194,7 +194,7 @@ class PostgresSession(SourceSession):
             for term, column in zip(select.terms, columns, strict=True)
         ]
         parsers: dict[int, Any] = {
-            number: Decimal if term.places else single
+            number: Decimal if term.places else shortest_float32
             for number, term in enumerate(select.terms)
             if term.places or term.type == "float4"
         }
@@ -231,9 +231,9 @@ class PostgresSession(SourceSession):
     def writers(self, tables: Sequence[str]) -> frozenset[Hashable]:
         return frozenset(self._ask(_WRITERS, [name.rpartition(".")[2] for name in tables]))
 
-    def begin_at_cutoff(self, tables: Sequence[str]) -> Cutoff:
+    def begin_at_cutoff(self, tables: Sequence[str]) -> SnapshotPosition:
         self._ask("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        return Cutoff(snapshot=str(self.version()))
+        return SnapshotPosition(snapshot=str(self.version()))
 
     def version(self) -> Hashable:
         return str(self._ask("SELECT pg_current_snapshot()::text")[0][0])
@@ -264,8 +264,8 @@ class PostgresSession(SourceSession):
         types = TypeTable()
         if brackets:
             types.add(oid, base=0, element=item.oid)
-        # `OWN_TYPES` is the lowest oid of types that are not built in.
-        is_portable = item.oid < OWN_TYPES and not item.is_pseudo
+        # `FIRST_USER_OID` is the lowest oid of types that are not built in.
+        is_portable = item.oid < FIRST_USER_OID and not item.is_pseudo
         declared = item.title if is_portable and not item.name.startswith("reg") else "text"
         # `ANY_DECIMAL` marks decimals without a fixed scale.
         duckdb = ANY_DECIMAL if item.name == "numeric" else KINDS.get(item.name, "VARCHAR")

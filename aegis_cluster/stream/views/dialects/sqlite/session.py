@@ -1,6 +1,6 @@
 """Asks a SQLite file about queries, and for their answers.
 
-An answer is a query's result in a snapshot, whose position in the change log is the `Cutoff`.
+An answer is a query's result in a snapshot, whose position in the change log is the `SnapshotPosition`.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cdc.sqlite.description import described
-from aegis_cluster.cdc.sqlite.file import BUSY_S, CANDIDATE
+from aegis_cluster.cdc.sqlite.description import read_catalog
+from aegis_cluster.cdc.sqlite.file import BUSY_TIMEOUT_S, CANDIDATE
 from aegis_cluster.cdc.sqlite.schema import LOG, describe, user_tables
 from aegis_cluster.cdc.sqlite.table_rows import text_of
-from aegis_cluster.cdc.verify.holds import Cutoff
+from aegis_cluster.cdc.verify.holds import SnapshotPosition
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import SQLITE, Catalog
@@ -53,7 +53,7 @@ class SQLiteSession(SourceSession):
         if not path.is_file():
             raise SourceError(f"There is no database at {path}")
         self._connection = sqlite3.connect(
-            path, BUSY_S, isolation_level=None, check_same_thread=False
+            path, BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
         )
         self._connection.text_factory = text_of
         self._connection.execute("PRAGMA query_only = true")
@@ -122,7 +122,9 @@ class SQLiteSession(SourceSession):
     def catalog(self, tables: Sequence[str]) -> Catalog:
         wanted = {name.lower() for name in tables}
         names = (name for name in user_tables(self._connection) if name.lower() in wanted)
-        return described(self._connection, [describe(self._connection, name) for name in names], {})
+        return read_catalog(
+            self._connection, [describe(self._connection, name) for name in names], {}
+        )
 
     def translate(self, query: str, inputs: Sequence[CapturedInput]) -> Translation:
         if self._connection.execute("PRAGMA encoding").fetchone() != ("UTF-8",):
@@ -151,12 +153,12 @@ class SQLiteSession(SourceSession):
         self._connection.execute("SELECT count(*) FROM sqlite_master").fetchall()
         return frozenset()
 
-    def begin_at_cutoff(self, tables: Sequence[str]) -> Cutoff:
+    def begin_at_cutoff(self, tables: Sequence[str]) -> SnapshotPosition:
         self.begin(tables)
         # `LOG` is the table that the CDC triggers fill. A `CANDIDATE` entry is no change yet, but a
         # row that OR REPLACE may delete.
         last = f"SELECT max(id) FROM {LOG} WHERE op <> '{CANDIDATE}'"
-        return Cutoff(offset=self._connection.execute(last).fetchone()[0] or 0)
+        return SnapshotPosition(offset=self._connection.execute(last).fetchone()[0] or 0)
 
     def version(self) -> Hashable:
         return int(self._connection.execute("PRAGMA data_version").fetchone()[0])
