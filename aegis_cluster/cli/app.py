@@ -20,7 +20,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics.text.printable import escape_controls, escape_controls_in_lines
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import (
-    Sentences,
+    MessageFormat,
     escape_unwritable,
     note,
     say,
@@ -251,7 +251,7 @@ def run(arguments: Sequence[str]) -> int:
     except (Exception, InvariantBroken) as error:  # noqa: BLE001 - the top of the program
         return _failed(error, FAILED, f"internal error ({type(error).__name__}): {error}")
     finally:
-        Sentences.are_json = False
+        MessageFormat.are_json = False
     return result if isinstance(result, int) else 0
 
 
@@ -269,7 +269,7 @@ def _refused(error: click.ClickException) -> int:
 
 
 def _usage_error_text(error: click.UsageError) -> str:
-    from aegis_cluster.cli.suggestions import meant
+    from aegis_cluster.cli.suggestions import suggest_commands
 
     if isinstance(error, click.MissingParameter):
         return " ".join(error.format_message().split())  # click lists choices in lines
@@ -278,7 +278,7 @@ def _usage_error_text(error: click.UsageError) -> str:
         word = error.option_name
     if word is None or error.ctx is None:
         return error.format_message()
-    guesses = " or ".join(f"`{guess}`" for guess in meant(word, error.ctx))
+    guesses = " or ".join(f"`{guess}`" for guess in suggest_commands(word, error.ctx))
     return f"{error.message} Did you mean {guesses}?" if guesses else error.message
 
 

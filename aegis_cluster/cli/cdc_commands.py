@@ -16,13 +16,19 @@ import click
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
-from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster, prints
-from aegis_cluster.cli.output.bars import Bars
+from aegis_cluster.cli.connection import (
+    Output,
+    as_seconds,
+    cluster_command,
+    json_option,
+    prints_result,
+)
+from aegis_cluster.cli.output.bars import ProgressBars
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.removal.commands import connector_at, remove_capture, remove_mirror
-from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
+from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
 from aegis_cluster.errors import RequestTimeout, SourceError
 from aegis_cluster.monitoring.explain.findings import counted, seconds
 from aegis_cluster.wire.descriptions import FEED_KIND
@@ -50,7 +56,7 @@ def _connector(
     return None if context.resilient_parsing else load_connector(file)
 
 
-@cdc.command(cls=LongRunning)
+@cdc.command(cls=LongRunningCommand)
 @click.argument("config", type=UserPath(dir_okay=False, path_type=Path))
 @click.option(
     "--skip",
@@ -59,7 +65,7 @@ def _connector(
     help="Skip the bad row or event whose id an error has named, and record that.",
 )
 @long_running
-def run(*, config: Path, skip: tuple[str, ...]) -> Launch:
+def run(*, config: Path, skip: tuple[str, ...]) -> LaunchSpec:
     """Capture the database that CONFIG names into its feed, until the command is stopped.
 
     You can start it on several machines: one of them works, and another takes over if it dies.
@@ -84,10 +90,10 @@ def run(*, config: Path, skip: tuple[str, ...]) -> Launch:
     """
     from aegis_cluster.cli.programs.connector import ConnectorProgram
 
-    return Launch(ConnectorProgram(config, skip))
+    return LaunchSpec(ConnectorProgram(config, skip))
 
 
-def _show(bars: Bars, snapshot: dict[str, Any] | None) -> None:
+def _show(bars: ProgressBars, snapshot: dict[str, Any] | None) -> None:
     if snapshot is None:
         bars.clear()
     else:
@@ -96,7 +102,7 @@ def _show(bars: Bars, snapshot: dict[str, Any] | None) -> None:
 
 @cdc.command()
 @click.argument("feed", required=False)
-@on_cluster()
+@cluster_command()
 async def status(engine: StreamingEngine, feed: str | None) -> Output:
     """Show what every connector does, or only that of FEED.
 
@@ -190,7 +196,7 @@ feed_option = click.option("--feed", help="The feed, if there are several.")
     show_default=False,
     help="Wait until the snapshot is complete.",
 )
-@on_cluster()
+@cluster_command()
 async def snapshot(engine: StreamingEngine, table: str, feed: str | None, wait: bool) -> Output:
     """Read all rows of TABLE again, while the capture of changes continues.
 
@@ -206,14 +212,14 @@ async def snapshot(engine: StreamingEngine, table: str, feed: str | None, wait: 
     feed = await _one_feed(engine, feed)
     name = await command(engine, feed, SNAPSHOT, table)
     if wait:
-        with Bars("rows") as bars:
+        with ProgressBars("rows") as bars:
             await _until_read(engine, feed, table, name, bars)
     text = f"the rows of {table} were read" if wait else f"a snapshot of {table} was requested"
     return {"feed": feed, "table": table, "read": wait}, f"feed {feed}: {text}"
 
 
 async def _until_read(
-    engine: StreamingEngine, feed: str, table: str, name: str, bars: Bars
+    engine: StreamingEngine, feed: str, table: str, name: str, bars: ProgressBars
 ) -> None:
     """Wait until the connector has read the table. Raises `SourceError` if the connector does, and
     `RequestTimeout` if none runs."""
@@ -271,7 +277,7 @@ async def _until_read(
     help="How long to wait for those that are behind.  [default: as in CONFIG, or 10m]",
 )
 @json_option
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 async def verify(
     engine: StreamingEngine,
     config: ConnectorConfig,
@@ -307,7 +313,7 @@ async def verify(
         for mirror_config in config.mirrors
         if mirror
     ]
-    with Bars("rows") as bars:
+    with ProgressBars("rows") as bars:
         steps = Steps(bars)
         report = await reader.verify(
             tables or None, settings, mirrors=[*mirrors, *others], on_progress=steps.show
@@ -321,7 +327,7 @@ async def verify(
 
 @cdc.command()
 @feed_option
-@on_cluster()
+@cluster_command()
 async def stop(engine: StreamingEngine, feed: str | None) -> Output:
     """Stop all connectors of a feed, also those that only wait to take over, on all machines.
 
@@ -354,7 +360,7 @@ async def stop(engine: StreamingEngine, feed: str | None) -> Output:
 @click.argument("config")
 @click.argument("table")
 @click.argument("column")
-@prints
+@prints_result
 def drop_column(config: str, table: str, column: str) -> Output:
     """Drop a column of a captured SQLite table, which the triggers would otherwise prevent.
 

@@ -17,7 +17,7 @@ from aegis_cluster.monitoring.explain.findings import counted
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc import TableComparison, VerifyProgress, VerifyReport
-    from aegis_cluster.cli.output.bars import Bars
+    from aegis_cluster.cli.output.bars import ProgressBars
 
 EXIT_CODES: Final = {"equal": 0, "repaired": 0, "differs": 3, "unknown": 4}
 LINE_S: Final = 5.0
@@ -28,7 +28,7 @@ _KINDS: Final = ("changed", "missing", "extra", "unsettled")
 class Steps:
     """Shows the current step on standard error."""
 
-    def __init__(self, bars: Bars) -> None:
+    def __init__(self, bars: ProgressBars) -> None:
         self._bars = bars
         self._step = ""
         self._said_at = time.monotonic()

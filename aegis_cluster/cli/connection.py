@@ -54,7 +54,7 @@ Output = tuple[Any, str | list[str] | Callable[[], None]]
 that prints them."""
 
 
-def prints(command: Callable[..., Output]) -> Callable[..., None]:
+def prints_result(command: Callable[..., Output]) -> Callable[..., None]:
     """Give a command `--json`, and print what it returns."""
 
     @functools.wraps(command)
@@ -74,7 +74,7 @@ def print_output(output: Output, *, as_json: bool) -> None:
         say(*([text] if isinstance(text, str) else text))
 
 
-def on_cluster(
+def cluster_command(
     timeout: str = _USUAL_TIMEOUT, *, with_engine: bool = True, with_json: bool = True
 ) -> Callable[[Callable[..., Coroutine[Any, Any, Any]]], Callable[..., None]]:
     """Make a command of a coroutine function: `--bootstrap`, keys, `--timeout` and `--json`.
@@ -93,7 +93,7 @@ def on_cluster(
 
             return asyncio.run(connected() if with_engine else work(**arguments))
 
-        printed = prints(command) if with_json else command
+        printed = prints_result(command) if with_json else command
         return bootstrap_option(timeout_option(timeout)(printed))
 
     return decorate
@@ -219,7 +219,7 @@ def has_nodes_here() -> bool:
     return any(Path(NODES_DIRECTORY).glob("*.toml"))
 
 
-def cluster_meant(bootstrap: str | None) -> LocalAddresses:
+def resolve_cluster(bootstrap: str | None) -> LocalAddresses:
     """The cluster at this address; without one, the cluster of this directory and no other."""
     if bootstrap:
         return LocalAddresses(bootstrap, "")
@@ -299,7 +299,7 @@ def connect(bootstrap: str | None, timeout: float) -> StreamingEngine:
         return StreamingEngine.open(directory, request_timeout=timeout, config=config, shared=True)
     if bootstrap is None and _insecure_here():
         config = replace(config, security=replace(config.security, insecure=True))
-    meant = cluster_meant(bootstrap)
+    meant = resolve_cluster(bootstrap)
     return StreamingEngine.connect(
         addresses_of(meant.addresses),
         request_timeout=timeout,
@@ -318,7 +318,7 @@ async def until_stopped() -> None:
     await stop.wait()
 
 
-def none_seen(engine: StreamingEngine, what: str, advice: str = "") -> str:
+def empty_list_message(engine: StreamingEngine, what: str, advice: str = "") -> str:
     """The sentence for an empty list, which ACLs may have emptied."""
     seen = " that this user may see" if engine.cluster.metadata.has_acls else ""
     return f"There are no {what}{seen}{advice and '; '}{advice}."
@@ -332,7 +332,7 @@ async def status_now() -> dict[str, Any]:
     `aegis cluster status --json`."""
     from aegis_cluster.client.admin.status import cluster_status
 
-    return await ask_now(cluster_status)
+    return await send_request(cluster_status)
 
 
 def cluster_status(bootstrap: str | None, timeout: float) -> dict[str, Any]:
@@ -342,7 +342,7 @@ def cluster_status(bootstrap: str | None, timeout: float) -> dict[str, Any]:
     return asyncio.run(_ask(cluster_status, bootstrap, timeout))
 
 
-async def ask_now(ask: Callable[..., Coroutine[Any, Any, Result]]) -> Result:
+async def send_request(ask: Callable[..., Coroutine[Any, Any, Result]]) -> Result:
     """Send a request to the nodes of the cluster that the running command uses."""
     given = click.get_current_context().params
     return await _ask(ask, given["bootstrap"], given["timeout_ms"] / 1000)
@@ -360,7 +360,7 @@ async def _ask(
         async with connect(bootstrap, timeout) as engine:
             return await ask(str(directory), timeout, client=engine.cluster)
     config = settings()
-    addresses, cluster_id = cluster_meant(bootstrap)
+    addresses, cluster_id = resolve_cluster(bootstrap)
     return await ask(
         addresses,
         timeout,

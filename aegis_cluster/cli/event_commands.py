@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.cli.connection import Output, json_option, on_cluster, prints
+from aegis_cluster.cli.connection import Output, cluster_command, json_option, prints_result
 from aegis_cluster.cli.event_rows import events_of
-from aegis_cluster.cli.output.terminal import note, write, write_exactly
+from aegis_cluster.cli.output.terminal import note, write, write_exact_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.removal.commands import projection_address, remove_projection
-from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
+from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
 from aegis_cluster.client.message_json import readable
 from aegis_cluster.event import (
     TOPIC,
@@ -98,7 +98,7 @@ def event() -> None:
     help="Version of the stream's last event, or any, no-stream, exists.",
 )
 @topic_option
-@on_cluster()
+@cluster_command()
 async def append(
     engine: StreamingEngine,
     stream: str,
@@ -136,7 +136,7 @@ async def append(
 @click.option("--limit", type=click.IntRange(min=0), help="The largest number of events to load.")
 @topic_option
 @keeping_digits()
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 @json_option
 async def load(
     engine: StreamingEngine,
@@ -158,7 +158,7 @@ async def load(
         stream, from_version=from_version, backwards=backwards, limit=limit
     )
     if as_json:
-        write_exactly([event_to_json(event) for event in events])
+        write_exact_json([event_to_json(event) for event in events])
         return
     for stored in events:
         data = readable(stored.data)
@@ -176,7 +176,7 @@ async def load(
 @click.option("--after", metavar="STREAM", help="Continue behind this name.")
 @click.option("--limit", type=click.IntRange(min=0), help="The largest number of streams to list.")
 @topic_option
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 @json_option
 async def list_streams(
     engine: StreamingEngine,
@@ -202,7 +202,7 @@ async def list_streams(
             break
         after = page[-1].stream
     if as_json:
-        write_exactly([{"stream": info.stream, "version": info.version} for info in streams])
+        write_exact_json([{"stream": info.stream, "version": info.version} for info in streams])
         return
     for info in streams:
         write((info.stream, str(info.version)))
@@ -210,7 +210,7 @@ async def list_streams(
         note(f"The topic {topic} has no {'such ' if prefix or after else ''}streams.")
 
 
-@event.command(cls=LongRunning)
+@event.command(cls=LongRunningCommand)
 @click.argument("target", metavar="MODULE:PROJECTION")
 @click.option("--file", "path", type=UserPath(dir_okay=False), help="The SQLite file.")
 @click.option("--postgres", metavar="ADDRESS", help="The PostgreSQL database, instead of a file.")
@@ -239,7 +239,7 @@ async def list_streams(
 @topic_option
 @json_option
 @long_running
-def project(*, target: str, topic: str, **given: Any) -> Launch:
+def project(*, target: str, topic: str, **given: Any) -> LaunchSpec:
     """Build tables in SQLite or PostgreSQL from events, by one projection or several.
 
     PROJECTION is a variable of MODULE: a Projection, or a list of them. The current directory is
@@ -258,7 +258,7 @@ def project(*, target: str, topic: str, **given: Any) -> Launch:
         )
     if bool(options.path) == bool(options.postgres):
         raise click.UsageError("Give a SQLite file with --file, or an address with --postgres.")
-    return Launch(ProjectionsProgram(target, options))
+    return LaunchSpec(ProjectionsProgram(target, options))
 
 
 @event.command()
@@ -266,7 +266,7 @@ def project(*, target: str, topic: str, **given: Any) -> Launch:
 @click.argument("event_id", metavar="STREAM@VERSION")
 @click.option("--file", "path", type=UserPath(exists=True, dir_okay=False), help="The SQLite file.")
 @click.option("--postgres", metavar="ADDRESS", help="The PostgreSQL database, instead of a file.")
-@prints
+@prints_result
 def skip(name: str, event_id: str, path: str | None, postgres: str | None) -> Output:
     """Let the projection with this name go on without the event at which it has stopped.
 

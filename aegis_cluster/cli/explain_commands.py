@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.cli.connection import Output, duration, on_cluster, status_now
+from aegis_cluster.cli.connection import Output, cluster_command, duration, status_now
 from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.monitoring.model import KINDS
@@ -36,7 +36,7 @@ watch_option = click.option(
 @explain.command()
 @click.argument("name")
 @watch_option
-@on_cluster("10s")
+@cluster_command("10s")
 async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
     """Explain whether the consumer group NAME makes progress, and if not, why.
 
@@ -50,7 +50,7 @@ async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
 
 @explain.command()
 @click.argument("name")
-@on_cluster("5s", with_engine=False)
+@cluster_command("5s", with_engine=False)
 async def partition(name: str) -> Output:
     """Explain whether the partition NAME, or each partition of a topic, takes writes.
 
@@ -65,7 +65,7 @@ async def partition(name: str) -> Output:
 @explain.command()
 @click.argument("name")
 @watch_option
-@on_cluster("10s")
+@cluster_command("10s")
 async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
     """Explain whether the queue NAME, or TOPIC/NAME, delivers messages.
 
@@ -79,7 +79,7 @@ async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Out
 
 @explain.command()
 @click.argument("name")
-@on_cluster("10s")
+@cluster_command("10s")
 async def topic(engine: StreamingEngine, name: str) -> Output:
     """Explain whether the topic NAME works, which settings were changed, and who reads it.
 
@@ -93,7 +93,7 @@ async def topic(engine: StreamingEngine, name: str) -> Output:
 
 @explain.command()
 @click.argument("name")
-@on_cluster("10s")
+@cluster_command("10s")
 async def txn(engine: StreamingEngine, name: str) -> Output:
     """Explain who has a transaction of the transactional id NAME open, and what delays its end.
 
@@ -120,7 +120,7 @@ def _add_command(kind: str) -> None:
     Example:
       aegis explain {kind} orders
     """
-    explain.command(kind)(click.argument("name")(watch_option(on_cluster("10s")(command))))
+    explain.command(kind)(click.argument("name")(watch_option(cluster_command("10s")(command))))
 
 
 for _kind in ("consumer", *KINDS):

@@ -98,7 +98,7 @@ def positions_output(positions: Mapping[TopicPartition, int]) -> Output:
 
 
 @contextmanager
-def both_readings(start: Offset) -> Iterator[None]:
+def hint_if_timestamp(start: Offset) -> Iterator[None]:
     """If a number is out of range but looks like a time, say how to write it as one."""
     try:
         yield

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics.text.printable import escape_controls
-from aegis_cluster.cli.connection import on_cluster
+from aegis_cluster.cli.connection import cluster_command
 from aegis_cluster.cli.output import tables
-from aegis_cluster.cli.output.bars import Meter
+from aegis_cluster.cli.output.bars import ProgressLine
 from aegis_cluster.cli.output.terminal import note, write_data
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.monitoring.explain.findings import counted
@@ -51,7 +51,7 @@ _SUFFIXES: Final = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json", ".nd
     metavar="COLUMN=TYPE",
     help="Declare a column's type, such as 'orders.price=DECIMAL(10,2)'. Repeatable.",
 )
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 async def sql(
     engine: StreamingEngine,
     query: str,
@@ -85,7 +85,7 @@ async def sql(
     declared = dict(each.rsplit("=", 1) for each in types)
 
     async def ask(take: Callable[[Any], Any]) -> tuple[Any, list[str]]:
-        with Meter("Reading", "offsets") as meter:
+        with ProgressLine("Reading", "offsets") as meter:
             return await answer(engine.session, query, None, None, meter.show, take, declared)
 
     if kind not in WRITERS:

@@ -1,7 +1,7 @@
 """`aegis stream run | describe | plan | skip | reset | delete | remove`: for stream processors.
 
 A step is an operator of a processor's topology, and to fill its state is to backfill it.
-`both_readings` adds a hint to the error for an offset that may have been meant as a time.
+`hint_if_timestamp` adds a hint to the error for an offset that may have been meant as a time.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics.text.printable import escape_controls
-from aegis_cluster.cli.connection import Output, json_option, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command, json_option
 from aegis_cluster.cli.loading import processor_maker
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say, write, write_json
-from aegis_cluster.cli.positions import START_HELP, both_readings, parse_start
+from aegis_cluster.cli.positions import START_HELP, hint_if_timestamp, parse_start
 from aegis_cluster.cli.removal.commands import remove_processor
-from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
+from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
 
 if TYPE_CHECKING:
     from aegis_cluster import Offset, StreamingEngine
@@ -44,7 +44,7 @@ def _load(
     return None if context.resilient_parsing else processor_maker(target)
 
 
-@stream.command(cls=LongRunning)
+@stream.command(cls=LongRunningCommand)
 @click.argument("target", metavar="MODULE:PROCESSOR")
 @click.option(
     "--workers",
@@ -63,7 +63,7 @@ def _load(
     help="With --until-end: leave the last windows and timers to the next run.",
 )
 @long_running
-def run(*, target: str, workers: int, until_end: bool, keep_windows_open: bool) -> Launch:
+def run(*, target: str, workers: int, until_end: bool, keep_windows_open: bool) -> LaunchSpec:
     """Run a processor until Ctrl-C or SIGTERM.
 
     PROCESSOR is a variable of MODULE: a StreamProcessor (created with None as its engine), or a
@@ -80,7 +80,7 @@ def run(*, target: str, workers: int, until_end: bool, keep_windows_open: bool) 
     program = ProcessorProgram(
         target, processor_maker, until_end=until_end, closes_windows=not keep_windows_open
     )
-    return Launch(program, workers)
+    return LaunchSpec(program, workers)
 
 
 @stream.command()
@@ -103,7 +103,7 @@ def describe(make: Any, mermaid: bool) -> None:
 @stream.command()
 @click.argument("make", metavar="MODULE:PROCESSOR", callback=_load, is_eager=True)
 @json_option
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 async def plan(engine: StreamingEngine, make: Any, as_json: bool) -> None:
     """Show which state a start of this processor would keep, fill and drop, and check its sinks.
 
@@ -132,7 +132,7 @@ async def plan(engine: StreamingEngine, make: Any, as_json: bool) -> None:
 @stream.command()
 @click.argument("app")
 @click.argument("failure_id", metavar="ID")
-@on_cluster()
+@cluster_command()
 async def skip(engine: StreamingEngine, app: str, failure_id: str) -> Output:
     """Let the application APP go on without the record or row at which it has stopped.
 
@@ -175,7 +175,7 @@ def _asks_first(command: Callable[..., None]) -> Callable[..., None]:
     help="Keep the state, and only skip the records before POSITION. No offset moves back.",
 )
 @_asks_first
-@on_cluster()
+@cluster_command()
 async def reset(
     engine: StreamingEngine, app: str, to: Offset, keep_state: bool, dry_run: bool
 ) -> Output:
@@ -192,7 +192,7 @@ async def reset(
     """
     from aegis_cluster.stream import reset_application
 
-    with both_readings(to):
+    with hint_if_timestamp(to):
         done = await reset_application(engine, app, to, keep_state=keep_state, dry_run=dry_run)
     cleared, resumes = ("would clear", "would resume") if dry_run else ("cleared", "resumes")
     lines = [f"{cleared} {topic}" for topic in done.topics]
@@ -205,7 +205,7 @@ async def reset(
 @stream.command()
 @click.argument("app")
 @_asks_first
-@on_cluster()
+@cluster_command()
 async def delete(engine: StreamingEngine, app: str, dry_run: bool) -> Output:
     """Delete the offsets, state and internal topics of the stopped application APP.
 

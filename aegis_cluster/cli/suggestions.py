@@ -35,7 +35,7 @@ _SIMILAR: Final = 0.7
 """The least share of common letters in a mistyped word."""
 
 
-def meant(word: str, context: click.Context) -> list[str]:
+def suggest_commands(word: str, context: click.Context) -> list[str]:
     """Suggest replacements for a word that the command of this context does not know."""
     options = [name for parameter in context.command.get_params(context) for name in parameter.opts]
     commands = list(getattr(context.command, "commands", ()))

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import json_option, on_cluster, until_stopped
+from aegis_cluster.cli.connection import cluster_command, json_option, until_stopped
 from aegis_cluster.cli.output.terminal import note, write, write_json
 from aegis_cluster.network.gateway_arguments import require_http_libraries
 
@@ -40,7 +40,7 @@ PORT: Final = 8080
     help=f"Also serve /metrics here, without authentication. The default host is {HOST}.",
 )
 @json_option
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 async def ui(
     engine: StreamingEngine, port: int | None, no_browser: bool, metrics: str | None, as_json: bool
 ) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.cli.cdc_verify import EXIT_CODES
-from aegis_cluster.cli.connection import as_seconds, json_option, on_cluster
+from aegis_cluster.cli.connection import as_seconds, cluster_command, json_option
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.errors import ConfigError, SourceError
@@ -148,7 +148,7 @@ def plan(given: GivenViews, as_json: bool) -> None:
     "--rows-max", type=click.IntRange(0), default=20, help="The most rows to name on each side."
 )
 @json_option
-@on_cluster("10m", with_json=False)
+@cluster_command("10m", with_json=False)
 async def verify(
     engine: StreamingEngine,
     given: GivenViews,

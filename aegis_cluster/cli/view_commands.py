@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from aegis_cluster.cli.connection import Output, as_seconds, on_cluster
+from aegis_cluster.cli.connection import Output, as_seconds, cluster_command
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.removal.commands import remove_views, reset_views
-from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
+from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
 from aegis_cluster.cli.view_checks import given_views, name_option, plan, verify
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ view.add_command(remove_views)
 view.add_command(reset_views)
 
 
-@view.command(cls=LongRunning)
+@view.command(cls=LongRunningCommand)
 @given_views
 @click.option(
     "--into",
@@ -79,7 +79,7 @@ def run(
     memory: str | None,
     on_error: Literal["stop", "skip", "dead_letter"],
     skip: tuple[str, ...],
-) -> Launch:
+) -> LaunchSpec:
     """Capture the tables of some views, and keep their results in a database.
 
     FILE has CREATE MATERIALIZED VIEW statements, or is a dump of a schema. It runs until Ctrl-C or
@@ -93,7 +93,7 @@ def run(
     """
     from aegis_cluster.cli.programs.views import ViewsProgram
 
-    return Launch(
+    return LaunchSpec(
         ViewsProgram(
             given, into, name, refresh=refresh, memory=memory, skip=skip, on_error=on_error
         )
@@ -102,7 +102,7 @@ def run(
 
 @view.command()
 @click.argument("names", nargs=-1, metavar="[VIEW]...")
-@on_cluster()
+@cluster_command()
 async def status(engine: StreamingEngine, names: tuple[str, ...]) -> Output:
     """Show the source commit and the lag of some views, or of all, and why any has failed.
 
@@ -161,7 +161,7 @@ def _as_row(view: dict[str, Any]) -> tuple[str, ...]:
 
 @view.command()
 @click.argument("name", metavar="VIEW")
-@on_cluster()
+@cluster_command()
 async def wait(engine: StreamingEngine, name: str) -> Output:
     """Wait until VIEW and its table include all that is committed now, for at most --timeout.
 

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from aegis_cluster.basics.quantities import parse_size
-from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
+from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
 from aegis_cluster.limits import MIB
 
 PROCESSES_MAX: Final = 256
@@ -26,7 +26,7 @@ def _memory(_context: click.Context, _option: click.Parameter, text: str | None)
     return size
 
 
-@click.command(cls=LongRunning)
+@click.command(cls=LongRunningCommand)
 @click.argument("target", metavar="MODULE:JOBS")
 @click.option(
     "--processes",
@@ -47,7 +47,9 @@ def _memory(_context: click.Context, _option: click.Parameter, text: str | None)
     help="Replace a process that uses more memory, such as 500MB. It finishes its jobs first.",
 )
 @long_running
-def worker(*, target: str, processes: int, max_jobs: int | None, max_memory: int | None) -> Launch:
+def worker(
+    *, target: str, processes: int, max_jobs: int | None, max_memory: int | None
+) -> LaunchSpec:
     """Run workers and other background work until Ctrl-C or SIGTERM.
 
     JOBS is a variable of MODULE: a Worker, a list of anything that Background runs, or a function
@@ -63,4 +65,4 @@ def worker(*, target: str, processes: int, max_jobs: int | None, max_memory: int
     """
     from aegis_cluster.cli.programs.worker import WorkerProgram
 
-    return Launch(WorkerProgram(target), processes, max_jobs, max_memory)
+    return LaunchSpec(WorkerProgram(target), processes, max_jobs, max_memory)

@@ -17,7 +17,7 @@ from aegis_cluster import AegisError, StreamingEngine
 from aegis_cluster.basics.topic_roles import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.broker.recovery.inventory import is_intact
 from aegis_cluster.broker.replica.replicas import REPLICA_REMOVED
-from aegis_cluster.cli.recover.steps import Recovering
+from aegis_cluster.cli.recover.steps import RecoveryRun
 from aegis_cluster.client.admin import moves as admin_moves
 from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
 from aegis_cluster.cluster import controller, moves
@@ -241,7 +241,7 @@ class _Run:
         try:
             # Where no replica is left, nothing else knows how far readers had come.
             wishes = RecoveryOptions(allows_empty=True, skip=10_000 if self.case.moves else 0)
-            steps = Recovering(cluster, addresses, None, wishes)
+            steps = RecoveryRun(cluster, addresses, None, wishes)
             plan = await steps.plan(cluster.deadline(20))
             if acts and not plan.is_empty:
                 self.plans.append(plan)

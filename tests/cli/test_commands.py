@@ -446,7 +446,7 @@ class TestReleases:
         async def ask_now(_: object) -> str:
             return "0.2"
 
-        monkeypatch.setattr(cluster_commands, "ask_now", ask_now)
+        monkeypatch.setattr(cluster_commands, "send_request", ask_now)
         assert run(["cluster", "finalize", "--json"]) == 0
         assert json.loads(capsys.readouterr().out) == {"finalized": "0.2"}
         assert run(["cluster", "finalize"]) == 0
@@ -606,10 +606,10 @@ class TestAddress:
     ) -> None:
         monkeypatch.chdir(tmp_path)
         write_nodes(tmp_path, Wanted(nodes=2))
-        here = connection.cluster_meant(None).addresses
+        here = connection.resolve_cluster(None).addresses
         assert here == "tcp://127.0.0.1:7101,tcp://127.0.0.1:7201"
         there = "tcp://127.0.0.1:9101"
-        assert connection.cluster_meant(there).addresses == there
+        assert connection.resolve_cluster(there).addresses == there
 
 
 class TestEvents:

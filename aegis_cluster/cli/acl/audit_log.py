@@ -16,7 +16,7 @@ import click
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.cli.acl.options import user_name
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, duration, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command, duration
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.client.admin.acls import read_acls
@@ -80,7 +80,7 @@ async def _entries(
 @click.option(
     "--count", type=click.IntRange(1, 10**9), default=100, help="This many of the newest."
 )
-@on_cluster()
+@cluster_command()
 async def log(engine: StreamingEngine, since_ms: int, user: str | None, count: int) -> Output:
     """Show the newest audit log entries.
 
@@ -108,7 +108,7 @@ def _what(entry: dict[str, Any]) -> str:
 @click.command()
 @since_option
 @user_option
-@on_cluster()
+@cluster_command()
 async def refusals(engine: StreamingEngine, since_ms: int, user: str | None) -> Output:
     """Show what was denied, or would have been, and is still not allowed.
 
@@ -136,7 +136,7 @@ async def refusals(engine: StreamingEngine, since_ms: int, user: str | None) -> 
     def show() -> None:
         for command in dict.fromkeys(row["command"] for row in missing):
             for row in (row for row in missing if row["command"] == command):
-                say(f"# {row['user']}, {tables.amount(row['times'])} times: {row['why']}")
+                say(f"# {row['user']}, {tables.format_count(row['times'])} times: {row['why']}")
             say(*filter(None, [command]))
         if not missing:
             note("The ACLs allow all that is recorded.")

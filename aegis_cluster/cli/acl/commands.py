@@ -16,7 +16,7 @@ import click
 from aegis_cluster import versions
 from aegis_cluster.cli.acl import audit_log, options, remarks
 from aegis_cluster.cli.app import FAILED, CommandFailed
-from aegis_cluster.cli.connection import Output, json_option, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command, json_option
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.client.admin.acls import (
@@ -70,7 +70,7 @@ def acl() -> None:
 
 @acl.command()
 @options.rule_options
-@on_cluster()
+@cluster_command()
 async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output:
     """Add ACLs, one by one or as a preset.
 
@@ -122,7 +122,7 @@ async def _read(
 @acl.command()
 @options.rule_options
 @click.option("--all", "everything", is_flag=True, help="All ACLs of this user.")
-@on_cluster()
+@cluster_command()
 async def remove(
     engine: StreamingEngine, user: str, grants: list[Grant], everything: bool
 ) -> Output:
@@ -167,7 +167,7 @@ async def remove(
     "--user", callback=options.user_name, metavar="NAME", help="Only those for this user."
 )
 @options.resource_options
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine, user: str | None, resources: Resources) -> Output:
     """List the ACLs, and say whether they are enforced.
 
@@ -219,7 +219,7 @@ def _overlaps(rule: Rule, text: str) -> bool:
 @options.resource_options
 @click.option("--host", callback=options.address, metavar="ADDRESS", help="From this IP address.")
 @json_option
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 async def test(
     engine: StreamingEngine,
     user: str,
@@ -268,7 +268,7 @@ async def test(
 @click.option(
     "--without-keys", is_flag=True, help="Accept that the ACLs apply only to Kafka and HTTP."
 )
-@on_cluster()
+@cluster_command()
 async def enable(engine: StreamingEngine, audit: bool, without_keys: bool) -> Output:
     """Enforce the ACLs, or first only audit them.
 
@@ -300,7 +300,7 @@ async def _listener_warnings(cluster: ClusterClient) -> list[str]:
 
 
 @acl.command()
-@on_cluster()
+@cluster_command()
 async def disable(engine: StreamingEngine) -> Output:
     """Stop enforcing ACLs, without removing them.
 

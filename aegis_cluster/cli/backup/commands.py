@@ -20,7 +20,7 @@ from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.backup.progress import progress
 from aegis_cluster.cli.backup.restore import restore
-from aegis_cluster.cli.connection import Output, json_option, on_cluster, prints
+from aegis_cluster.cli.connection import Output, cluster_command, json_option, prints_result
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.errors import CorruptLog, UnsupportedVersion
@@ -53,7 +53,7 @@ backup.add_command(restore)
 @backup.command()
 @location_argument
 @click.option("--full", is_flag=True, help="Read everything again, and repair damaged files.")
-@on_cluster()
+@cluster_command()
 async def create(engine: StreamingEngine, location: str, full: bool) -> Output:
     """Add a backup of the running cluster to PLACE, a directory or an object store.
 
@@ -80,7 +80,7 @@ async def create(engine: StreamingEngine, location: str, full: bool) -> Output:
 
 @backup.command("list")
 @location_argument
-@prints
+@prints_result
 def list_command(location: str) -> Output:
     """List the backups in PLACE, the oldest first.
 
@@ -151,7 +151,7 @@ def verify(location: str, wanted: str | None, as_json: bool) -> None:
     help="How many of the newest backups of each cluster stay.",
 )
 @dry_run_option
-@prints
+@prints_result
 def prune(location: str, keep: int, dry_run: bool) -> Output:
     """Remove old backups from PLACE, and the files that only they use.
 
@@ -169,7 +169,7 @@ def prune(location: str, keep: int, dry_run: bool) -> Output:
 @location_argument
 @click.argument("number")
 @dry_run_option
-@prints
+@prints_result
 def delete(location: str, number: str, dry_run: bool) -> Output:
     """Remove the backup NUMBER from PLACE. All others stay whole.
 

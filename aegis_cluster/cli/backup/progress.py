@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from aegis_cluster.cli.output import tables
-from aegis_cluster.cli.output.bars import Bars
+from aegis_cluster.cli.output.bars import ProgressBars
 from aegis_cluster.cli.output.terminal import note
 
 LINE_EVERY_S: Final = 5.0
@@ -27,5 +27,5 @@ def progress(doing: str) -> Iterator[Callable[[int, int], None]]:
             due_s = time.monotonic() + LINE_EVERY_S
             note(f"{doing}: {tables.size(done)} of {tables.size(total)}")
 
-    with Bars("bytes") as bars:
+    with ProgressBars("bytes") as bars:
         yield show

@@ -22,7 +22,13 @@ from aegis_cluster.backup.manifest import digest_of, number_of
 from aegis_cluster.backup.object_store import ObjectStore
 from aegis_cluster.backup.reader import Backup, newest
 from aegis_cluster.cli.backup.progress import progress
-from aegis_cluster.cli.connection import Output, bootstrap_option, connect, prints, timeout_option
+from aegis_cluster.cli.connection import (
+    Output,
+    bootstrap_option,
+    connect,
+    prints_result,
+    timeout_option,
+)
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.paths import UserPath
@@ -91,7 +97,7 @@ _DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "without_keys", "into", "embedded")
 @click.option("--as", "name", metavar="NAME", help="Its name there.  [default: its old one]")
 @bootstrap_option
 @timeout_option()
-@prints
+@prints_result
 def restore(location: str, topic: str | None, **options: Any) -> Output:
     """Make a new cluster from a backup, or restore one topic into a running cluster.
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 import click
 import msgspec
 
-from aegis_cluster.cli.connection import Output, none_seen, on_cluster
-from aegis_cluster.cli.output.tables import AlertCell, amount, show
+from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message
+from aegis_cluster.cli.output.tables import AlertCell, format_count, show
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import is_led_elsewhere
 from aegis_cluster.client.admin.status import client_for, cluster_status
@@ -48,7 +48,7 @@ def consumer() -> None:
 
 @consumer.command("list")
 @kind_option
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine, kind: str | None) -> Output:
     """List groups, queues, schedules, processors, projections, mirrors and the other consumers.
 
@@ -64,7 +64,7 @@ async def list_command(engine: StreamingEngine, kind: str | None) -> Output:
     consumers = [
         consumer for consumer in map(summary_of, found.observed) if kind in (None, consumer.kind)
     ]
-    empty = none_seen(engine, "consumers")
+    empty = empty_list_message(engine, "consumers")
     if found.unknown:
         note(found.unknown)
     return msgspec.to_builtins(consumers), lambda: _show_all(consumers, empty)
@@ -73,7 +73,7 @@ async def list_command(engine: StreamingEngine, kind: str | None) -> Output:
 @consumer.command()
 @click.argument("name")
 @kind_option
-@on_cluster()
+@cluster_command()
 async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Output:
     """Remove the retired consumer NAME from the monitoring.
 
@@ -190,7 +190,7 @@ def _show(
 
 def _row(consumer: ConsumerSummary) -> tuple[object, ...]:
     error = consumer.last_error
-    lag = amount(consumer.lag)
+    lag = format_count(consumer.lag)
     return (
         consumer.name,
         consumer.kind,

@@ -1,6 +1,6 @@
 """`aegis group list | describe | skip | reset | delete`.
 
-`both_readings` adds a hint to the error for an offset that may have been meant as a time.
+`hint_if_timestamp` adds a hint to the error for an offset that may have been meant as a time.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.cli.connection import Output, none_seen, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message
 from aegis_cluster.cli.consumers.lags import group_lags, note_unknown
-from aegis_cluster.cli.output.tables import AlertCell, amount, show
+from aegis_cluster.cli.output.tables import AlertCell, format_count, show
 from aegis_cluster.cli.output.terminal import say
-from aegis_cluster.cli.positions import both_readings, positions_output, start_option
+from aegis_cluster.cli.positions import hint_if_timestamp, positions_output, start_option
 from aegis_cluster.client.read.group_skip import skip_record
 from aegis_cluster.client.read.many_groups import describe_all
 from aegis_cluster.ids import TopicPartition
@@ -35,7 +35,7 @@ def group() -> None:
 
 
 @group.command("list")
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine) -> Output:
     """List all consumer groups with their consumer lag.
 
@@ -49,17 +49,21 @@ async def list_command(engine: StreamingEngine) -> Output:
     for group, lag in zip(groups, await group_lags(engine, groups), strict=True):
         row = {"name": group.name, "state": group.state, "members": len(group.members)}
         values.append(row | {"lag": lag.total, "unknown": lag.unknown, "type": group.type})
-        total = f"at least {amount(lag.total)}" if lag.total and lag.unknown else amount(lag.total)
+        total = (
+            f"at least {format_count(lag.total)}"
+            if lag.total and lag.unknown
+            else format_count(lag.total)
+        )
         rows.append((*row.values(), total))
     note_unknown({row["name"]: row["unknown"] for row in values})
     columns = ("group", "state", "members", "lag")
-    empty = none_seen(engine, "consumer groups")
+    empty = empty_list_message(engine, "consumer groups")
     return values, partial(show, columns, rows, empty=empty)
 
 
 @group.command()
 @click.argument("name")
-@on_cluster()
+@cluster_command()
 async def describe(engine: StreamingEngine, name: str) -> Output:
     """Show the members of the group NAME, what each reads, and its consumer lag.
 
@@ -85,7 +89,7 @@ def _record(
 @click.argument("name")
 @click.argument("record", metavar="TOPIC/PARTITION@OFFSET", callback=_record)
 @click.option("--force", is_flag=True, help="Also skip earlier records that are not acknowledged.")
-@on_cluster()
+@cluster_command()
 async def skip(
     engine: StreamingEngine, name: str, record: tuple[TopicPartition, int], force: bool
 ) -> Output:
@@ -107,7 +111,7 @@ async def skip(
 @click.argument("name")
 @start_option
 @click.option("--topic", "topics", multiple=True, help="Only in this topic; may be repeated.")
-@on_cluster()
+@cluster_command()
 async def reset(
     engine: StreamingEngine, name: str, start: Offset, topics: tuple[str, ...]
 ) -> Output:
@@ -118,13 +122,13 @@ async def reset(
       aegis group reset order-processor --to earliest
       aegis group reset order-processor --to 2026-01-31T12:00:00Z --topic orders
     """
-    with both_readings(start):
+    with hint_if_timestamp(start):
         return positions_output(await engine.group(name).reset(start, list(topics) or None))
 
 
 @group.command()
 @click.argument("name")
-@on_cluster()
+@cluster_command()
 async def delete(engine: StreamingEngine, name: str) -> Output:
     """Delete the group NAME and its committed offsets; it must have no members.
 
@@ -165,7 +169,7 @@ def _show(described: GroupDescription, lag: GroupLag) -> None:
         members.append((name, member.client, member.assigned, member.revoking, connected))
     show(("member", "client", "reads", "gives up", "connected"), members)
     rows = [
-        (*partition, row.offset if row.offset >= 0 else None, amount(row.lag))
+        (*partition, row.offset if row.offset >= 0 else None, format_count(row.lag))
         for partition, row in lag.partitions.items()
     ]
     show(("topic", "partition", "position", "lag"), rows)

@@ -16,8 +16,8 @@ import click
 
 from aegis_cluster.basics.quantities import parse_duration
 from aegis_cluster.cli.confirmation import confirm, yes_option
-from aegis_cluster.cli.connection import Command, Output, json_option, on_cluster
-from aegis_cluster.cli.output.terminal import note, say, write, write_exactly
+from aegis_cluster.cli.connection import Command, Output, cluster_command, json_option
+from aegis_cluster.cli.output.terminal import note, say, write, write_exact_json
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.parked import each_parked, parked_at
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters, Replayed
@@ -117,7 +117,7 @@ def _letters_of(handle: PersistentSubscription, engine: StreamingEngine) -> Dead
 @_filter_options
 @click.option("--traceback", "with_traceback", is_flag=True, help="Show the tracebacks, too.")
 @keeping_digits()
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 @json_option
 async def dead(
     engine: StreamingEngine,
@@ -142,7 +142,7 @@ async def dead(
             if not chosen.wants(letter):
                 continue
             if as_json:
-                write_exactly(_as_json(letter), before=", " if count else "[", end="")
+                write_exact_json(_as_json(letter), before=", " if count else "[", end="")
             else:
                 _show(letter, with_traceback=with_traceback)
             count += 1
@@ -174,7 +174,7 @@ def _as_json(letter: DeadLetter) -> dict[str, Any]:
 @click.argument("name")
 @_filter_options
 @click.option("--only", type=click.Choice(["dead", "parked"]), help="Only one of the two kinds.")
-@on_cluster()
+@cluster_command()
 async def replay(
     engine: StreamingEngine, topic: str, name: str, only: str | None, **options: Any
 ) -> Output:
@@ -217,7 +217,7 @@ async def replay(
 @_filter_options
 @click.option("--only", type=click.Choice(["dead", "parked"]), help="Only one of the two kinds.")
 @yes_option
-@on_cluster()
+@cluster_command()
 async def dismiss(
     engine: StreamingEngine, topic: str, name: str, only: str | None, yes: bool, **options: Any
 ) -> Output:

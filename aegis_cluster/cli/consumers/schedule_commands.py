@@ -19,7 +19,7 @@ from aegis_cluster.background.scheduling.store import (
     scheduled_topics,
 )
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.removal.commands import remove_schedule
@@ -37,7 +37,7 @@ def schedule() -> None:
 
 @schedule.command("list")
 @click.option("--topic", help="Only schedules that publish to this topic.")
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine, topic: str | None) -> Output:
     """List schedules with their last and next tick, each in its own time zone.
 
@@ -53,7 +53,7 @@ async def list_command(engine: StreamingEngine, topic: str | None) -> Output:
 @schedule.command()
 @click.argument("topic")
 @click.argument("name")
-@on_cluster()
+@cluster_command()
 async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
     """Delete the schedule NAME of TOPIC, with its missed ticks.
 

@@ -18,13 +18,19 @@ import click
 from aegis_cluster.basics.options import UNLIMITED
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.cli.confirmation import confirm, yes_option
-from aegis_cluster.cli.connection import Output, as_seconds, json_option, none_seen, on_cluster
+from aegis_cluster.cli.connection import (
+    Output,
+    as_seconds,
+    cluster_command,
+    empty_list_message,
+    json_option,
+)
 from aegis_cluster.cli.consumers.lags import LAG_S, note_unknown
 from aegis_cluster.cli.consumers.replay_commands import dead, dismiss, replay
 from aegis_cluster.cli.output.message_lines import as_json as message_as_json
-from aegis_cluster.cli.output.tables import amount, show
-from aegis_cluster.cli.output.terminal import note, say, write, write_exactly
-from aegis_cluster.cli.positions import both_readings, positions_output, start_option
+from aegis_cluster.cli.output.tables import format_count, show
+from aegis_cluster.cli.output.terminal import note, say, write, write_exact_json
+from aegis_cluster.cli.positions import hint_if_timestamp, positions_output, start_option
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS, limit_in_words
 from aegis_cluster.client.subscriptions.parked import each_parked
@@ -56,7 +62,7 @@ subscription.commands = queue.commands
 
 @queue.command("list")
 @click.option("--topic", help="Only queues of this topic.")
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine, topic: str | None) -> Output:
     """List queues (persistent subscriptions) with their lag.
 
@@ -79,15 +85,17 @@ async def list_command(engine: StreamingEngine, topic: str | None) -> Output:
     values = [asdict(listing) | lag for listing, lag in zip(listed, lags, strict=True)]
     note_unknown({f"{row['topic']}/{row['name']}": row["unknown"] for row in values})
     counts = ("consumers", "lag", "unsettled", "parked")
-    rows = [[row["topic"], row["name"], *(amount(row[name]) for name in counts)] for row in values]
-    empty = none_seen(engine, f"queues of {topic}" if topic else "queues")
+    rows = [
+        [row["topic"], row["name"], *(format_count(row[name]) for name in counts)] for row in values
+    ]
+    empty = empty_list_message(engine, f"queues of {topic}" if topic else "queues")
     return values, partial(show, ("topic", "name", *counts), rows, empty=empty)
 
 
 @queue.command()
 @click.argument("topic")
 @click.argument("name")
-@on_cluster()
+@cluster_command()
 async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
     """Show the settings, the consumers and the progress of the queue NAME of TOPIC.
 
@@ -125,7 +133,7 @@ async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
     default=None,
     help="Retention by age spares unfinished and failed messages.",
 )
-@on_cluster()
+@cluster_command()
 async def update(
     engine: StreamingEngine, topic: str, name: str, no_dead_letter: bool, **options: Any
 ) -> Output:
@@ -156,7 +164,7 @@ async def update(
 @queue.command()
 @click.argument("topic")
 @click.argument("name")
-@on_cluster()
+@cluster_command()
 async def pause(engine: StreamingEngine, topic: str, name: str) -> Output:
     """Deliver no messages of the queue NAME of TOPIC until it is resumed.
 
@@ -173,7 +181,7 @@ async def pause(engine: StreamingEngine, topic: str, name: str) -> Output:
 @queue.command()
 @click.argument("topic")
 @click.argument("name")
-@on_cluster()
+@cluster_command()
 async def resume(engine: StreamingEngine, topic: str, name: str) -> Output:
     """End the pause of the queue NAME of TOPIC.
 
@@ -190,7 +198,7 @@ async def resume(engine: StreamingEngine, topic: str, name: str) -> Output:
 @click.argument("name")
 @click.option("--keep-delayed", is_flag=True, help="Leave the messages that are not due yet.")
 @yes_option
-@on_cluster()
+@cluster_command()
 async def purge(
     engine: StreamingEngine, topic: str, name: str, keep_delayed: bool, yes: bool
 ) -> Output:
@@ -217,7 +225,7 @@ async def purge(
 @click.argument("name")
 @click.option("--count", type=click.IntRange(min=1), help="How many to show, from the first on.")
 @keeping_digits()
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 @json_option
 async def parked(
     engine: StreamingEngine, topic: str, name: str, count: int | None, as_json: bool
@@ -238,7 +246,7 @@ async def print_parked(messages: AsyncIterator[ParkedMessage], *, as_json: bool)
     count = 0
     async for parked in messages:
         if as_json:
-            write_exactly(_parked_as_json(parked), before=", " if count else "[", end="")
+            write_exact_json(_parked_as_json(parked), before=", " if count else "[", end="")
         else:
             if not count:
                 say(_PARKED_ROW.format("partition", "offset", "deliveries", "reason"))
@@ -262,7 +270,7 @@ queue.add_command(dismiss)
 @click.argument("topic")
 @click.argument("name")
 @start_option
-@on_cluster()
+@cluster_command()
 async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -> Output:
     """Restart the queue NAME of TOPIC from another position; it must have no consumers.
 
@@ -273,14 +281,14 @@ async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -
       aegis queue reset orders billing --to earliest
       aegis queue reset orders billing --to 2026-01-31T12:00:00Z
     """
-    with both_readings(start):
+    with hint_if_timestamp(start):
         return positions_output(await engine.persistent_subscription(topic, name).reset(start))
 
 
 @queue.command()
 @click.argument("topic")
 @click.argument("name")
-@on_cluster()
+@cluster_command()
 async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
     """Delete the queue NAME of TOPIC, its progress and its list of parked messages.
 
@@ -334,7 +342,7 @@ def _show(state: SubscriptionDescription) -> None:
     say(*(limit_in_words(name)[0] for name in state.limits), "")
     consumers = [(c.name[:8], c.client, c.holds, c.scouts) for c in state.consumers]
     show(("consumer", "client", "holds", "reads ahead in"), consumers)
-    rows = [(p.partition, at, amount(state.lag.get(p))) for p, at in state.positions.items()]
+    rows = [(p.partition, at, format_count(state.lag.get(p))) for p, at in state.positions.items()]
     show(("partition", "position", "lag"), rows)
 
 

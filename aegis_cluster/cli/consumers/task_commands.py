@@ -10,10 +10,10 @@ import click
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.confirmation import confirm, yes_option
-from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster
+from aegis_cluster.cli.connection import Output, as_seconds, cluster_command, json_option
 from aegis_cluster.cli.consumers.task_json import status_to_json
 from aegis_cluster.cli.output.tables import show
-from aegis_cluster.cli.output.terminal import say, write_exactly
+from aegis_cluster.cli.output.terminal import say, write_exact_json
 from aegis_cluster.client.message_json import jsonable, readable
 from aegis_cluster.client.tasks.listing import STATES
 from aegis_cluster.wire import exact_json
@@ -42,7 +42,7 @@ def task() -> None:
 @click.option("--id", "id_", metavar="ID", help="Store nothing if TOPIC:ID is known.")
 @_duration("--delay", help="Wait so long first, such as 10m.")
 @_duration("--expires", help="Begin no attempt after this time.")
-@on_cluster()
+@cluster_command()
 async def enqueue(
     engine: StreamingEngine, topic: str, payload: str, id_: str | None, **options: Any
 ) -> Output:
@@ -65,7 +65,7 @@ async def enqueue(
 @click.option("--state", type=click.Choice(STATES), help="Only tasks in this state.")
 @click.option("--count", type=click.IntRange(min=1), default=20, help="At most this many tasks.")
 @click.option("--before", metavar="ID", help="Go on after this task of the last list.")
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 @json_option
 async def list_command(
     engine: StreamingEngine, topic: str, state: Any, count: int, before: str | None, as_json: bool
@@ -79,7 +79,7 @@ async def list_command(
     """
     listed = await engine.list_tasks(topic, state, count, before=before)
     if as_json:
-        write_exactly(list(map(status_to_json, listed)))
+        write_exact_json(list(map(status_to_json, listed)))
         return
     rows = [
         (
@@ -98,7 +98,7 @@ async def list_command(
 
 @task.command("show")
 @click.argument("task_id", metavar="ID")
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 @json_option
 async def show_command(engine: StreamingEngine, task_id: str, as_json: bool) -> None:
     """Show the state, attempts, progress, result and error of a task. It fails for an unknown ID.
@@ -109,7 +109,7 @@ async def show_command(engine: StreamingEngine, task_id: str, as_json: bool) -> 
     """
     status = await engine.task(task_id).status()
     if as_json:
-        write_exactly(status_to_json(status))
+        write_exact_json(status_to_json(status))
     if status.state == "unknown":
         raise CommandFailed(f"The task {task_id} is unknown. `aegis task list TOPIC` shows IDs.")
     if not as_json:
@@ -119,7 +119,7 @@ async def show_command(engine: StreamingEngine, task_id: str, as_json: bool) -> 
 @task.command()
 @click.argument("task_id", metavar="ID")
 @_duration("--wait", help="Give up after this time. Default: never.")
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 @json_option
 async def result(
     engine: StreamingEngine, task_id: str, wait: Seconds | None, as_json: bool
@@ -131,14 +131,14 @@ async def result(
       aegis task result reports:4.17.d6b2a3f0 --wait 30s
     """
     value = jsonable(await engine.task(task_id).result(wait))
-    write_exactly({"id": task_id, "result": value} if as_json else value)
+    write_exact_json({"id": task_id, "result": value} if as_json else value)
 
 
 @task.command()
 @click.argument("task_id", metavar="ID|TOPIC")
 @click.option("--key", help="Cancel all unfinished tasks of TOPIC with this key.")
 @yes_option
-@on_cluster()
+@cluster_command()
 async def cancel(engine: StreamingEngine, task_id: str, key: str | None, yes: bool) -> Output:
     """Cancel a task that is delayed, waiting or running. It fails if the task has finished.
 
@@ -166,7 +166,7 @@ async def _cancel_by_key(engine: StreamingEngine, topic: str, key: str, *, yes: 
 
 @task.command()
 @click.argument("task_id", metavar="ID")
-@on_cluster()
+@cluster_command()
 async def retry(engine: StreamingEngine, task_id: str) -> Output:
     """Run a failed task again, with all its attempts. It fails for a task in another state.
 
@@ -183,7 +183,7 @@ async def retry(engine: StreamingEngine, task_id: str) -> Output:
 @task.command()
 @click.argument("task_id", metavar="ID")
 @yes_option
-@on_cluster()
+@cluster_command()
 async def dismiss(engine: StreamingEngine, task_id: str, yes: bool) -> Output:
     """Give up a failed task, which becomes cancelled. It fails for a task in another state.
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Unpack
 import click
 
 from aegis_cluster.cli.app import FAILED
-from aegis_cluster.cli.connection import ask_now, bootstrap_option, json_option, timeout_option
+from aegis_cluster.cli.connection import bootstrap_option, json_option, send_request, timeout_option
 from aegis_cluster.cli.doctor.checks import Check, check_diagnostics
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
@@ -68,7 +68,7 @@ def doctor(
         system.raise_open_files_limit()  # as a node does
         checks = {config.name: _of_node(config, timeout_ms / 1000)}
     elif path is None and bootstrap:
-        checks = asyncio.run(ask_now(_of_cluster))
+        checks = asyncio.run(send_request(_of_cluster))
     else:
         checks = _of_path((path or Path.cwd()).absolute(), timeout_ms / 1000)
     levels = [check.level for its_checks in checks.values() for check in its_checks]

@@ -22,15 +22,15 @@ from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import (
     Command,
     Output,
-    ask_now,
     bootstrap_option,
+    cluster_command,
     cluster_status,
     duration,
     has_nodes_here,
     json_option,
-    on_cluster,
-    prints,
+    prints_result,
     require_nodes,
+    send_request,
     timeout_option,
 )
 from aegis_cluster.cli.nodes import from_directory, move_commands
@@ -162,7 +162,7 @@ def _what_runs() -> str:
 @http_options
 @click.option("--ui", is_flag=True, help="Like --http, with the dashboard and all messages.")
 @timeout_option("60s")
-@prints
+@prints_result
 def up(
     nodes: int | None,
     shards: int | None,
@@ -206,7 +206,7 @@ def up(
 @cluster.command("init")
 @bootstrap_option
 @timeout_option("60s")
-@prints
+@prints_result
 def init_command(bootstrap: str | None, timeout_ms: int) -> Output:
     """Found a cluster of nodes that run with empty disks, and return when it serves.
 
@@ -227,7 +227,7 @@ def init_command(bootstrap: str | None, timeout_ms: int) -> Output:
             return await initialize(client, addresses_of(addresses), deadline, note)
 
     require_nodes(bootstrap)
-    done = asyncio.run(ask_now(work))
+    done = asyncio.run(send_request(work))
     value = {"cluster_id": done.cluster_id, "new": done.is_new, "nodes": done.nodes}
     if done.is_new:
         return value, f"Founded the cluster {done.cluster_id}, of {listed(done.nodes, 7)}."
@@ -235,7 +235,7 @@ def init_command(bootstrap: str | None, timeout_ms: int) -> Output:
 
 
 @cluster.command()
-@prints
+@prints_result
 def down() -> Output:
     """Stop all nodes. Their data stays; a node that hangs is killed.
 
@@ -250,7 +250,7 @@ def down() -> Output:
 
 @cluster.command()
 @click.argument("node")
-@prints
+@prints_result
 def kill(node: str) -> Output:
     """Send SIGKILL to all processes of NODE, as if it had crashed.
 
@@ -265,7 +265,7 @@ def kill(node: str) -> Output:
 @cluster.command()
 @click.argument("node")
 @timeout_option("60s")
-@prints
+@prints_result
 def restart(node: str, timeout_ms: int) -> Output:
     """Restart NODE, and return when it serves and has caught up.
 
@@ -297,7 +297,7 @@ def restart(node: str, timeout_ms: int) -> Output:
     default="0s",
     help="Like --ready, after waiting for that this long.",
 )
-@on_cluster("5s", with_engine=False, with_json=False)
+@cluster_command("5s", with_engine=False, with_json=False)
 @json_option
 async def status(
     with_internal: bool, partitions: bool, ready: bool, wait_ms: int, as_json: bool
@@ -337,10 +337,10 @@ async def _status_when_ready(wait_s: float) -> dict[str, Any]:
     deadline = time.monotonic() + wait_s
     while time.monotonic() < deadline:
         with suppress(Unavailable):
-            if not (view := await ask_now(status_with_consumers))["not_ready"]:
+            if not (view := await send_request(status_with_consumers))["not_ready"]:
                 return view
         await asyncio.sleep(READY_EVERY_S)
-    return await ask_now(status_with_consumers)
+    return await send_request(status_with_consumers)
 
 
 cluster.add_command(replicate)
@@ -355,7 +355,7 @@ cluster.add_command(move_commands.list_moves)
     multiple=True,
     help="Do not wait for this node, which is lost. It can only return with the new release.",
 )
-@on_cluster(with_engine=False)
+@cluster_command(with_engine=False)
 async def finalize_command(without: tuple[str, ...]) -> Output:
     """End an upgrade: nodes can no longer go back to the previous release.
 
@@ -368,6 +368,6 @@ async def finalize_command(without: tuple[str, ...]) -> Output:
     """
     from aegis_cluster.client.admin.status import finalize
 
-    release = await ask_now(partial(finalize, without=without))
+    release = await send_request(partial(finalize, without=without))
     text = f"the cluster is finalized at release {release}; nodes can no longer go back"
     return {"finalized": release}, text

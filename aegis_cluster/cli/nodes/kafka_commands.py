@@ -13,7 +13,7 @@ import click
 
 from aegis_cluster import limits
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, prints, timeout_option
+from aegis_cluster.cli.connection import Output, prints_result, timeout_option
 from aegis_cluster.cli.nodes.cluster_commands import (
     bring_up,
     http_lines,
@@ -72,7 +72,7 @@ def kafka() -> None:
 @http_options
 @click.option("--ui", is_flag=True, help="Like --http, with the dashboard and all messages.")
 @timeout_option("60s")
-@prints
+@prints_result
 def up(
     *,
     nodes: int | None,
@@ -111,7 +111,7 @@ def up(
 
 
 @kafka.command()
-@prints
+@prints_result
 def down() -> Output:
     """Stop the brokers of this directory. Their messages stay.
 
@@ -126,7 +126,7 @@ def down() -> Output:
 
 
 @kafka.command()
-@prints
+@prints_result
 def status() -> Output:
     """Say which brokers of this directory answer; if one does not, the exit code is 1.
 

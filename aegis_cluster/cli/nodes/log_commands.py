@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, json_option, prints, timeout_option
+from aegis_cluster.cli.connection import Output, json_option, prints_result, timeout_option
 from aegis_cluster.cli.nodes.log_report import print_report
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
@@ -55,7 +55,7 @@ def log() -> None:
 @click.argument("what", metavar="PATH|TOPIC/PARTITION")
 @_data_option
 @click.option("--frames", is_flag=True, help="List every frame.")
-@prints
+@prints_result
 def inspect(what: str, directories: tuple[Path, ...], frames: bool) -> Output:
     """Inspect a node's directory, a partition or a segment, and report corruption.
 

@@ -14,7 +14,13 @@ import click
 
 from aegis_cluster.basics.quantities import parse_size
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Command, Output, ask_now, on_cluster, require_nodes
+from aegis_cluster.cli.connection import (
+    Command,
+    Output,
+    cluster_command,
+    require_nodes,
+    send_request,
+)
 from aegis_cluster.cli.nodes import move_report
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.limits import MOVE_RATE_MIN
@@ -84,7 +90,7 @@ async def _carry_out(
                 cluster, until, move_report.MoveProgressReport(), end
             )
 
-    return await ask_now(work)
+    return await send_request(work)
 
 
 async def _look() -> Moves:
@@ -97,7 +103,7 @@ async def _look() -> Moves:
             await cluster.connect(deadline)
             return await moves.ask(cluster, AskMoves(), deadline)
 
-    return await ask_now(work)
+    return await send_request(work)
 
 
 def _output(planned: Planned, moves: Moves, text: str, *, dry_run: bool, **more: Any) -> Output:
@@ -165,7 +171,7 @@ async def _change(name: str, act: Act, *, dry_run: bool, wait: bool, **more: Any
 @click.argument("node")
 @_options(cancel="The same as `aegis node undrain`.")
 @click.option("--force", is_flag=True, help="Drain it although another node is drained.")
-@on_cluster(with_engine=False)
+@cluster_command(with_engine=False)
 async def drain(node: str, cancel: bool, **options: Any) -> Output:
     """Let other nodes lead the partitions of NODE, for its maintenance. No data moves.
 
@@ -181,7 +187,7 @@ async def drain(node: str, cancel: bool, **options: Any) -> Output:
 @click.command()
 @click.argument("node")
 @_options()
-@on_cluster(with_engine=False)
+@cluster_command(with_engine=False)
 async def undrain(node: str, **options: Any) -> Output:
     """Let a drained NODE lead its partitions again.
 
@@ -196,7 +202,7 @@ async def undrain(node: str, **options: Any) -> Output:
 @click.argument("node")
 @_options(cancel="Keep the node, and revert unfinished moves.")
 @rate_option
-@on_cluster(with_engine=False)
+@cluster_command(with_engine=False)
 async def decommission(node: str, cancel: bool, **options: Any) -> Output:
     """Move all replicas off NODE, and remove it from the cluster permanently.
 
@@ -212,7 +218,7 @@ async def decommission(node: str, cancel: bool, **options: Any) -> Output:
 
 
 @click.command("list")
-@on_cluster(with_engine=False)
+@cluster_command(with_engine=False)
 async def list_nodes() -> Output:
     """List the nodes with their racks and states, also those that were removed.
 
@@ -230,7 +236,7 @@ async def list_nodes() -> Output:
 @click.command()
 @_options(cancel="Stop it, and revert unfinished moves.")
 @rate_option
-@on_cluster(with_engine=False)
+@cluster_command(with_engine=False)
 async def rebalance(dry_run: bool, wait: bool, cancel: bool, rate: int) -> Output:
     """Even out bytes and leaders over the nodes, and spread replicas over racks.
 
@@ -261,7 +267,7 @@ async def rebalance(dry_run: bool, wait: bool, cancel: bool, rate: int) -> Outpu
 
 
 @click.command("moves")
-@on_cluster(with_engine=False)
+@cluster_command(with_engine=False)
 async def list_moves() -> Output:
     """Show the partitions that move between nodes, how far they are, and what is stuck.
 

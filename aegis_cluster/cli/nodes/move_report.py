@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cli.output.tables import AlertCell, amount, show, size
+from aegis_cluster.cli.output.tables import AlertCell, format_count, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
@@ -102,7 +102,7 @@ def show_rows(rows: Sequence[MoveRow], names: Names, *, are_running: bool) -> No
     shown = sorted(rows, key=lambda row: not row.stuck)[:ROWS_SHOWN]
     show([*columns, *(["stuck"] if any_stuck else [])], [list(cells(row)) for row in shown])
     if len(rows) > len(shown):
-        note(f"{amount(len(rows) - len(shown))} more; --json has them.")
+        note(f"{format_count(len(rows) - len(shown))} more; --json has them.")
 
 
 def show_nodes(rows: Sequence[NodeRow]) -> None:
@@ -111,7 +111,10 @@ def show_nodes(rows: Sequence[NodeRow]) -> None:
 
     show(
         ["node", "id", "rack", "state", "answers", "replicas"],
-        [[r.name, r.node, r.rack or None, r.state, answers(r), amount(r.replicas)] for r in rows],
+        [
+            [r.name, r.node, r.rack or None, r.state, answers(r), format_count(r.replicas)]
+            for r in rows
+        ],
     )
 
 
@@ -134,7 +137,7 @@ _TRANSITIONAL_STATES: Final = ("joining", "draining", "leaving")
 
 def _summary(moves: Moves) -> str:
     running = counted(sum(bool(row.target) for row in moves.moves), "partition", "move")
-    waiting = f", {amount(moves.waiting)} more to come" if moves.waiting else ""
+    waiting = f", {format_count(moves.waiting)} more to come" if moves.waiting else ""
     return f"{running}{waiting}; {size(_left(moves))} to copy"
 
 
@@ -176,7 +179,7 @@ class MoveProgressReport:
         self._reported = summary
         began, most = self._first
         if stuck := sum(bool(row.stuck) for row in moves.moves):
-            summary += f"; {amount(stuck)} stuck, see `aegis cluster moves`"
+            summary += f"; {format_count(stuck)} stuck, see `aegis cluster moves`"
         elif 0 < left < most and now > began:
             rate = (most - left) / (now - began)
             summary += f", {size(round(rate))}/s, about {seconds(round(1_000 * left / rate))} more"

@@ -13,9 +13,9 @@ from aegis_cluster import limits
 from aegis_cluster.cli.connection import (
     Output,
     bootstrap_option,
-    cluster_meant,
-    prints,
+    prints_result,
     require_nodes,
+    resolve_cluster,
     timeout_option,
 )
 from aegis_cluster.cli.nodes import move_report
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 )
 @bootstrap_option
 @timeout_option("60s")
-@prints
+@prints_result
 def add(
     config_file: Path | None,
     replace: bool,
@@ -164,7 +164,7 @@ def _add_here(
     from aegis_cluster.node.directory.adding import without_keys
 
     deadline = time.monotonic() + seconds
-    here = cluster_meant(None)
+    here = resolve_cluster(None)
     nodes = load_nodes(Path.cwd())
     cluster = Cluster(*here, nodes[-1].config, seconds)
     number = _next_number(load_nodes(Path.cwd(), with_removed=True), asyncio.run(cluster.nodes()))

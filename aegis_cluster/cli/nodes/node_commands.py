@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, prints, step_down, timeout_option
+from aegis_cluster.cli.connection import Output, prints_result, step_down, timeout_option
 from aegis_cluster.cli.nodes import move_commands
 from aegis_cluster.cli.nodes.node_add import add
 from aegis_cluster.cli.output.terminal import note, say
@@ -175,7 +175,7 @@ def health(config_file: Path | None, timeout_ms: int) -> None:
     metavar="CLUSTER_ID",
     help="Format the nodes as new members of this existing cluster.",
 )
-@prints
+@prints_result
 def format_command(config_files: tuple[Path, ...], join: str | None) -> Output:
     """Prepare the empty data directories of nodes, so that the nodes can start.
 

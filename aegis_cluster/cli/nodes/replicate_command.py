@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command
 from aegis_cluster.cli.nodes.from_directory import REPLICAS
 from aegis_cluster.monitoring.explain.findings import counted
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@on_cluster("60s")
+@cluster_command("60s")
 async def replicate(engine: StreamingEngine) -> Output:
     """Raise all topics to three replicas, and return when these are in sync.
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 
-class Bars:
+class ProgressBars:
     """One bar for each name.
 
     unit: what is counted; "bytes" are shown with their rate.
@@ -67,7 +67,7 @@ class Bars:
             self._progress.remove_task(self._tasks.popitem()[1])
 
 
-class Meter:
+class ProgressLine:
     """A progress line for work that prints between its steps, and often ends quickly.
 
     After a second it is one line on a terminal; elsewhere, a line every ten seconds.

@@ -99,7 +99,7 @@ def number(value: int | None) -> str:
     return "-" if value is None else str(value)
 
 
-def amount(value: int | None) -> str:
+def format_count(value: int | None) -> str:
     """A count with commas, or a dash if it is unknown."""
     return "-" if value is None else f"{value:,}"
 

@@ -41,7 +41,7 @@ def escape_unwritable() -> None:
         sys.stdout.reconfigure(errors="aegis-escape")
 
 
-class Sentences:
+class MessageFormat:
     """How a command prints its own sentences.
 
     are_json: whether they are printed as the lines of a log in JSON, for its collector.
@@ -56,7 +56,7 @@ def say(*lines: str, colour: str | None = None, err: bool = False, level: str = 
     err: to standard error.
     level: for a log in JSON.
     """
-    if Sentences.are_json:
+    if MessageFormat.are_json:
         fields = {"process": os.getpid(), "job": None, "source": "aegis"}
         write(*(json_line(time.time(), level, line, **fields) for line in lines), err=err)
         return
@@ -103,7 +103,7 @@ def write_json(value: object, *, err: bool = False, **options: Any) -> None:
     click.echo(escape_controls(json.dumps(value, **options)), err=err)
 
 
-def write_exactly(value: object, *, before: str = "", end: str = "\n") -> None:
+def write_exact_json(value: object, *, before: str = "", end: str = "\n") -> None:
     """Print users' data as JSON, or an element of a list between `before` and `end`."""
     from aegis_cluster.wire.exact_json import text_of
 

@@ -19,7 +19,7 @@ from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc.bad_changes import skip_command
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.engine import CDCEngine, log
-from aegis_cluster.cli.output.bars import Bars
+from aegis_cluster.cli.output.bars import ProgressBars
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.runner.program import SIGNALLED, Program
 from aegis_cluster.client.service import Service
@@ -123,7 +123,7 @@ class ShownCapture(Service):
         """Print a line when its role or error changes, and show a bar during a snapshot."""
         capture = self._capture
         last = None
-        with Bars("rows") as bars:
+        with ProgressBars("rows") as bars:
             while True:
                 state = capture.state
                 if (

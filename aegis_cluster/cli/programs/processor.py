@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
-from aegis_cluster.cli.output.bars import Bars
+from aegis_cluster.cli.output.bars import ProgressBars
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.runner.program import Program
 from aegis_cluster.host.process_tree import guarded_descendants
@@ -62,7 +62,7 @@ class ShownProcessor(ProcessorService):
         self._closes_windows = closes_windows
 
     async def _restored(self, engine: StreamingEngine) -> Running:
-        with Bars("records") as bars:
+        with ProgressBars("records") as bars:
             running = await StreamProcessor.start(  # also for a blocking one
                 self._processor,
                 engine,

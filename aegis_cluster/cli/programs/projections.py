@@ -16,7 +16,7 @@ import click
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.cli.connection import print_output
 from aegis_cluster.cli.loading import load_variable, users_code
-from aegis_cluster.cli.output.bars import Bars
+from aegis_cluster.cli.output.bars import ProgressBars
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.runner.program import SIGNALLED, Program
 from aegis_cluster.errors import Misuse
@@ -78,7 +78,7 @@ class ProjectionsProgram(Program):
         options = self._options
         store = await self._store(engine)
         where = f"{self.name} on {options.path or 'PostgreSQL'}"
-        with users_code(where), Bars("events") as bars, suppress_failure_logs(log):
+        with users_code(where), ProgressBars("events") as bars, suppress_failure_logs(log):
             for projection in self._projections:
                 runner = self._runner(store, projection)
                 if options.store is None:

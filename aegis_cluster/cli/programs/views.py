@@ -20,7 +20,7 @@ from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc import engine as capturing
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
 from aegis_cluster.cdc.source import NEW_FEED
-from aegis_cluster.cli.output.bars import Meter
+from aegis_cluster.cli.output.bars import ProgressLine
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.programs.connector import LOOK_S, ShownCapture
 from aegis_cluster.cli.programs.processor import ShownProcessor
@@ -203,9 +203,9 @@ class ShownViews(ShownProcessor):
         await drop_removed_views(self._sinks[0].address, self._application_id, tables)
 
     async def _show_load(self, engine: StreamingEngine) -> None:
-        reading = Meter("reading a table", "rows")
+        reading = ProgressLine("reading a table", "rows")
         has_loaded = False
-        with Meter("loading the views", "changes") as loading:
+        with ProgressLine("loading the views", "changes") as loading:
             while True:
                 offsets = self.running.rebuilding
                 if (snapshot := self._capture.progress()) is not None:

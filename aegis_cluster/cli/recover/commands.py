@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Unpack
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Command, Output, ask_now, on_cluster
+from aegis_cluster.cli.connection import Command, Output, cluster_command, send_request
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import RECOVERY_SKIP_MAX
@@ -54,7 +54,7 @@ def partition() -> None:
 @partition.command("recover")
 @click.argument("names", nargs=-1, required=True, metavar="TOPIC[/PARTITION]...")
 @_options
-@on_cluster("60s", with_engine=False)
+@cluster_command("60s", with_engine=False)
 async def recover_partitions(
     names: tuple[str, ...], dry_run: bool, yes: bool, allow_empty: bool, skip_offsets: int
 ) -> Output:
@@ -74,7 +74,7 @@ async def recover_partitions(
 
 @click.command("recover")
 @_options
-@on_cluster("60s", with_engine=False)
+@cluster_command("60s", with_engine=False)
 async def recover_cluster(dry_run: bool, yes: bool, allow_empty: bool, skip_offsets: int) -> Output:
     """Recover a cluster from its surviving nodes after a permanent quorum loss.
 
@@ -101,7 +101,7 @@ async def _recover(
     targets: Sequence[Target] | None, allows_empty: bool, skip: int, *, dry_run: bool, yes: bool
 ) -> Output:
     from aegis_cluster.cli.recover import report
-    from aegis_cluster.cli.recover.steps import Recovering
+    from aegis_cluster.cli.recover.steps import RecoveryRun
     from aegis_cluster.client.admin.status import client_for
     from aegis_cluster.client.connection.cluster import addresses_of
     from aegis_cluster.cluster.recovery_plan import RecoveryOptions
@@ -112,7 +112,7 @@ async def _recover(
             addresses = (
                 cluster.metadata.control_endpoints() if is_directory else addresses_of(bootstrap)
             )
-            steps = Recovering(
+            steps = RecoveryRun(
                 cluster, addresses, targets, RecoveryOptions(None, allows_empty, skip)
             )
             plan = await steps.plan(cluster.deadline(timeout))
@@ -129,7 +129,7 @@ async def _recover(
             _mark_given_up(plan, cluster.metadata.cluster_id)
             return report.as_json(plan, done=True), list(report.afterwards(plan))
 
-    return await ask_now(run)
+    return await send_request(run)
 
 
 def _mark_given_up(plan: RecoveryPlan, cluster_id: str) -> None:

@@ -61,7 +61,7 @@ Target = tuple[str, int | None]
 """A topic, and one of its partitions or None for all."""
 
 
-class Recovering:
+class RecoveryRun:
     """One run of the command.
 
     bootstrap: the addresses that the operator has given.

@@ -16,7 +16,7 @@ import click
 
 from aegis_cluster.cli.loading import processor_maker, users_code
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.cli.removal.flow import removing
+from aegis_cluster.cli.removal.flow import removal_command
 from aegis_cluster.cli.view_checks import given_views, name_option
 from aegis_cluster.errors import GroupNotFound, SourceError, SourceUnavailable
 
@@ -75,7 +75,7 @@ def _address(given: object, schema: str | None = None) -> Address:
     help="Remove just the capture in the source, or just the rest, if the other one is gone.",
 )
 @_DROP_TABLES
-@removing
+@removal_command
 async def remove_capture(
     engine: StreamingEngine | None,
     config: str,
@@ -122,7 +122,7 @@ async def remove_capture(
 @click.option("--feed", required=True, help="The feed that it copies.")
 @click.option("--schema", help="That of the mirror in PostgreSQL, if it has named one.")
 @_DROP_TABLES
-@removing
+@removal_command
 async def remove_mirror(
     engine: StreamingEngine, target: str, feed: str, schema: str | None, drop_tables: bool
 ) -> Removal:
@@ -150,7 +150,7 @@ async def remove_mirror(
 @click.option("--into", multiple=True, metavar="URL", help="A database of its sinks; repeatable.")
 @click.option("--state-dir", type=UserPath(file_okay=False), help="Its state_dir, if it has one.")
 @_KEEP_TABLES
-@removing
+@removal_command
 async def remove_processor(
     engine: StreamingEngine,
     target: str,
@@ -198,7 +198,7 @@ async def remove_processor(
 )
 @name_option
 @_KEEP_TABLES
-@removing
+@removal_command
 async def remove_views(
     engine: StreamingEngine, given: GivenViews, into: str, name: str | None, keep_tables: bool
 ) -> Removal:
@@ -232,7 +232,7 @@ async def remove_views(
 @click.command("reset")
 @given_views
 @name_option
-@removing
+@removal_command
 async def reset_views(engine: StreamingEngine, given: GivenViews, name: str | None) -> Removal:
     """Let stopped views begin again with another server, or a restored one.
 
@@ -272,7 +272,7 @@ async def reset_views(engine: StreamingEngine, given: GivenViews, name: str | No
     show_default=False,
     help="By default they are dropped, unless the store has lost some of their events.",
 )
-@removing
+@removal_command
 async def remove_projection(
     engine: StreamingEngine,
     target: str,
@@ -309,7 +309,7 @@ async def remove_projection(
 @click.command("remove")
 @click.argument("topic")
 @click.argument("name")
-@removing
+@removal_command
 async def remove_schedule(engine: StreamingEngine, topic: str, name: str) -> Removal:
     """Remove the schedule NAME of TOPIC, and with the last one the topic that stores them.
 

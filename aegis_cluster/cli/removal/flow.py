@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.removal.plan import Removal
 
 
-def removing(plan: Callable[..., Awaitable[Removal]]) -> Callable[..., None]:
+def removal_command(plan: Callable[..., Awaitable[Removal]]) -> Callable[..., None]:
     """Make a command of a function that plans a removal. That gets the open engine, or None with
     `only="database"`."""
 

@@ -4,7 +4,7 @@ A single process runs in the command itself, unless it needs a parent: to enforc
 survive a program that `--reload` cannot load, or to reap orphans. A child is the same command
 with the option `--child-of`.
 
-The parent's `Settler` extends or fails the queue jobs of a frozen or killed child.
+The parent's `ParentAcknowledger` extends or fails the queue jobs of a frozen or killed child.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from aegis_cluster.cli.connection import (
     connection_variables,
     timeout_option,
 )
-from aegis_cluster.cli.output.terminal import Sentences
+from aegis_cluster.cli.output.terminal import MessageFormat
 from aegis_cluster.cli.runner.probe import probe_address, serving_probes
 from aegis_cluster.host import children, system
 
@@ -74,7 +74,7 @@ _OPTIONS: Final = (
 
 
 @dataclass(frozen=True)
-class Launch:
+class LaunchSpec:
     """A program, with the number of its processes and the limits after which one is replaced."""
 
     program: Program
@@ -83,7 +83,7 @@ class Launch:
     max_memory: int | None = None
 
 
-class LongRunning(click.Command):
+class LongRunningCommand(click.Command):
     """A command that keeps its command-line arguments for its children."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -91,8 +91,8 @@ class LongRunning(click.Command):
         return super().parse_args(ctx, args)
 
 
-def long_running(make: Callable[..., Launch]) -> Callable[..., int]:
-    """Give a `LongRunning` command the runner's options, and run what it returns."""
+def long_running(make: Callable[..., LaunchSpec]) -> Callable[..., int]:
+    """Give a `LongRunningCommand` command the runner's options, and run what it returns."""
 
     @functools.wraps(make)
     def command(
@@ -110,7 +110,7 @@ def long_running(make: Callable[..., Launch]) -> Callable[..., int]:
         from aegis_cluster.cli.runner.scoreboard import Settings
 
         launch = make(**command_options)
-        Sentences.are_json = log_format == "json"
+        MessageFormat.are_json = log_format == "json"
         if child_of is not None:
             from aegis_cluster.cli.runner.host import run_child
 
@@ -135,7 +135,7 @@ def long_running(make: Callable[..., Launch]) -> Callable[..., int]:
 
 
 def _run_parent(
-    launch: Launch,
+    launch: LaunchSpec,
     settings: Settings,
     engine: Callable[[], StreamingEngine],
     bootstrap: str | None,
@@ -149,7 +149,7 @@ def _run_parent(
     from aegis_cluster.cli.runner.parent import Parent
     from aegis_cluster.cli.runner.processes import ChildProcess, OwnProcess
     from aegis_cluster.cli.runner.reload import Sources
-    from aegis_cluster.cli.runner.settler import Settler
+    from aegis_cluster.cli.runner.settler import ParentAcknowledger
 
     program = launch.program
     needs_parent = program.restarts or launch.processes > 1 or reloads or system.is_init()
@@ -165,7 +165,7 @@ def _run_parent(
             program,
             partial(ChildProcess, words, variables, directory),
             settings,
-            Settler(engine, is_directory=bool(bootstrap) and engine().is_embedded),
+            ParentAcknowledger(engine, is_directory=bool(bootstrap) and engine().is_embedded),
             launch.processes,
             start_here=None if needs_parent else partial(OwnProcess, program, engine),
             sources=Sources(Path.cwd(), program.files) if reloads else None,

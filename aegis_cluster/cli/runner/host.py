@@ -17,7 +17,7 @@ from aegis_cluster.background.group import ServiceGroup
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cli.app import FAILED
-from aegis_cluster.cli.connection import BOOTSTRAP_VARIABLE, cluster_meant
+from aegis_cluster.cli.connection import BOOTSTRAP_VARIABLE, resolve_cluster
 from aegis_cluster.cli.runner.log import prepared_logging
 from aegis_cluster.cli.runner.reporter import Reporter
 from aegis_cluster.cli.runner.scoreboard import Scoreboard, until
@@ -62,7 +62,7 @@ def run_child(program: Program, connect: Callable[[], StreamingEngine]) -> int:
 def _name_cluster() -> None:
     """Let `connect()` in the user's module find the command's cluster."""
     with suppress(ConfigError):
-        os.environ[BOOTSTRAP_VARIABLE] = cluster_meant(None).addresses
+        os.environ[BOOTSTRAP_VARIABLE] = resolve_cluster(None).addresses
 
 
 class ProgramHost:

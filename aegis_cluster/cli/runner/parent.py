@@ -6,7 +6,7 @@ The rules it protects:
 - A restart ends a process only after its successor has loaded the new code.
 
 A child reports its status and jobs through shared memory (its `board`); it is leaving once it only
-finishes its last jobs. The `Settler` extends or fails the jobs of a frozen or killed child. During
+finishes its last jobs. The `ParentAcknowledger` extends or fails the jobs of a frozen or killed child. During
 replacements, at most `OVERLAP` times the usual number of processes run.
 """
 
@@ -35,7 +35,7 @@ from aegis_cluster.host import system
 if TYPE_CHECKING:
     from aegis_cluster.cli.runner.program import Program
     from aegis_cluster.cli.runner.reload import Sources
-    from aegis_cluster.cli.runner.settler import Settler
+    from aegis_cluster.cli.runner.settler import ParentAcknowledger
 
 RESTARTS: Final = Backoff(0.1, 10.0)
 CALM_S: Final = 10.0
@@ -62,7 +62,7 @@ class Parent:
         program: Program,
         start: Start,
         settings: Settings,
-        settler: Settler,
+        settler: ParentAcknowledger,
         count: int,
         *,
         start_here: Start | None = None,

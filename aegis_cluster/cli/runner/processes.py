@@ -9,7 +9,7 @@ The rules it protects:
 
 Each child leads a session, so Ctrl-C does not reach the programs that its handlers start.
 
-The `Settler` extends the locks (visibility timeouts) of a child's jobs, or fails the jobs, when the
+The `ParentAcknowledger` extends the locks (visibility timeouts) of a child's jobs, or fails the jobs, when the
 child cannot.
 """
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.cli.runner.program import Program
     from aegis_cluster.cli.runner.scoreboard import RunningJob, Settings
-    from aegis_cluster.cli.runner.settler import Settler
+    from aegis_cluster.cli.runner.settler import ParentAcknowledger
 
 OVERLAP: Final = 4
 """With those that finish their last jobs, at most so many times `--processes` run."""
@@ -157,7 +157,11 @@ class Child:
     """
 
     def __init__(
-        self, process: Process, settler: Settler, generation: int, predecessor: Child | None
+        self,
+        process: Process,
+        settler: ParentAcknowledger,
+        generation: int,
+        predecessor: Child | None,
     ) -> None:
         self.process = process
         self.generation = generation
@@ -214,7 +218,7 @@ class Child:
         taken = Counter(job.queue.key for child in self.predecessors for job in child.jobs)
         is_last = len(self.predecessors) + 1 >= OVERLAP
         orders = ChildCommands(self.may_start, self._is_dismissed, dict(taken), is_last)
-        self.process.board.write_orders(orders)
+        self.process.board.write_commands(orders)
 
     async def supervise(self) -> None:
         """Enforce the limits until the process has ended, and settle the jobs that timed out."""

@@ -19,7 +19,7 @@ import psutil
 from aegis_cluster.basics.quantities import size_text
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.runner.log import finish_logging
-from aegis_cluster.cli.runner.scoreboard import BEAT_S, QueueTerms
+from aegis_cluster.cli.runner.scoreboard import BEAT_S, QueueLimits
 from aegis_cluster.client.session import FUNCTION
 from aegis_cluster.client.subscriptions.failures import texts_of
 from aegis_cluster.client.subscriptions.job_terms import task_options
@@ -72,7 +72,7 @@ class Reporter:
         """Notify the parent that the program is loaded, and wait until it may start."""
         self.status.is_loaded = True
         self._board.write_status()
-        while not self._board.read_orders().may_start:
+        while not self._board.read_commands().may_start:
             time.sleep(BEAT_S / 5)
 
     def starts(self, check_parts: Callable[[], Awaitable[Health]]) -> None:
@@ -187,7 +187,7 @@ class Reporter:
 
     def _follow_orders(self) -> None:
         before = self._board.orders
-        orders = self._board.read_orders()
+        orders = self._board.read_commands()
         if orders.is_dismissed:
             self._leave("has to restart")
         self._leave_if_stuck()
@@ -197,7 +197,7 @@ class Reporter:
 
     def _note_queues(self) -> None:
         queues = {
-            number: QueueTerms(
+            number: QueueLimits(
                 queue.topic,
                 queue.name,
                 runner.opened.token,

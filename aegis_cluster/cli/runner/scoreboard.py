@@ -61,7 +61,7 @@ class Settings(msgspec.Struct, frozen=True):
     log_format: str = "text"
 
 
-class QueueTerms(NamedTuple):
+class QueueLimits(NamedTuple):
     """The settings that the parent needs to enforce a queue's time limit, and to fail its jobs.
 
     token: distinguishes the queue from an earlier one of the same name.
@@ -80,7 +80,7 @@ class QueueTerms(NamedTuple):
     def key(self) -> str:
         return f"{self.topic}/{self.name}"
 
-    def replaced(self, most: int, limit_ms: int, delay_ms: int) -> QueueTerms:
+    def replaced(self, most: int, limit_ms: int, delay_ms: int) -> QueueLimits:
         """Return it with the options of a task, of which a negative one is missing."""
         usual = JobTerms(self.time_limit_s, self.retries, self.max_deliveries, self.dead_letter)
         task_terms = usual.replaced(most, *(None if ms < 0 else ms for ms in (limit_ms, delay_ms)))
@@ -92,7 +92,7 @@ class ChildStatus(msgspec.Struct):
 
     settings: Settings
     tree: ProcessTree
-    queues: dict[int, QueueTerms] = {}
+    queues: dict[int, QueueLimits] = {}
     is_loaded: bool = False
     is_ready: bool = False
     """The child has started its parts, so neither the application nor the settings are wrong."""
@@ -110,7 +110,7 @@ class ChildCommands(msgspec.Struct, frozen=True):
 
     may_start: it may go on after it has loaded the program.
     is_dismissed: it has to finish its jobs, and end.
-    taken: the number of jobs that its predecessors still run, by `QueueTerms.key`.
+    taken: the number of jobs that its predecessors still run, by `QueueLimits.key`.
     is_last: no successor can start before a predecessor has ended.
     """
 
@@ -127,7 +127,7 @@ class RunningJob(NamedTuple):
     queue: with the options of the job, if it is a task.
     """
 
-    queue: QueueTerms
+    queue: QueueLimits
     partition: int
     lock: MessageLock
     is_stuck: bool = False
@@ -218,7 +218,7 @@ class Scoreboard:
         with self._writing:
             self._status.write(self.status)
 
-    def read_orders(self) -> ChildCommands:
+    def read_commands(self) -> ChildCommands:
         self.orders = self._orders.read_new() or self.orders
         return self.orders
 
@@ -276,7 +276,7 @@ class Scoreboard:
         self.status = self._status.read_new() or self.status
         return self.status
 
-    def write_orders(self, orders: ChildCommands) -> None:
+    def write_commands(self, orders: ChildCommands) -> None:
         self._orders.write(orders)
 
     def jobs(self) -> list[RunningJob]:

@@ -1,7 +1,7 @@
 """Lets the parent process extend or fail the queue jobs of a worker that is frozen or killed.
 
 A job's lock is its visibility timeout. `settle_as_nobody` sends such a request without being a
-consumer of the queue. `QueueTerms` are the queue's settings, with a `token` that distinguishes it
+consumer of the queue. `QueueLimits` are the queue's settings, with a `token` that distinguishes it
 from an earlier queue of the same name.
 """
 
@@ -28,7 +28,7 @@ from aegis_cluster.wire.messages.reports import Subject
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.cli.runner.scoreboard import QueueTerms, RunningJob
+    from aegis_cluster.cli.runner.scoreboard import QueueLimits, RunningJob
 
 EXTEND_S: Final = 3.0
 FAIL_S: Final = 10.0
@@ -36,7 +36,7 @@ FAIL_S: Final = 10.0
 log = logging.getLogger("aegis_cluster.worker")
 
 
-class Settler:
+class ParentAcknowledger:
     """Extends locks and stores failures. It connects to a cluster only once it has to."""
 
     def __init__(self, connect: Callable[[], StreamingEngine], *, is_directory: bool) -> None:
@@ -55,7 +55,7 @@ class Settler:
     async def extend(self, jobs: list[RunningJob]) -> None:
         """Keep jobs locked for an `ack_timeout`, even if their process ends."""
 
-        async def of_queue(queue: QueueTerms) -> None:
+        async def of_queue(queue: QueueLimits) -> None:
             with suppress(AegisError):  # the next call tries again
                 calls = await self._calls(queue)
                 locks = sorted(job.lock for job in jobs if job.queue == queue)
@@ -71,7 +71,7 @@ class Settler:
             log.warning("Jobs that have timed out wait for their ack_timeout. %s", error)
 
     async def report_crash(
-        self, how: str, queues: list[QueueTerms], jobs: list[RunningJob]
+        self, how: str, queues: list[QueueLimits], jobs: list[RunningJob]
     ) -> None:
         """Give the queues of a dead process their last error, or they would only seem stopped."""
         with suppress(AegisError):  # the log has it
@@ -106,7 +106,7 @@ class Settler:
         failure = SettleDecision("nack", delay_ms, why, trace, error_class=class_of(late))
         await settle_as_nobody(calls, queue.token, failure, [job.lock], FAIL_S)
 
-    async def _calls(self, queue: QueueTerms) -> SubscriptionCalls:
+    async def _calls(self, queue: QueueLimits) -> SubscriptionCalls:
         return SubscriptionCalls((await self._opened()).cluster, queue.topic, queue.name)
 
     async def _opened(self) -> StreamingEngine:

@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from aegis_cluster.cli.connection import Output, on_cluster, prints, secret_option, settings
+from aegis_cluster.cli.connection import (
+    Output,
+    cluster_command,
+    prints_result,
+    secret_option,
+    settings,
+)
 from aegis_cluster.cli.output.terminal import write
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.errors import ConfigError
@@ -56,7 +62,7 @@ def _given_out(value: dict[str, str], field: str, out: Path | None) -> Output:
 )
 @secret_option
 @_out_option
-@prints
+@prints_result
 def secret_command(rotate: bool, out: Path | None) -> Output:
     """Create a secret for all nodes of a cluster. Whoever has it administers the cluster.
 
@@ -77,7 +83,7 @@ def secret_command(rotate: bool, out: Path | None) -> Output:
 @keys.command()
 @click.argument("name")
 @_out_option
-@on_cluster()
+@cluster_command()
 async def issue(engine: StreamingEngine, name: str, out: Path | None) -> Output:
     """Create a credential with which an application connects as the user NAME.
 
@@ -112,7 +118,7 @@ async def issue(engine: StreamingEngine, name: str, out: Path | None) -> Output:
     show_default=False,
     help="The directory for both files; it is created if needed.  [default: this one]",
 )
-@prints
+@prints_result
 def new(name: str, out: Path) -> Output:
     """Create a key pair: NAME.key is secret, NAME.pub is for others.
 
@@ -135,7 +141,7 @@ def new(name: str, out: Path) -> Output:
 
 @keys.command()
 @click.argument("key_file", type=UserPath(dir_okay=False, path_type=Path))
-@prints
+@prints_result
 def show(key_file: Path) -> Output:
     """Print the public half of KEY_FILE, in the form of a .pub file.
 

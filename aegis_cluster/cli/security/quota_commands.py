@@ -11,7 +11,7 @@ import click
 from aegis_cluster.basics.quantities import parse_size
 from aegis_cluster.cli.acl.remarks import on_user
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin.quotas import list_quotas, read_usages, set_quotas
@@ -79,7 +79,7 @@ def _rate(_context: click.Context, _option: click.Parameter, text: str | None) -
     "--write", callback=_rate, metavar="RATE", help="Such as 1MB/s, in the whole cluster."
 )
 @click.option("--read", callback=_rate, metavar="RATE", help="The same for reading.")
-@on_cluster()
+@cluster_command()
 async def set_command(
     engine: StreamingEngine, entity: Entity, write: int | None, read: int | None
 ) -> Output:
@@ -112,7 +112,7 @@ async def set_command(
 @_entity_options
 @click.option("--write", is_flag=True, help="Only the limit for writing.")
 @click.option("--read", is_flag=True, help="Only the limit for reading.")
-@on_cluster()
+@cluster_command()
 async def remove(engine: StreamingEngine, entity: Entity, write: bool, read: bool) -> Output:
     """Remove the quota of a user; the default quota then applies.
 
@@ -130,7 +130,7 @@ async def remove(engine: StreamingEngine, entity: Entity, write: bool, read: boo
 
 
 @quota.command("list")
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine) -> Output:
     """List the quotas, and for how long they have delayed whom.
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.cli.connection import Output, duration, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command, duration
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.client.admin.tokens import add_token, remove_token, tokens_of
@@ -60,7 +60,7 @@ def _short(chars: int, _context: click.Context, _option: click.Parameter, text: 
     callback=functools.partial(_short, TOKEN_NOTE_CHARS_MAX),
     help="What it is for; `list` shows this.",
 )
-@on_cluster()
+@cluster_command()
 async def add(engine: StreamingEngine, name: str, life_ms: int, remark: str) -> Output:
     """Print a new token of the user NAME. It is shown only this once.
 
@@ -81,7 +81,7 @@ async def add(engine: StreamingEngine, name: str, life_ms: int, remark: str) -> 
 
 @token.command("list")
 @click.argument("name", required=False)
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine, name: str | None) -> Output:
     """List the tokens of the user NAME, or of all users.
 
@@ -106,7 +106,7 @@ def show_tokens(described: list[dict[str, Any]]) -> None:
 
 @token.command()
 @click.argument("token_id", metavar="ID", callback=functools.partial(_short, 100))
-@on_cluster()
+@cluster_command()
 async def remove(engine: StreamingEngine, token_id: str) -> Output:
     """Revoke a token, by its ID or by the token itself. It is rejected within a few seconds.
 

@@ -16,7 +16,7 @@ import click
 from aegis_cluster import versions
 from aegis_cluster.cli.acl.commands import MODES, plain_rule, show_rules
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.security.quota_commands import plain_quota, show_quotas
@@ -83,7 +83,7 @@ def _with_password(command: Callable[..., None]) -> Callable[..., None]:
 @click.argument("name", callback=_checked)
 @click.option("--replace", is_flag=True, help="If the user exists, change its password.")
 @_with_password
-@on_cluster()
+@cluster_command()
 async def add(engine: StreamingEngine, name: str, replace: bool, password: bytes) -> Output:
     """Add the user NAME. The password is typed, or is the first line of standard input.
 
@@ -99,7 +99,7 @@ async def add(engine: StreamingEngine, name: str, replace: bool, password: bytes
 
 @user.command()
 @click.argument("name", callback=_checked)
-@on_cluster()
+@cluster_command()
 async def show(engine: StreamingEngine, name: str) -> Output:
     """Show the keys, password, tokens, ACLs and quotas of the user NAME.
 
@@ -163,7 +163,7 @@ def _no_user(name: str, remarks: list[str]) -> CommandFailed:
 @click.argument("name", callback=_checked)
 @click.option("--purge", is_flag=True, help="Also remove its ACLs and quotas.")
 @click.option("--keep-keys", is_flag=True, help="Do not revoke its keys.")
-@on_cluster()
+@cluster_command()
 async def remove(engine: StreamingEngine, name: str, purge: bool, keep_keys: bool) -> Output:
     """End all access of the user NAME, by key, password or token, within a few seconds.
 
@@ -215,7 +215,7 @@ def _still_works(key: ClusterKey) -> str:
 
 @user.command("list")
 @click.option("--all", "everybody", is_flag=True, help="Also those with only keys, ACLs or quotas.")
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine, everybody: bool) -> Output:
     """List the users that have a password, or all users.
 

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
-from aegis_cluster.cli.connection import on_cluster
+from aegis_cluster.cli.connection import cluster_command
 from aegis_cluster.cli.output.message_lines import as_fields, as_json, format_options
 from aegis_cluster.cli.output.terminal import note, write
-from aegis_cluster.cli.positions import SINCE_HELP, both_readings, parse_since
+from aegis_cluster.cli.positions import SINCE_HELP, hint_if_timestamp, parse_since
 from aegis_cluster.cli.topics.find import condition_options, print_found
 from aegis_cluster.client.read.offsets import settled_offsets
 from aegis_cluster.client.read.search import Conditions, FoundMessage, is_match
@@ -55,7 +55,7 @@ POLL_SECONDS: Final = 0.5
 @format_options
 @condition_options
 @keeping_digits()
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 async def consume(
     engine: StreamingEngine,
     topic: str,
@@ -116,7 +116,7 @@ async def consume(
         return [each if decode else each.stored for each in shown]
 
     with (
-        both_readings(start),
+        hint_if_timestamp(start),
         suppress_failure_logs(logging.getLogger("aegis_cluster.client.read.subscriber")),
     ):
         async with engine.subscribe(topic, config) as subscriber:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, none_seen, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message
 from aegis_cluster.cli.output.tables import show
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ def later() -> None:
 @later.command("list")
 @click.argument("topic", required=False)
 @click.option("--count", type=click.IntRange(min=1), default=20, help="At most this many messages.")
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine, topic: str | None, count: int) -> Output:
     """List the next messages that will arrive in TOPIC, or count those of all topics.
 
@@ -36,7 +36,7 @@ async def list_command(engine: StreamingEngine, topic: str | None, count: int) -
       aegis later list
       aegis later list reminders --count 100 --json
     """
-    empty = none_seen(engine, "delayed messages")
+    empty = empty_list_message(engine, "delayed messages")
     if topic is None:
         counts = await engine.count_waiting()
         sums = [(row.topic, row.messages, row.size, _text(row.next_due)) for row in counts]
@@ -54,7 +54,7 @@ async def list_command(engine: StreamingEngine, topic: str | None, count: int) -
 
 @later.command()
 @click.argument("message_id", metavar="ID")
-@on_cluster()
+@cluster_command()
 async def cancel(engine: StreamingEngine, message_id: str) -> Output:
     """Cancel the message with this ID. The command fails if it is too late for that.
 

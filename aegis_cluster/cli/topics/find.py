@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import on_cluster
-from aegis_cluster.cli.output.bars import Meter
+from aegis_cluster.cli.connection import cluster_command
+from aegis_cluster.cli.output.bars import ProgressLine
 from aegis_cluster.cli.output.message_lines import as_fields, as_json, format_options
 from aegis_cluster.cli.output.terminal import note, write
 from aegis_cluster.cli.positions import SINCE_HELP, parse_position, parse_since, parse_until
@@ -97,7 +97,7 @@ def condition_options(command: Callable[..., None]) -> Callable[..., None]:
 @format_options
 @condition_options
 @keeping_digits()
-@on_cluster(with_json=False)
+@cluster_command(with_json=False)
 async def find(
     engine: StreamingEngine,
     topic: str,
@@ -157,7 +157,7 @@ async def print_found(
     deadline = functools.partial(engine.deadline, None)
     search = search_of(topic, conditions, **where)
     payloads = Payloads(engine.session, deadline)
-    with Meter(f"Searching {topic}", "offsets") as progress:
+    with ProgressLine(f"Searching {topic}", "offsets") as progress:
         searcher = Searcher(engine.cluster, search, payloads, deadline, progress.show)
         await searcher.check_start()
         async with aclosing(searcher.run()) as messages:

@@ -24,10 +24,10 @@ from aegis_cluster.cli.connection import (
     as_seconds,
     bootstrap_option,
     connect,
-    prints,
+    prints_result,
     timeout_option,
 )
-from aegis_cluster.cli.output.bars import Bars
+from aegis_cluster.cli.output.bars import ProgressBars
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.records import (
@@ -162,7 +162,7 @@ def _columns(_context: click.Context, _option: click.Parameter, value: str | Non
 )
 @bootstrap_option
 @timeout_option()
-@prints
+@prints_result
 def publish(
     topic: str,
     name: str | None,
@@ -206,7 +206,7 @@ def publish(
     tally = PublishProgress(first)
     when = when_of(delay, at)
     try:
-        with open_source(file, encoding) as source, Bars("bytes") as bars:
+        with open_source(file, encoding) as source, ProgressBars("bytes") as bars:
             kind = format_of_objects(source) if are_messages else kind
             if (columns or types) and decided(source, kind) not in ("csv", "tsv"):
                 option = "--columns" if columns else "--type"

@@ -11,7 +11,7 @@ import click
 
 from aegis_cluster.basics.quantities import is_number, number_from_text
 from aegis_cluster.basics.text.printable import escape_controls
-from aegis_cluster.cli.connection import Output, none_seen, on_cluster, status_now
+from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message, status_now
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import (
     note_hidden,
@@ -93,7 +93,7 @@ def _settings(*, partitions: str, replication_factor: str, new: bool) -> Callabl
 @click.argument("name")
 @_settings(partitions="[default: 1]", replication_factor="[default: min(3, nodes)]", new=True)
 @click.option("--if-not-exists", is_flag=True, help="Succeed if the topic exists already.")
-@on_cluster()
+@cluster_command()
 async def create(
     engine: StreamingEngine, name: str, if_not_exists: bool, **settings: Any
 ) -> Output:
@@ -116,7 +116,7 @@ async def create(
 
 @topic.command("list")
 @click.option("--all", "with_internal", is_flag=True, help="Also show internal topics.")
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine, with_internal: bool) -> Output:
     """List the topics, with their partitions, messages and sizes.
 
@@ -134,7 +134,7 @@ async def list_command(engine: StreamingEngine, with_internal: bool) -> Output:
         return names, []
     topics = await _reported(engine)
     shown = [topic for topic in topics if with_internal or not topic["internal"]]
-    empty = none_seen(engine, "topics", "`aegis topic create NAME` creates one")
+    empty = empty_list_message(engine, "topics", "`aegis topic create NAME` creates one")
 
     def show() -> None:
         show_topics(shown, empty=empty)
@@ -151,7 +151,7 @@ async def _reported(engine: StreamingEngine) -> list[dict[str, Any]]:
 
 @topic.command()
 @click.argument("name")
-@on_cluster()
+@cluster_command()
 async def describe(engine: StreamingEngine, name: str) -> Output:
     """Show the settings of the topic NAME, and its partitions: leaders, replicas, offsets.
 
@@ -182,7 +182,7 @@ async def describe(engine: StreamingEngine, name: str) -> Output:
     replication_factor="The new number of replicas.",
     new=False,
 )
-@on_cluster()
+@cluster_command()
 async def alter(engine: StreamingEngine, name: str, **settings: Any) -> Output:
     """Change settings of the topic NAME immediately; the others stay as they are.
 
@@ -219,7 +219,7 @@ def _confirm(context: click.Context, _option: click.Parameter, yes: bool) -> Non
     expose_value=False,
     help="Do not ask for confirmation.",
 )
-@on_cluster()
+@cluster_command()
 async def delete(engine: StreamingEngine, name: str) -> Output:
     """Delete the topic NAME and all of its messages. On a terminal, it asks first.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeAlias
 
-from aegis_cluster.cli.output.tables import AlertCell, amount, offsets, show, size
+from aegis_cluster.cli.output.tables import AlertCell, format_count, offsets, show, size
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin.status_snapshot import REASONS
 from aegis_cluster.monitoring.explain.findings import counted, listed
@@ -85,7 +85,7 @@ def _messages(topic: Topic) -> str:
     if start is None or end is None:
         return "-"
     compacts = "compact" in topic.get("settings", {}).get("cleanup", "")
-    return f"{'up to ' if compacts and end > start else ''}{amount(end - start)}"
+    return f"{'up to ' if compacts and end > start else ''}{format_count(end - start)}"
 
 
 def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None:

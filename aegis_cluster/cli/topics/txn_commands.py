@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from aegis_cluster.cli.connection import Output, none_seen, on_cluster
+from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.monitoring.explain.findings import seconds
@@ -25,7 +25,7 @@ def txn() -> None:
 
 @txn.command("list")
 @click.option("--open", "only_open", is_flag=True, help="Only transactions that have not ended.")
-@on_cluster()
+@cluster_command()
 async def list_command(engine: StreamingEngine, only_open: bool) -> Output:
     """List all transactional ids, and which of them have an open transaction.
 
@@ -42,7 +42,7 @@ async def list_command(engine: StreamingEngine, only_open: bool) -> Output:
             (listed.transactional_id, listed.state, since, listed.partitions, listed.client)
         )
     columns = ("transactional id", "state", "open for", "partitions", "client")
-    empty = none_seen(engine, "open transactions" if only_open else "transactional ids")
+    empty = empty_list_message(engine, "open transactions" if only_open else "transactional ids")
     if only_open and not engine.cluster.metadata.has_acls:
         empty = "No transaction is open."
     return list(map(asdict, listings)), partial(show, columns, rows, empty=empty)
@@ -50,7 +50,7 @@ async def list_command(engine: StreamingEngine, only_open: bool) -> Output:
 
 @txn.command()
 @click.argument("transactional_id")
-@on_cluster()
+@cluster_command()
 async def describe(engine: StreamingEngine, transactional_id: str) -> Output:
     """Show the state of TRANSACTIONAL_ID, its partitions, and how its last transactions ended.
 
@@ -64,7 +64,7 @@ async def describe(engine: StreamingEngine, transactional_id: str) -> Output:
 
 @txn.command()
 @click.argument("transactional_id")
-@on_cluster()
+@cluster_command()
 async def abort(engine: StreamingEngine, transactional_id: str) -> Output:
     """Abort the open transaction of TRANSACTIONAL_ID, so that readers need not wait for its
     timeout.

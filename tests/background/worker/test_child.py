@@ -17,7 +17,7 @@ from aegis_cluster.cli.programs import worker as worker_program
 from aegis_cluster.cli.programs.worker import WorkerProgram
 from aegis_cluster.cli.runner import host, reporter
 from aegis_cluster.cli.runner.scoreboard import ChildCommands, ChildStatus, Scoreboard, Settings
-from aegis_cluster.cli.runner.settler import Settler
+from aegis_cluster.cli.runner.settler import ParentAcknowledger
 from aegis_cluster.client.subscriptions.runner import WATCHER
 from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjection
 from aegis_cluster.host.process_tree import ProcessTree
@@ -38,7 +38,7 @@ def outside(monkeypatch):
         "task_process",
         "Scoreboard",
         "kill_with_descendants",
-        "cluster_meant",
+        "resolve_cluster",
     ]:
         monkeypatch.setattr(host, name, getattr(outside, name))
     monkeypatch.setattr(host, "prepared_logging", lambda *_: nullcontext())
@@ -58,7 +58,7 @@ def exits(outside):
 def board(**settings):
     made, descriptor = Scoreboard.create(ChildStatus(Settings(**settings), ProcessTree.new()))
     os.close(descriptor)
-    made.write_orders(ChildCommands(may_start=True))
+    made.write_commands(ChildCommands(may_start=True))
     return made
 
 
@@ -118,7 +118,7 @@ def test_each_form_of_a_program_runs_until_it_is_stopped(form, start, outside):
     seen = []
     start(FORMS[form](Worker("jobs", "workers", handle)))
     assert (seen, WATCHER.get().status.is_ready, exits(outside)) == (["mail"], True, [])
-    assert outside.os.environ == {"AEGIS_BOOTSTRAP": outside.cluster_meant().addresses}
+    assert outside.os.environ == {"AEGIS_BOOTSTRAP": outside.resolve_cluster().addresses}
     assert WATCHER.get().status.is_exiting
 
 
@@ -145,10 +145,10 @@ def test_the_last_possible_process_works_on_despite_a_stuck_job(world):
 
     async def work(engine, jobs):
         task, shared = serving(engine, Worker("jobs", "workers", handle, time_limit=2))
-        shared.write_orders(ChildCommands(may_start=True, is_last=True))
+        shared.write_commands(ChildCommands(may_start=True, is_last=True))
         await until(lambda: handled)
         assert (handled, shared.status.is_leaving) == (["next"], False)
-        shared.write_orders(ChildCommands(may_start=True))
+        shared.write_commands(ChildCommands(may_start=True))
         await task
         is_over.append(True)
         assert shared.status.is_leaving
@@ -170,7 +170,9 @@ def test_a_stuck_job_stays_locked_and_on_the_scoreboard_after_its_worker(world):
         is_over.append(True)
         assert [(str(job), job.is_stuck) for job in shared.jobs()] == [("jobs/0/0", True)]
         assert (shared.status.is_leaving, await jobs.poll(timeout=20)) == (True, [])
-        settler = Settler(lambda: StreamingEngine.connect(world.bootstrap), is_directory=False)
+        settler = ParentAcknowledger(
+            lambda: StreamingEngine.connect(world.bootstrap), is_directory=False
+        )
         await settler.extend(shared.jobs())
         assert await jobs.poll(timeout=20) == []
         await settler.fail(shared.jobs(), {})
@@ -240,12 +242,12 @@ def test_it_takes_only_the_slots_that_its_predecessors_leave_free(world):
     async def work(engine, _):
         task, shared = serving(engine, Worker("jobs", "workers", handle, concurrency=3))
         for taken in (3, 2, 0):
-            shared.write_orders(
+            shared.write_commands(
                 ChildCommands(may_start=True, taken={"jobs/workers": taken, "a/b": 9})
             )
             await asyncio.sleep(5)
             assert len(begun) == 3 - taken
-        shared.write_orders(ChildCommands(may_start=True, is_dismissed=True))
+        shared.write_commands(ChildCommands(may_start=True, is_dismissed=True))
         await until(lambda: shared.status.is_leaving)
         over.set()
         await task

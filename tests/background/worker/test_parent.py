@@ -60,7 +60,7 @@ class Process:
     def code(self):
         return (self._code or 0) if self.machine.now() >= self.ends else None
 
-    def write_orders(self, orders):
+    def write_commands(self, orders):
         self.orders.append((self.machine.now(), orders))
         if orders.is_dismissed:
             self._code, self.leaves = None, self.machine.now()

@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cli.runner.scoreboard import (
     ChildStatus,
-    QueueTerms,
+    QueueLimits,
     RunningJob,
     Scoreboard,
     Settings,
@@ -18,7 +18,7 @@ from aegis_cluster.cli.runner.watchdog import Watchdog
 from aegis_cluster.client.subscriptions.holdings import MessageLock
 from aegis_cluster.host.process_tree import ProcessTree
 
-QUEUE = QueueTerms("jobs", "workers", "token", 8, 5, 20, Backoff(1, 2))
+QUEUE = QueueLimits("jobs", "workers", "token", 8, 5, 20, Backoff(1, 2))
 JOB = RunningJob(QUEUE, 0, MessageLock(7, 0, 1, 1))
 STUCK = JOB._replace(is_stuck=True)
 ENDLESS = JOB._replace(queue=QUEUE._replace(name="others", time_limit_s=math.inf))

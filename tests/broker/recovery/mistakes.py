@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from aegis_cluster.broker.recovery import takeovers
 from aegis_cluster.broker.recovery.hanging import HangingTransactions
-from aegis_cluster.cli.recover.steps import Recovering
+from aegis_cluster.cli.recover.steps import RecoveryRun
 from aegis_cluster.cluster import recovery
 from aegis_cluster.raft.replica import Replica
 from aegis_cluster.testing.simulator.scheduler import START_MS
@@ -32,14 +32,14 @@ def a_restarted_node_takes_recoveries_for_done(monkeypatch):
 
 
 def the_command_decides_in_two_steps(monkeypatch):
-    decide = Recovering._decide
+    decide = RecoveryRun._decide
 
     async def wrong(self, plan, request, deadline):
         if request.start is not None:
             await decide(self, plan, RecoverLogs([], request.start), deadline)
         await decide(self, plan, RecoverLogs(request.choices), deadline)
 
-    monkeypatch.setattr(Recovering, "_decide", wrong)
+    monkeypatch.setattr(RecoveryRun, "_decide", wrong)
 
 
 def ids_do_not_leap(monkeypatch):

@@ -28,7 +28,7 @@ class Terminal(io.StringIO):
 @pytest.fixture
 def recover(monkeypatch):
     async def run(world, *names, yes=True, dry_run=False, empty=False, skip=0):
-        monkeypatch.setattr(commands, "ask_now", lambda ask: ask(world.bootstrap, 20))
+        monkeypatch.setattr(commands, "send_request", lambda ask: ask(world.bootstrap, 20))
         targets = [commands._target(name) for name in names] or None
         return await commands._recover(targets, empty, skip, dry_run=dry_run, yes=yes)
 
