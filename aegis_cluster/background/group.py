@@ -17,7 +17,7 @@ from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.service import BackgroundPart, Service
-from aegis_cluster.client.session import leaving_s
+from aegis_cluster.client.session import close_timeout_s
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -53,7 +53,7 @@ class ServiceGroup:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await self._close(min(self._grace_s, leaving_s(kind) or self._grace_s))
+        await self._close(min(self._grace_s, close_timeout_s(kind) or self._grace_s))
         raise_unreported(kind, *(supervisor.failure for supervisor in self._parts))
 
     async def add(self, given: Runnable, *, restarts: bool, must_start: bool) -> None:

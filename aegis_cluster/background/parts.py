@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT, RequestCount
 from aegis_cluster.client.service import BackgroundPart, Service
-from aegis_cluster.client.session import FUNCTION
-from aegis_cluster.client.user_functions import as_outcome, call, is_async
+from aegis_cluster.client.session import CURRENT_FUNCTION_NAME
+from aegis_cluster.client.user_functions import call, is_async, keep_finished_result
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import Misuse
 
@@ -96,8 +96,8 @@ async def parts_after(setup: Setup, engine: StreamingEngine) -> list[Runnable]:
 async def _run(work: Any, engine: StreamingEngine) -> Any:
     """Run a coroutine, or an async function that takes the engine or nothing."""
     if inspect.iscoroutine(work):
-        return await call(as_outcome, lambda: work)
-    return await call(as_outcome, work, *(() if accepts_arguments(work) else (engine,)))
+        return await call(keep_finished_result, lambda: work)
+    return await call(keep_finished_result, work, *(() if accepts_arguments(work) else (engine,)))
 
 
 def accepts_arguments(function: Any, *arguments: object) -> bool:
@@ -125,7 +125,7 @@ class Function(Service):
         self._engine = engine
 
     async def wait(self) -> None:
-        FUNCTION.set(self.name)
+        CURRENT_FUNCTION_NAME.set(self.name)
         IN_FLIGHT.set(self._requests)
         result = await _run(self._work, self._engine)
         if any(isinstance(given, BackgroundPart | Setup) for given in flatten_runnables([result])):

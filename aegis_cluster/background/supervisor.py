@@ -1,7 +1,7 @@
 """Runs one service, and starts it again after a failure. No other loop restarts failed work.
 
 A *service* is one running item (*part*) of an application's background work, such as a worker. As
-`Work`, the supervisor lets tests wait until the service is idle.
+`BackgroundActivity`, the supervisor lets tests wait until the service is idle.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.health import Health
-from aegis_cluster.client.session import FUNCTION, Work
+from aegis_cluster.client.session import CURRENT_FUNCTION_NAME, BackgroundActivity
 from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ CLEANUP_S: Final = 5.0
 log = logging.getLogger("aegis_cluster.background")
 
 
-class Supervisor(Work):
+class Supervisor(BackgroundActivity):
     """Runs one service in a task of its own."""
 
     def __init__(self, engine: StreamingEngine, service: Service, *, restarts: bool) -> None:
@@ -93,7 +93,7 @@ class Supervisor(Work):
         return await self.service.is_idle(ends)
 
     async def _supervise(self) -> None:
-        FUNCTION.set("")  # a function may have returned this part
+        CURRENT_FUNCTION_NAME.set("")  # a function may have returned this part
         stop_counting()
         with self._engine.session.work.having(self):
             await self._keep_running()

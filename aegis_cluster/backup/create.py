@@ -38,7 +38,7 @@ from aegis_cluster.backup.reader import backup_names, read_manifest
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.leaders import ask_leader
-from aegis_cluster.client.user_functions import as_nothing, call
+from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import (
     AegisError,
     CorruptLog,
@@ -183,7 +183,7 @@ class _Copying:
             ) as workers:
                 await asyncio.gather(*workers)
             if self._lost is None:
-                await call(as_nothing, self._on_progress, self._done_bytes, self._done_bytes)
+                await call(discard_result, self._on_progress, self._done_bytes, self._done_bytes)
                 return cut, sorted(saved, key=lambda log: log.log_id)
         raise RequestTimeout(
             f"No backup was taken: {CUTS_MAX} times, the cluster lost a part of it before that was"
@@ -204,7 +204,7 @@ class _Copying:
     async def _progress(self, size: int) -> None:
         self._done_bytes += size
         total_bytes = max(self._done_bytes, self._total_bytes)
-        await call(as_nothing, self._on_progress, self._done_bytes, total_bytes)
+        await call(discard_result, self._on_progress, self._done_bytes, total_bytes)
 
     async def _copy_logs(
         self, cut: ConsistentCut, left: Iterator[LogId], saved: list[SavedLog]
@@ -259,7 +259,7 @@ class _Copying:
         async def find() -> TopicInfo:
             info = await cluster.topic(log.topic, deadline)
             if [p.log_id for p in info.partitions[log.partition : log.partition + 1]] != [log.log]:
-                raise cluster.topic_gone(log.topic)
+                raise cluster.topic_gone_error(log.topic)
             return info
 
         async def ask(leader: ShardAddress, _: LogId, until: float) -> Reply:

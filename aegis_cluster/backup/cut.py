@@ -24,7 +24,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.connection.cluster import CONNECT_S
-from aegis_cluster.client.connection.failures import is_answer
+from aegis_cluster.client.connection.failures import is_node_reply
 from aegis_cluster.errors import (
     AegisError,
     Forbidden,
@@ -111,7 +111,7 @@ class CutCoordinator:
                 await pauses.wait()
                 if self.cluster.now() >= deadline - CONNECT_S:
                     raise RequestTimeout(
-                        f"No backup was taken. {error}{self.cluster.absent()} `aegis cluster"
+                        f"No backup was taken. {error}{self.cluster.unreachable_hint()} `aegis cluster"
                         " status` shows more."
                     ) from error
             await self.cluster.refresh(None, deadline)
@@ -175,7 +175,7 @@ class CutCoordinator:
                     f" release {versions.name_of(versions.BACKUPS.since)}."
                 )
         pinned = _answers(replies)
-        refusals = [e for e in replies.values() if isinstance(e, AegisError) and is_answer(e)]
+        refusals = [e for e in replies.values() if isinstance(e, AegisError) and is_node_reply(e)]
         if refusals and not pinned:
             raise NotReady(str(refusals[0]))
         return {shard: read(Pinned, reply.fields).serial for shard, reply in pinned.items()}

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.cdc.control_topic import feed_in, newest, newest_of_all, store
-from aegis_cluster.client.topics import provide_topic
+from aegis_cluster.client.topics import ensure_topic
 from aegis_cluster.errors import MessageTooLarge, SourceError
 
 if TYPE_CHECKING:
@@ -166,7 +166,7 @@ async def send_dead_letter(
         "partition": str(message.partition),
         "offset": str(message.offset),
     }
-    await provide_topic(engine.session, topic)
+    await ensure_topic(engine.session, topic)
     try:
         await engine.publish(topic, message.payload, key=message.key, headers=headers)
     except MessageTooLarge:

@@ -38,10 +38,10 @@ from aegis_cluster.cdc.verify.comparison import Comparison
 from aegis_cluster.cdc.verify.config import VerifyConfig
 from aegis_cluster.cdc.verify.requests import ConnectorLink, Responder, digest_of
 from aegis_cluster.cdc.verify.schedule import verify_regularly
-from aegis_cluster.client.connection.acl_advice import advising
-from aegis_cluster.client.fixed_arguments import fixed_items, fixes
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
+from aegis_cluster.client.fixed_arguments import copies_arguments, shallow_copy
 from aegis_cluster.client.health import Health
-from aegis_cluster.client.service import BlockTask
+from aegis_cluster.client.service import ScopedTask
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
 from aegis_cluster.errors import (
     AegisError,
@@ -80,8 +80,8 @@ Follower = TypeVar("Follower", bound="FeedFollower")
 log = logging.getLogger(__name__)
 
 
-# A `BlockTask` runs a background task while its `async with` block runs.
-class CDCEngine(BlockTask):
+# A `ScopedTask` runs a background task while its `async with` block runs.
+class CDCEngine(ScopedTask):
     """Captures one database into its feed, and reads the feed; an async context manager.
 
         async with CDCEngine(engine, SQLiteSource("shop.db")) as cdc:
@@ -170,8 +170,8 @@ class CDCEngine(BlockTask):
                 "streaming.cdc.enabled = false; set it to true, or use connector=False to read.",
                 key="streaming.cdc.enabled",
             )
-        # `advising` adds to a permission error the command that grants the access.
-        async with advising(self._engine.cluster, "connector", self.feed):
+        # `with_acl_hint` adds to a permission error the command that grants the access.
+        async with with_acl_hint(self._engine.cluster, "connector", self.feed):
             is_new = await self._make_feed()
             info = await self._engine.cluster.topic(self.feed, self._engine.deadline(None))
         self.first_start = await FirstStart.of(self._engine, self._source) if is_new else None
@@ -196,7 +196,7 @@ class CDCEngine(BlockTask):
             )
             report_failure_of(obeying, self._connector.helpers.report)
         try:
-            async with advising(self._engine.cluster, "connector", self.feed):
+            async with with_acl_hint(self._engine.cluster, "connector", self.feed):
                 await self._started(self._connector)
         except BaseException as error:
             await self.close()
@@ -235,7 +235,7 @@ class CDCEngine(BlockTask):
                 await pauses.wait()  # the connector is restarting
         await command(self._engine, self.feed, SNAPSHOT, table)
 
-    @fixes(tables=fixed_items, mirrors=fixed_items)
+    @copies_arguments(tables=shallow_copy, mirrors=shallow_copy)
     async def verify(
         self,
         /,

@@ -1,6 +1,6 @@
 """Reads a change feed in a background task, which restarts after temporary failures.
 
-`_subject` identifies the follower in the monitoring. `advising` adds to a permission error the
+`_subject` identifies the follower in the monitoring. `with_acl_hint` adds to a permission error the
 command that grants the access.
 """
 
@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final, Self
 
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.failure import FirstError
-from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.health import Health
-from aegis_cluster.client.service import BlockTask
+from aegis_cluster.client.service import ScopedTask
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.wire.messages.reports import Report
 
@@ -32,8 +32,8 @@ LOOK_S: Final = 0.5
 RESTARTS: Final = Backoff(1.0, 1.0)
 
 
-# A `BlockTask` runs a background task while its `async with` block runs.
-class FeedFollower(BlockTask):
+# A `ScopedTask` runs a background task while its `async with` block runs.
+class FeedFollower(ScopedTask):
     """Follows a feed while its `async with` block runs. Subclasses implement `_follow`."""
 
     _passing: tuple[type[AegisError], ...] = ()
@@ -114,7 +114,7 @@ class FeedFollower(BlockTask):
             await pauses.wait()
 
     def _advising(self) -> AbstractAsyncContextManager[None]:
-        return advising(self._engine.cluster, "consumer", topic=[self._feed])
+        return with_acl_hint(self._engine.cluster, "consumer", topic=[self._feed])
 
     async def _open(self) -> None:
         """Prepare to follow the feed. It is called once, on entering."""

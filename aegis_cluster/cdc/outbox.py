@@ -24,7 +24,7 @@ from aegis_cluster.cdc.events import Insert, Truncate
 from aegis_cluster.cdc.outbox_memory import EarlierRows, first_start
 from aegis_cluster.cdc.outbox_order import OldRowsFirst
 from aegis_cluster.cdc.publisher import UNFIT, FeedPublisher
-from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.message import Message
 from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import ConfigError, CorruptRecord, OffsetOutOfRange
@@ -194,7 +194,7 @@ class OutboxRouter(FeedPublisher):
 
     async def _make(self, topic: str) -> None:
         if topic not in self._topics:
-            # `advising` adds to a permission error the command that grants the access.
-            async with advising(self._engine.cluster, "connector", self._feed, output=[topic]):
+            # `with_acl_hint` adds to a permission error the command that grants the access.
+            async with with_acl_hint(self._engine.cluster, "connector", self._feed, output=[topic]):
                 await self._engine.create_topic(topic, exist_ok=True)
             self._topics.add(topic)

@@ -5,7 +5,7 @@ of the cluster. After a crash the next one continues after the last commit. Seve
 the same name share the feed's partitions, unless their messages get other keys. Then one of them
 reads all partitions in the source's order, and the others wait outside of the group.
 
-`advising` adds to a permission error the command that grants the access.
+`with_acl_hint` adds to a permission error the command that grants the access.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.cdc.feed_follower import LOOK_S, FeedFollower
 from aegis_cluster.cdc.source_order import SourceOrder
-from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.coordinators import describe_group
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.publish.producer import ProducerConfig
@@ -118,7 +118,7 @@ class FeedPublisher(FeedFollower):
         )
 
     def _advising(self) -> AbstractAsyncContextManager[None]:
-        return advising(self._engine.cluster, "connector", self._feed)
+        return with_acl_hint(self._engine.cluster, "connector", self._feed)
 
     async def _release(self) -> None:
         """Close what `_prepare` opened."""

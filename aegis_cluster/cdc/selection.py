@@ -10,7 +10,7 @@ from aegis_cluster.cdc.events import Delete, Insert, Operation, Update, before_a
 from aegis_cluster.cdc.names import hint, normalize_case
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
-from aegis_cluster.client.user_functions import as_condition, as_is, call_plain, is_async
+from aegis_cluster.client.user_functions import call_sync, is_async, keep_result, result_as_bool
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.wire.copies import copy_value
 
@@ -117,8 +117,8 @@ class CDCConfig:
     def _holds(where: Callable[[ChangeEvent], bool], change: ChangeEvent) -> bool:
         """Call `where`. Raises `ConfigError` if it reads a column that the row does not have."""
         try:
-            # `call_plain` calls a synchronous function; its first argument checks the result.
-            return bool(call_plain(as_condition, where, change))
+            # `call_sync` calls a synchronous function; its first argument checks the result.
+            return bool(call_sync(result_as_bool, where, change))
         except KeyError as error:
             there = {name for row in before_and_after(change) for name in row or ()}
             if not isinstance(error.args[0], str) or error.args[0] in there:
@@ -157,7 +157,7 @@ class CDCConfig:
 
 def _masked(mask: Callable[[Any], Any], value: Any) -> Any:
     """A value that the mask leaves alone keeps its identity, and so its digits in a feed."""
-    result = call_plain(as_is, mask, value)
+    result = call_sync(keep_result, mask, value)
     return value if result is value else copy_value(result)
 
 

@@ -19,7 +19,7 @@ from aegis_cluster.cdc.events import before_and_after
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import check_reader
-from aegis_cluster.client.delivery import AsyncItemIterator, Delivery
+from aegis_cluster.client.delivery import AsyncItemIterator, DeliveryTracker
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.host import python_internals
@@ -117,7 +117,7 @@ class ChangeSubscription:
         # time.
         self._ahead = POLL_RECORDS if config.name is None else 1
         self._subscriber: Subscriber = engine.subscribe(feed, reading, timeout=timeout)
-        self.delivery: Delivery[Any] = self._subscriber.consumer.delivery
+        self.delivery: DeliveryTracker[Any] = self._subscriber.consumer.delivery
         """The records of the change or transaction that was returned last. The subscriber does not
         acknowledge them while they are unfinished. It is for this package."""
 

@@ -2,7 +2,7 @@
 
 A loop over the list of a poll may not have reached all items. An exception may have ended the
 program's loop. A signal or a cancellation may have interrupted the program, which then need not
-raise anything. Each reader asks its `Delivery` before it acknowledges, or reads on.
+raise anything. Each reader asks its `DeliveryTracker` before it acknowledges, or reads on.
 
 The rule it protects: an item counts as finished only if none of this has happened to it.
 """
@@ -19,7 +19,7 @@ from contextvars import ContextVar
 from operator import length_hint
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, SupportsIndex, TypeVar
 
-from aegis_cluster.client.session import CALLER
+from aegis_cluster.client.session import CALLING_THREAD
 from aegis_cluster.host import interruptions, python_internals
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ _SYS: Final = vars(sys)
 """Has in `last_value` the last exception that the interpreter or a notebook has shown."""
 
 
-class Delivery(Generic[T]):
+class DeliveryTracker(Generic[T]):
     """The items that a reader has returned last, until the program asks for more.
 
     on_doubt: called when the items may be unfinished, also by a signal's handler.
@@ -42,7 +42,7 @@ class Delivery(Generic[T]):
 
     def __init__(self, on_doubt: Callable[[], object] = lambda: None) -> None:
         self.items: Sequence[T] = ()
-        self.is_watched = True
+        self.tracks_processing = True
         """False for a reader that keeps track of its work by itself."""
         self.is_blocking = False
         """Whether threads read, which call `receive`, instead of tasks."""
@@ -68,15 +68,15 @@ class Delivery(Generic[T]):
 
     def hand_over(self, items: Sequence[T]) -> None:
         """Note the items that a read is about to return."""
-        if not self.is_watched:
+        if not self.tracks_processing:
             return
         self.clear()
         self.items = items
         self.number = next(_READ_NUMBERS)
         self._last_error = _SYS.get("last_value")
         if self.is_blocking:
-            # `CALLER` is the thread on whose behalf the event loop reads.
-            self.reader = CALLER.get(None)
+            # `CALLING_THREAD` is the thread on whose behalf the event loop reads.
+            self.reader = CALLING_THREAD.get(None)
             self._is_received = False
         elif (task := asyncio.current_task()) is not None:
             if task is not self.reader:
@@ -181,13 +181,13 @@ class Delivery(Generic[T]):
         return is_pending and self._interruptions == 1
 
     @property
-    def is_plain(self) -> bool:
+    def is_single_uninterrupted(self) -> bool:
         """Whether the program has had one item, and nothing has happened to it."""
         return len(self.items) == 1 and not (self._has_failed or self._interruptions)
 
     def _asker(self) -> object:
         """The task or thread for which the event loop reads."""
-        return CALLER.get(None) if self.is_blocking else asyncio.current_task()
+        return CALLING_THREAD.get(None) if self.is_blocking else asyncio.current_task()
 
     # ---- for the program's loops
 
@@ -244,7 +244,7 @@ class Loop:
     frame: the one that takes the first step.
     """
 
-    def __init__(self, delivery: Delivery[Any], frame: FrameType | None) -> None:
+    def __init__(self, delivery: DeliveryTracker[Any], frame: FrameType | None) -> None:
         self.statements = python_internals.loop_statements(frame)
         """Empty if a function such as `list` or `any` iterates."""
         self.reader = delivery.running()
@@ -259,7 +259,7 @@ class ListLoop(Loop):
 
     def __init__(
         self,
-        delivery: Delivery[Any],
+        delivery: DeliveryTracker[Any],
         frame: FrameType | None,
         items: list[Any],
         delivered: Sequence[Any],
@@ -285,7 +285,7 @@ class PolledList(list[T]):
 
     __slots__ = ("_delivered", "_delivery", "_number")
 
-    def __init__(self, items: Iterable[T], delivery: Delivery[Any] | None = None) -> None:
+    def __init__(self, items: Iterable[T], delivery: DeliveryTracker[Any] | None = None) -> None:
         super().__init__(items)
         self._delivered = tuple(super().__iter__())
         self._delivery = delivery
@@ -297,7 +297,7 @@ class PolledList(list[T]):
             return super().__iter__()
         return self._followed(delivery)
 
-    def _followed(self, delivery: Delivery[Any]) -> Iterator[T]:
+    def _followed(self, delivery: DeliveryTracker[Any]) -> Iterator[T]:
         loop = ListLoop(delivery, python_internals.calling_frame(), self, self._delivered)
         if delivery.number == self._number:
             delivery.loop_began(loop)
@@ -317,7 +317,7 @@ class LoopIterator:
 
     __slots__ = ("_delivery", "_loop")
 
-    def __init__(self, delivery: Delivery[Any]) -> None:
+    def __init__(self, delivery: DeliveryTracker[Any]) -> None:
         self._delivery = delivery
         self._loop: Loop | None = None
 
@@ -335,7 +335,7 @@ class ItemIterator(LoopIterator, Generic[T]):
 
     __slots__ = ("_step",)
 
-    def __init__(self, delivery: Delivery[Any], step: Callable[[], T]) -> None:
+    def __init__(self, delivery: DeliveryTracker[Any], step: Callable[[], T]) -> None:
         super().__init__(delivery)
         self._step = step
 
@@ -359,7 +359,7 @@ class AsyncLoopIterator(LoopIterator):
 
     __slots__ = ()
 
-    def __init__(self, delivery: Delivery[Any], frame: FrameType | None) -> None:
+    def __init__(self, delivery: DeliveryTracker[Any], frame: FrameType | None) -> None:
         super().__init__(delivery)
         self._loop = Loop(delivery, frame)
 
@@ -380,7 +380,10 @@ class AsyncItemIterator(AsyncLoopIterator, Generic[T]):
     __slots__ = ("_step",)
 
     def __init__(
-        self, delivery: Delivery[Any], step: Callable[[], Awaitable[T]], frame: FrameType | None
+        self,
+        delivery: DeliveryTracker[Any],
+        step: Callable[[], Awaitable[T]],
+        frame: FrameType | None,
     ) -> None:
         super().__init__(delivery, frame)
         self._step = step

@@ -23,7 +23,7 @@ Fix = Callable[[Any], Any]
 _CONSTANT: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
-def fixes(**fix_by_name: Fix) -> Callable[[Method], Method]:
+def copies_arguments(**fix_by_name: Fix) -> Callable[[Method], Method]:
     """Decorate an async method, so that calling it passes these arguments through a function."""
 
     def decorate(method: Method) -> Method:
@@ -53,7 +53,7 @@ def fixes(**fix_by_name: Fix) -> Callable[[Method], Method]:
     return decorate
 
 
-def fixed_items(items: Any) -> Any:
+def shallow_copy(items: Any) -> Any:
     """Copy a list or a deque, but not its items, which keep their identity."""
     return list(items) if isinstance(items, list | deque) else items
 
@@ -65,14 +65,14 @@ def _on_first_use(module: str, name: str) -> Fix:
 
 
 as_copy: Final = _on_first_use("wire.copies", "copy_value")
-as_message: Final = _on_first_use("client.fixed_messages", "fixed_message")
+as_message: Final = _on_first_use("client.fixed_messages", "frozen_message")
 as_messages: Final = _on_first_use("client.fixed_messages", "fixed_messages")
 
-fixes_messages: Final = fixes(messages=as_messages, keys=fixed_items)
+copies_messages: Final = copies_arguments(messages=as_messages, keys=shallow_copy)
 
 
-def fixes_message(method: Method) -> Method:
-    """Do what `fixes` does for a method with the signature of `publish`. Naming each keyword is
+def copies_message(method: Method) -> Method:
+    """Do what `copies_arguments` does for a method with the signature of `publish`. Naming each keyword is
     several times as fast as passing on `**keywords`."""
 
     @functools.wraps(method)

@@ -17,18 +17,18 @@ _COLLECTIONS: Final = (list, tuple, deque, set, frozenset, ValuesView)
 _MISSING: Final = object()
 
 
-def fixed_payload(payload: Any) -> Any:
+def frozen_payload(payload: Any) -> Any:
     """Return a payload that cannot change any more."""
     if type(payload) in SCALARS or type(payload) is EncodedPayload:
         return payload
     return EncodedPayload.of(payload)
 
 
-def fixed_message(message: Any) -> Any:
+def frozen_message(message: Any) -> Any:
     """Return a `Message` or a plain payload that cannot change any more."""
     if not isinstance(message, Message):
-        return fixed_payload(message)
-    payload = fixed_payload(message.payload)
+        return frozen_payload(message)
+    payload = frozen_payload(message.payload)
     headers = copy_value(message.headers)
     if type(message) is Message or isinstance(message, ReceivedMessage):
         return Message(message.key, payload, headers, message.timestamp)
@@ -44,17 +44,17 @@ def fixed_messages(messages: Any) -> Any:
     if type(messages) is not list and not is_series(messages):
         return messages  # the call refuses it
     if not isinstance(messages, _COLLECTIONS):
-        return map(fixed_message, messages)
+        return map(frozen_message, messages)
     listed = list(messages)
     kinds = set(map(type, listed))
     if kinds <= SCALARS:
         return listed
     if kinds == {dict} and (encoded := encode_payloads(listed)) is not None:
         return list(map(EncodedPayload, encoded[0], repeat(encoded[1])))
-    return list(map(fixed_message, listed))
+    return list(map(frozen_message, listed))
 
 
-def in_step(messages: Iterable[Any], keys: Iterable[Any]) -> tuple[list[Any], list[Any]]:
+def list_in_lockstep(messages: Iterable[Any], keys: Iterable[Any]) -> tuple[list[Any], list[Any]]:
     """List messages and their keys in turns, since both may come from one reused object."""
     if isinstance(messages, _COLLECTIONS) or isinstance(keys, _COLLECTIONS):
         return list(messages), list(keys)

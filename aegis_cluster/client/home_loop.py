@@ -21,7 +21,7 @@ from aegis_cluster.host import python_internals, system
 POLL_S: Final = 0.02
 
 
-class HomeLoop:
+class OwningLoop:
     """The running event loop, to which an engine and its parts belong.
 
     close: closes the engine; called at the end of the event loop, unless `leave` was called before.

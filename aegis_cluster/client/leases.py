@@ -31,7 +31,7 @@ from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.client.connection.cluster import NODE_REPLY_S
 from aegis_cluster.client.connection.failures import is_undecided
-from aegis_cluster.client.connection.retries import RETRY, Failures, ask_until
+from aegis_cluster.client.connection.retries import RETRY_BACKOFF, FailedAttempts, retry_until
 from aegis_cluster.errors import (
     AegisError,
     LeaseHeld,
@@ -201,7 +201,7 @@ class Leases:
             else mark
         )
         deadline = self._cluster.deadline_in(arguments.seconds(timeout))
-        pauses = RetryDelays(RETRY, deadline)
+        pauses = RetryDelays(RETRY_BACKOFF, deadline)
         while True:
             lease = Lease(self, name, who, 0, ttl=ttl, until=0.0)
             asked_at = steady_s()
@@ -221,14 +221,14 @@ class Leases:
         cluster = self._cluster
         deadline = cluster.deadline_in(arguments.seconds(timeout))
 
-        async def ask(failures: Failures) -> LeaseState:
+        async def ask(failures: FailedAttempts) -> LeaseState:
             endpoints = cluster.metadata.control_endpoints()
             if not endpoints:
                 raise Unavailable("No node of the cluster is known.")
             endpoint = endpoints[failures.count % len(endpoints)]
             return await cluster.ask(endpoint, request, min(deadline, cluster.now() + NODE_REPLY_S))
 
-        return await ask_until(deadline, ask, partial(_late, cluster), passes=is_undecided)
+        return await retry_until(deadline, ask, partial(_late, cluster), passes=is_undecided)
 
 
 class PendingLease:
@@ -253,13 +253,13 @@ class PendingLease:
             await kept.__aexit__(*raised)
 
 
-def _late(cluster: ClusterClient, failures: Failures) -> AegisError:
+def _late(cluster: ClusterClient, failures: FailedAttempts) -> AegisError:
     if failures.is_unsure:
-        # `absent` is a sentence that names the unreachable nodes.
-        why = f"{failures.best}{cluster.absent()}"
+        # `unreachable_hint` is a sentence that names the unreachable nodes.
+        why = f"{failures.best}{cluster.unreachable_hint()}"
         return OutcomeUnknown(f"No node could tell what became of the lease: {why}")
     if isinstance(failures.best, Unavailable):
-        return Unavailable(f"{failures.best}{cluster.absent()}", **failures.best.details)
+        return Unavailable(f"{failures.best}{cluster.unreachable_hint()}", **failures.best.details)
     return failures.best or Unavailable("The deadline passed before a node could be asked.")
 
 

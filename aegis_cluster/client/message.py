@@ -256,7 +256,7 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         """The subscriber that has delivered it, and can deliver it again."""
         return self._place[2]
 
-    def _made_of(self, source: Redelivery | None = None) -> tuple[Any, ...]:
+    def _init_arguments(self, source: Redelivery | None = None) -> tuple[Any, ...]:
         """The arguments of `__init__` for an equal message with this source."""
         topic, partition, _ = self._place
         return (
@@ -273,7 +273,7 @@ class ReceivedMessage(Message, Generic[PayloadT]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Copies and pickles have no `source`, so they cannot be acknowledged."""
-        key, payload, _, *where = self._made_of()
+        key, payload, _, *where = self._init_arguments()
         return ReceivedMessage, (key, payload, dict(self.headers), *where)
 
     def __repr__(self) -> str:

@@ -193,7 +193,7 @@ def _converted(fields: Any) -> NewMessage:
         raise ValueError(f"is not a message: {error!s:.300}") from None
 
 
-def leniently(fields: Any) -> Any:
+def read_message_leniently(fields: Any) -> Any:
     """A message of a file, which may have null headers, 1.0 for 1, and any time of ISO 8601."""
     if not isinstance(fields, dict):
         return fields

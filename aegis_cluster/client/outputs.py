@@ -9,7 +9,7 @@ from typing import Final
 from aegis_cluster.limits import REPORT_NAMES_MAX, TOPIC_NAME_CHARS_MAX
 
 
-class Outputs:
+class OutputTopics:
     """Gets the topics that this task, and those that it starts, publish to until `close`.
 
     on_topic: called once for each topic, in any thread.
@@ -33,11 +33,11 @@ class Outputs:
             _CURRENT.set(self.outer)
 
 
-_CURRENT: Final[ContextVar[Outputs | None]] = ContextVar("outputs", default=None)
+_CURRENT: Final[ContextVar[OutputTopics | None]] = ContextVar("outputs", default=None)
 
 
-def note_output(topic: object) -> None:
-    """Notify the current `Outputs` of a topic that the program publishes to.
+def record_output_topic(topic: object) -> None:
+    """Notify the current `OutputTopics` of a topic that the program publishes to.
 
     topic: as a program has given it.
     """

@@ -1,7 +1,7 @@
 """Calls from blocking code to objects that belong to an event loop.
 
 The loop runs in a separate thread. A `Portal` runs a coroutine there and waits for its end;
-`blocking`, `returning` and the others turn a method of such an object into one that blocks.
+`blocking`, `blocking_wrapped` and the others turn a method of such an object into one that blocks.
 
 Whatever needs an object refers to its portal, so the end of the portal closes the object. A forked
 process has no such thread: there each object is made again, by the call that has made it.
@@ -31,9 +31,9 @@ from typing import (
 )
 
 from aegis_cluster.client import uwsgi_master
-from aegis_cluster.client.delivery import Delivery, ItemIterator
+from aegis_cluster.client.delivery import DeliveryTracker, ItemIterator
 from aegis_cluster.client.portal_loop import PortalLoop, Repair
-from aegis_cluster.client.session import CALLER, IS_FAILING
+from aegis_cluster.client.session import CALLING_THREAD, IS_HANDLING_EXCEPTION
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import greenlets, interruptions, system
 
@@ -193,8 +193,8 @@ class Portal:
             if (repair := self.loop.repair) is not None and repair.is_needed():
                 work = repair.before(work)
             context = copy_context()
-            context.run(CALLER.set, threading.current_thread())
-            context.run(IS_FAILING.set, sys.exception() is not None)
+            context.run(CALLING_THREAD.set, threading.current_thread())
+            context.run(IS_HANDLING_EXCEPTION.set, sys.exception() is not None)
             return context.run(asyncio.run_coroutine_threadsafe, work, self.loop.thread.loop)
 
     def end(self, work: Coroutine[Any, Any, object]) -> None:
@@ -241,7 +241,7 @@ class Portal:
         self.loop.close()
 
 
-RENEWING: Final = greenlets.ProcessLock()
+RENEWAL_LOCK: Final = greenlets.ProcessLock()
 """Held while a blocking object gets another inner one."""
 
 
@@ -251,11 +251,11 @@ class Blocking(Generic[Inner]):
     _inherited: ClassVar[list[object]] = []
     """Objects of the parent process. Their end could disturb the sockets that it still uses."""
 
-    _again: Callable[[], Blocking[Inner]] | None = None
+    _recreate: Callable[[], Blocking[Inner]] | None = None
     """Makes an equal object in a forked process; None: this one stays with the parent."""
 
     def __init__(self, portal: Portal, inner: Inner) -> None:
-        self._present = portal
+        self._current_portal = portal
         self._inner = inner
 
     def __repr__(self) -> str:
@@ -264,11 +264,11 @@ class Blocking(Generic[Inner]):
     @property
     def _portal(self) -> Portal:
         """The portal for this process. Ask for it before `_inner`, which it may replace."""
-        if self._again is not None and self._present.was_open_at_fork:
-            with RENEWING:
-                if self._present.was_open_at_fork:
-                    self._become(self._again())
-        return self._present
+        if self._recreate is not None and self._current_portal.was_open_at_fork:
+            with RENEWAL_LOCK:
+                if self._current_portal.was_open_at_fork:
+                    self._take_state_from(self._recreate())
+        return self._current_portal
 
     @property
     def _own(self) -> Inner:
@@ -276,33 +276,33 @@ class Blocking(Generic[Inner]):
         _ = self._portal
         return self._inner
 
-    def _become(self, twin: Blocking[Inner]) -> None:
+    def _take_state_from(self, twin: Blocking[Inner]) -> None:
         self._inherited.append(self._inner)
         self._inner = twin._inner
-        self._present = twin._present
+        self._current_portal = twin._current_portal
 
     def _end(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that closes the inner object."""
-        self._again = None
-        self._present.end(work)
+        self._recreate = None
+        self._current_portal.end(work)
 
 
 def portal_of(form: Blocking[Any]) -> Portal:
-    """The portal of a blocking object in this process. Ask for it before `inner_of`."""
+    """The portal of a blocking object in this process. Ask for it before `async_object_of`."""
     return form._portal
 
 
-def inner_of(form: Blocking[Inner]) -> Inner:
+def async_object_of(form: Blocking[Inner]) -> Inner:
     """The object that a blocking one stands for."""
     return form._inner
 
 
 def renew_after_fork(form: Blocking[Inner], again: Callable[[], Blocking[Inner]]) -> None:
     """Let a forked process make an equal object by this function."""
-    form._again = again
+    form._recreate = again
 
 
-class Entered(Blocking[Inner]):
+class BlockingContext(Blocking[Inner]):
     """The blocking form of an async context manager. If the program drops it, it is closed."""
 
     _is_entered = False
@@ -314,10 +314,10 @@ class Entered(Blocking[Inner]):
     def _closer(inner: Any) -> Callable[[], Awaitable[object]] | None:
         return getattr(inner, "close", None)
 
-    def _become(self, twin: Blocking[Inner]) -> None:
-        if self._is_entered and isinstance(twin, Entered):
+    def _take_state_from(self, twin: Blocking[Inner]) -> None:
+        if self._is_entered and isinstance(twin, BlockingContext):
             twin.__enter__()
-        super()._become(twin)
+        super()._take_state_from(twin)
 
     def __enter__(self) -> Self:
         portal = self._portal
@@ -333,7 +333,7 @@ class Entered(Blocking[Inner]):
         self._end(inner.__aexit__(*raised))
 
 
-class BlockingJob(Entered[Inner]):
+class BlockingJob(BlockingContext[Inner]):
     """Works in the background from entering to leaving, also without a reference, and only in the
     process that has entered it."""
 
@@ -343,12 +343,12 @@ class BlockingJob(Entered[Inner]):
 
     def __enter__(self) -> Self:
         super().__enter__()
-        self._again = None
-        self._present.keep()
+        self._recreate = None
+        self._current_portal.keep()
         return self
 
 
-def returning(
+def blocking_wrapped(
     kind: Callable[[Portal, Any], T], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, T]:
     """Turn a method into one that blocks and returns the blocking form of its result."""
@@ -361,11 +361,11 @@ def returning(
     return call
 
 
-def returning_fork_safe(
+def blocking_fork_safe(
     kind: Callable[[Portal, Any], ForkSafe], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, ForkSafe]:
-    """Like `returning`, for an object that a forked process can go on to use."""
-    make = returning(kind, method)
+    """Like `blocking_wrapped`, for an object that a forked process can go on to use."""
+    make = blocking_wrapped(kind, method)
 
     @functools.wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> ForkSafe:
@@ -376,24 +376,26 @@ def returning_fork_safe(
     return call
 
 
-def returning_list(
+def blocking_wrapped_list(
     kind: Callable[[Portal, Any], T], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, list[T]]:
     """Turn a method into one that blocks and returns the blocking forms of several objects."""
-    return returning(lambda portal, results: [kind(portal, inner) for inner in results], method)
+    return blocking_wrapped(
+        lambda portal, results: [kind(portal, inner) for inner in results], method
+    )
 
 
 def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Method[P, T]:
     """Turn a coroutine method into one that waits for its result."""
-    return returning(lambda _, result: result, method)
+    return blocking_wrapped(lambda _, result: result, method)
 
 
-def plain(method: Callable[Concatenate[Any, P], T]) -> Method[P, T]:
+def on_event_loop(method: Callable[Concatenate[Any, P], T]) -> Method[P, T]:
     """Turn a plain method into one that runs on the loop of its object."""
-    return returning(lambda _, result: result, method)
+    return blocking_wrapped(lambda _, result: result, method)
 
 
-def closing(
+def blocking_close(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, object]],
 ) -> Method[P, None]:
     """Turn a coroutine method that closes an object into one that waits for its end."""
@@ -405,7 +407,9 @@ def closing(
     return call
 
 
-def stepping(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Method[P, Iterator[T]]:
+def blocking_iterator(
+    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
+) -> Method[P, Iterator[T]]:
     """Turn a method for `async for` into one for `for`."""
 
     @functools.wraps(method)
@@ -422,13 +426,13 @@ def _stepped(portal: Portal, steps: AsyncIterator[T]) -> Iterator[T]:
 
 
 class ReadProperty(Generic[T]):
-    """The declared type of a property that `reads` returns."""
+    """The declared type of a property that `loop_property` returns."""
 
     def __get__(self, instance: object, owner: type[Any]) -> T:
         raise NotImplementedError
 
 
-def reads(of: Callable[[Any], T]) -> ReadProperty[T]:
+def loop_property(of: Callable[[Any], T]) -> ReadProperty[T]:
     """Turn a property into one that is read on the loop.
 
     of: the property of the inner class.
@@ -467,7 +471,7 @@ class OneReader:
         self._lock = threading.Lock()
 
 
-class BlockingReader(Entered[Inner]):
+class BlockingReader(BlockingContext[Inner]):
     """The blocking form of a subscription. If Ctrl-C interrupts a read, the next one returns its
     items."""
 
@@ -477,9 +481,9 @@ class BlockingReader(Entered[Inner]):
         self._delivery.is_blocking = True
 
     @property
-    def _delivery(self) -> Delivery[Any]:
+    def _delivery(self) -> DeliveryTracker[Any]:
         inner: Any = self._inner
-        delivery: Delivery[Any] = inner.delivery
+        delivery: DeliveryTracker[Any] = inner.delivery
         return delivery
 
     def _read(self, read: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -515,7 +519,7 @@ def health_through(owner: Blocking[Any], ask: Callable[[], Coroutine[Any, Any, H
     return portal.run(ask())
 
 
-def probing(
+def blocking_health_check(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, Health]],
 ) -> Method[P, Health]:
     """Turn a `healthy` into one that blocks; see `health_through`."""

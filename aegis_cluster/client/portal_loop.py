@@ -18,7 +18,7 @@ from contextvars import Context
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
-from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S
+from aegis_cluster.client.session import CALLING_THREAD, CLOSE_TIMEOUT_S, IS_HANDLING_EXCEPTION
 from aegis_cluster.host import process_end, system
 from aegis_cluster.host.loop_thread import LoopThread
 
@@ -108,7 +108,7 @@ class PortalLoop:
     async def after_dropped(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that closes the engine, when dropped readers have left their groups."""
         try:
-            await self._closing.wait(LEAVE_S)
+            await self._closing.wait(CLOSE_TIMEOUT_S)
         finally:
             await work
 
@@ -119,12 +119,12 @@ class PortalLoop:
 
     def _start_closing(self, close: Close) -> None:
         # Close as if an exception were being handled, so that the last message is not acknowledged.
-        IS_FAILING.set(True)
+        IS_HANDLING_EXCEPTION.set(True)
         self._closing.start(_logged(close))
 
     def _start_ending(self, caller: object) -> None:
-        # `CALLER` is the thread on whose behalf the event loop works.
-        CALLER.set(caller)
+        # `CALLING_THREAD` is the thread on whose behalf the event loop works.
+        CALLING_THREAD.set(caller)
         if not self.is_closed:
             self._ending.once("end", self._end)
 

@@ -29,7 +29,7 @@ from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.failures import is_transient
-from aegis_cluster.client.outputs import Outputs
+from aegis_cluster.client.outputs import OutputTopics
 from aegis_cluster.errors import AegisError, Forbidden, UnsupportedVersion
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, REPORT_NAMES_MAX, REPORT_TEXT_CHARS_MAX
 from aegis_cluster.wire.messages.reports import Fault, Report, SendReport, Subject
@@ -121,7 +121,7 @@ class Reporter:
         """Note the last error of a consumer."""
         self._of(subject).fault = fault_of(error, is_fatal=is_fatal)
 
-    def outputs(self, subject: Subject) -> Outputs:
+    def outputs(self, subject: Subject) -> OutputTopics:
         """Report the topics that the calling task publishes to, until the result is closed."""
         loop = asyncio.get_running_loop()
 
@@ -133,7 +133,7 @@ class Reporter:
             with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(note, topic)
 
-        return Outputs(on_topic)
+        return OutputTopics(on_topic)
 
     def _ended(self, subject: Subject, look: Look, error: BaseException | None) -> None:
         if error is not None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Self
 from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
 from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.client.health import Health
-from aegis_cluster.client.session import Work
+from aegis_cluster.client.session import BackgroundActivity
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -78,8 +78,8 @@ class Service(BackgroundPart):
         return True
 
 
-# `Work` lets a test wait until the task is idle.
-class BlockTask(BackgroundPart, Work):
+# `BackgroundActivity` lets a test wait until the task is idle.
+class ScopedTask(BackgroundPart, BackgroundActivity):
     """Work that runs in a task of its own, while its `async with` block lasts."""
 
     def __init__(self, engine: Engine, failure: FirstError) -> None:
@@ -127,7 +127,7 @@ class BlockTask(BackgroundPart, Work):
 
 
 class _BlockService(Service):
-    def __init__(self, work: BlockTask, own_engine: Engine) -> None:
+    def __init__(self, work: ScopedTask, own_engine: Engine) -> None:
         super().__init__(work.label, own_engine)
         self._work = work
 

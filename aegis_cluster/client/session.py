@@ -24,43 +24,43 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.concurrency.failure import FirstError
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.client.home_loop import HomeLoop
+    from aegis_cluster.client.home_loop import OwningLoop
     from aegis_cluster.client.reporter import Reporter
     from aegis_cluster.config import StreamingConfig
     from aegis_cluster.ids import TopicPartition
 
 T = TypeVar("T")
 
-CALLER: Final[ContextVar[object]] = ContextVar("caller")
+CALLING_THREAD: Final[ContextVar[object]] = ContextVar("caller")
 """Identifies the caller when it is not an asyncio task: `sync` sets this to the calling thread."""
-IS_FAILING: Final[ContextVar[bool]] = ContextVar("is_failing", default=False)
+IS_HANDLING_EXCEPTION: Final[ContextVar[bool]] = ContextVar("is_failing", default=False)
 """Whether the calling thread is handling an exception. The event loop's thread cannot see that."""
-FUNCTION: Final[ContextVar[str]] = ContextVar("function", default="")
+CURRENT_FUNCTION_NAME: Final[ContextVar[str]] = ContextVar("function", default="")
 """The name of the application's function that runs as a part of a `Background`."""
-LEAVE_S: Final = 2.0
+CLOSE_TIMEOUT_S: Final = 2.0
 """Seconds that a cancelled program, or one ended with Ctrl-C, waits for its messages."""
 _HURRIED: Final = (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit)
 
 
 def caller() -> object:
-    """The task that runs, or the `CALLER` for which it does."""
-    return CALLER.get(None) or asyncio.current_task()
+    """The task that runs, or the `CALLING_THREAD` for which it does."""
+    return CALLING_THREAD.get(None) or asyncio.current_task()
 
 
-def leaving_s(kind: type[BaseException] | None) -> float | None:
+def close_timeout_s(kind: type[BaseException] | None) -> float | None:
     """The seconds that a block which ends with this exception may wait for its messages. None: the
     default of `close`."""
     is_hurried = kind is not None and issubclass(kind, _HURRIED)
-    return LEAVE_S if is_hurried else None
+    return CLOSE_TIMEOUT_S if is_hurried else None
 
 
-class Closing(Protocol):
+class OpenReader(Protocol):
     """A reader that uses the links of an engine."""
 
     async def close(self) -> None: ...
 
 
-class Sending(Protocol):
+class OpenProducer(Protocol):
     """A producer that uses the links of an engine."""
 
     @property
@@ -75,7 +75,7 @@ class Sending(Protocol):
     def _is_sending(self) -> bool: ...
 
 
-class Work(ABC):
+class BackgroundActivity(ABC):
     """Work that goes on by itself, and for which a test can wait."""
 
     @property
@@ -95,7 +95,7 @@ class Work(ABC):
         """Go on as if it had waited long enough for partitions without records."""
 
 
-class Observer:
+class SandboxState:
     """The state that the engines of this process share with a `testing.Sandbox`."""
 
     def __init__(self, cluster_id: str) -> None:
@@ -111,18 +111,18 @@ class Observer:
         return [session for session in dict.fromkeys(self.opened) if session.observer is self]
 
 
-OBSERVERS: Final[list[Observer]] = []
+ACTIVE_SANDBOXES: Final[list[SandboxState]] = []
 """Empty except in tests."""
-BY_ENVIRONMENT: Final[WeakSet[Session]] = WeakSet()
+DEFAULT_ADDRESS_SESSIONS: Final[WeakSet[Session]] = WeakSet()
 """The sessions of engines that `connect` has made without an address, which a sandbox is to get."""
 
 
 class _Open(dict[T, str]):
     """A set in the order of opening, so that a simulated run closes its objects in one order.
-    Each has the `FUNCTION` that has opened it."""
+    Each has the `CURRENT_FUNCTION_NAME` that has opened it."""
 
     def add(self, item: T) -> None:
-        self[item] = FUNCTION.get()
+        self[item] = CURRENT_FUNCTION_NAME.get()
 
     def discard(self, item: T) -> None:
         self.pop(item, None)
@@ -143,13 +143,13 @@ class Session:
         self.settings = settings
         self.request_timeout = request_timeout
         """The default timeout of a call, in seconds."""
-        self.home: HomeLoop | None = None
+        self.home: OwningLoop | None = None
         """The event loop that has opened the engine; None: it was not opened yet."""
-        self.users = _Open[Closing]()
+        self.users = _Open[OpenReader]()
         """Subscribers, which have to be closed before the producers."""
-        self.producers = _Open[Sending]()
+        self.producers = _Open[OpenProducer]()
         """Producers, which have to be closed before the links."""
-        self.work = _Open[Work]()
+        self.work = _Open[BackgroundActivity]()
         self.failures: dict[FirstError, None] = {}
         """The failures of background work that no call has raised yet."""
         self.schemas: Any = None
@@ -172,13 +172,13 @@ class Session:
         """
         self._cluster = cluster
         self.connect = connect
-        for observer in OBSERVERS:
+        for observer in ACTIVE_SANDBOXES:
             observer.opened.append(self)
 
     @property
-    def observer(self) -> Observer | None:
+    def observer(self) -> SandboxState | None:
         """The sandbox that this engine is connected to, if any."""
-        for observer in OBSERVERS:
+        for observer in ACTIVE_SANDBOXES:
             if (cluster := self._cluster) and cluster.metadata.cluster_id == observer.cluster_id:
                 return observer
         return None

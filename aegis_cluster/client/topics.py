@@ -174,7 +174,7 @@ async def create_named_topic(
     return is_new
 
 
-async def provide_topic(session: Session, name: str) -> bool:
+async def ensure_topic(session: Session, name: str) -> bool:
     """Create a topic at its first use, and return whether it was missing. Only one that this engine
     does not know costs a request."""
     cluster = session.cluster

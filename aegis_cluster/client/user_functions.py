@@ -4,7 +4,7 @@ Every result is checked, because a function may be async for one record and plai
 
 - An awaitable is awaited. Where nothing can wait, as within a database transaction, it is an error.
 - A coroutine that the function has created and dropped, by a missing `await`, is an error.
-- A *use*, such as `as_value` or `as_nothing`, says what becomes of the result. It copies a
+- A *use*, such as `copy_result` or `discard_result`, says what becomes of the result. It copies a
   value, and refuses a result whose work would never be done, such as a generator from a sink.
 """
 
@@ -25,7 +25,7 @@ from aegis_cluster.host import python_internals
 from aegis_cluster.wire.copies import SCALARS, copy_value
 
 Function: TypeAlias = Callable[..., Any]
-Use: TypeAlias = Callable[[Any, Function], Any]
+ResultHandler: TypeAlias = Callable[[Any, Function], Any]
 """Gets a result and its function, and returns what the caller keeps. Raises `Misuse`."""
 
 _NOT_AWAITABLE: Final = SCALARS | {dict, list, tuple}
@@ -41,22 +41,22 @@ PAUSES_BEFORE_AWAITING: Final = ContextVar("pauses_before_awaiting", default=Fal
 # ---- uses of a result
 
 
-def as_value(result: Any, _: Function) -> Any:
+def copy_result(result: Any, _: Function) -> Any:
     """Keep a copy of the result, so that the function may reuse the object."""
     return copy_value(result)
 
 
-async def as_values(result: Any, _: Function) -> list[Any]:
+async def copy_results(result: Any, _: Function) -> list[Any]:
     """Keep a copy of each value that the result yields."""
     return await collect(result)
 
 
-def as_is(result: Any, _: Function) -> Any:
+def keep_result(result: Any, _: Function) -> Any:
     """Keep the result itself, for a caller that encodes it before anything else runs."""
     return result
 
 
-def as_condition(result: Any, function: Function) -> bool:
+def result_as_bool(result: Any, function: Function) -> bool:
     """Keep whether the result is true."""
     if isinstance(result, _LAZY):
         raise Misuse(
@@ -66,12 +66,12 @@ def as_condition(result: Any, function: Function) -> bool:
     return bool(result)
 
 
-def as_nothing(result: Any, function: Function) -> None:
+def discard_result(result: Any, function: Function) -> None:
     """Discard the result."""
-    as_outcome(result, function)
+    keep_finished_result(result, function)
 
 
-def as_outcome(result: Any, function: Function) -> Any:
+def keep_finished_result(result: Any, function: Function) -> Any:
     """Keep the result itself, as the proof that the function has done its work."""
     if isinstance(result, _LAZY):
         raise Misuse(
@@ -91,7 +91,7 @@ def as_outcome(result: Any, function: Function) -> Any:
 # ---- calls
 
 
-async def call(use: Use, function: Function, /, *arguments: Any) -> Any:
+async def call(use: ResultHandler, function: Function, /, *arguments: Any) -> Any:
     """Call a plain or async function, and return its result for this use."""
     unawaited = _watch_unawaited()
     token = _UNAWAITED.set(unawaited)
@@ -104,7 +104,7 @@ async def call(use: Use, function: Function, /, *arguments: Any) -> Any:
     return result
 
 
-def call_plain(use: Use, function: Function, /, *arguments: Any) -> Any:
+def call_sync(use: ResultHandler, function: Function, /, *arguments: Any) -> Any:
     """Call a function where nothing can wait, and return its result for this use."""
     result = begin(function, *arguments)
     if type(result) not in _NOT_AWAITABLE and inspect.isawaitable(result):
@@ -131,7 +131,11 @@ def begin(function: Function, /, *arguments: Any) -> Any:
 
 
 async def call_each(
-    use: Use, function: Function, keys: list[Any] | None, items: Sequence[Any], results: list[Any]
+    use: ResultHandler,
+    function: Function,
+    keys: list[Any] | None,
+    items: Sequence[Any],
+    results: list[Any],
 ) -> None:
     """Do what `call` does for each item, at a fraction of its cost.
 
@@ -140,8 +144,8 @@ async def call_each(
     """
     unawaited = _watch_unawaited()
     token = _UNAWAITED.set(unawaited)
-    unchecked = frozenset() if use is as_values else SCALARS
-    keeps_value = use is as_value
+    unchecked = frozenset() if use is copy_results else SCALARS
+    keeps_value = use is copy_result
     following_keys = None if keys is None else iter(keys)
     try:
         for item in items:
@@ -162,7 +166,7 @@ async def call_each(
         _stop_watching(token)
 
 
-async def _used(use: Use, result: Any, function: Function) -> Any:
+async def _used(use: ResultHandler, result: Any, function: Function) -> Any:
     if type(result) not in _NOT_AWAITABLE:
         result = await resolve(result)
     result = use(result, function)

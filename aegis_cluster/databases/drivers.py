@@ -12,7 +12,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final
 
-from aegis_cluster.client.user_functions import as_is, call_plain
+from aegis_cluster.client.user_functions import call_sync, keep_result
 from aegis_cluster.databases import postgres, watch
 from aegis_cluster.databases.address import Address, Place
 from aegis_cluster.databases.errors import is_unavailable
@@ -33,7 +33,7 @@ class Connector:
     are real ones, also in autocommit mode."""
 
     def __init__(self, given: Callable[[], Any] | Place) -> None:
-        self._connect: Any = partial(call_plain, as_is, given) if callable(given) else None
+        self._connect: Any = partial(call_sync, keep_result, given) if callable(given) else None
         self._settings = dict(postgres.IDLE_LIMIT)
         if (address := Address.of(given)) is not None and address.is_postgres:
             database = postgres.Postgres(address, "aegis sink", {})

@@ -24,12 +24,12 @@ from aegis_cluster.client import tracing
 from aegis_cluster.client.fixed_arguments import (
     as_copy,
     as_message,
-    fixed_items,
-    fixes,
-    fixes_message,
-    fixes_messages,
+    copies_arguments,
+    copies_message,
+    copies_messages,
+    shallow_copy,
 )
-from aegis_cluster.client.topics import TopicConfig, create_named_topic, provide_topic
+from aegis_cluster.client.topics import TopicConfig, create_named_topic, ensure_topic
 from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import is_internal_topic
 
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
         SubscribeOptions,
     )
     from aegis_cluster.client.read.subscriber import Subscriber
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.persistent import (
         PersistentConfig,
@@ -224,7 +224,7 @@ class EngineCalls:
 
         topic = arguments.name(topic)
         deadline = self.deadline(timeout)
-        await self.cluster.look_again(topic, deadline)
+        await self.cluster.refresh_partitions(topic, deadline)
         bounds = await list_offsets(self.cluster, topic, deadline)
         return {
             partition: PartitionOffsets(
@@ -233,7 +233,7 @@ class EngineCalls:
             for partition, offsets in bounds.items()
         }
 
-    @fixes(checkpoint=as_copy)
+    @copies_arguments(checkpoint=as_copy)
     async def check_checkpoint(
         self,
         topic: str,
@@ -249,7 +249,7 @@ class EngineCalls:
         topic = arguments.name(topic)
         deadline = self.deadline(timeout)
         stored = Checkpoint.of(checkpoint)
-        await self.cluster.look_again(topic, deadline)
+        await self.cluster.refresh_partitions(topic, deadline)
         return await check(
             self.cluster, await self.cluster.topic(topic, deadline), stored, deadline
         )
@@ -305,7 +305,7 @@ class EngineCalls:
 
     # ---- publishing
 
-    @fixes_message
+    @copies_message
     async def publish(
         self,
         topic: str,
@@ -348,7 +348,7 @@ class EngineCalls:
         with tracing.tracer.sending(topic):
             return await (await sending).receipt()
 
-    @fixes(topics=fixed_items, message=as_message, headers=as_copy)
+    @copies_arguments(topics=shallow_copy, message=as_message, headers=as_copy)
     async def publish_to_many(
         self,
         topics: Sequence[str],
@@ -374,7 +374,7 @@ class EngineCalls:
         calls = [self.publish(name, message, delay=delay, at=at, **more) for name in names]
         return all_or_partly(await asyncio.gather(*calls, return_exceptions=True))
 
-    @fixes_messages
+    @copies_messages
     async def publish_many(
         self,
         topic: str,
@@ -435,7 +435,7 @@ class EngineCalls:
 
     # ---- tasks
 
-    @fixes(message=as_message, headers=as_copy)
+    @copies_arguments(message=as_message, headers=as_copy)
     async def enqueue(
         self,
         topic: str,
@@ -477,7 +477,7 @@ class EngineCalls:
         with tracing.tracer.sending(topic):
             return (await sending)[0]
 
-    @fixes_messages
+    @copies_messages
     async def enqueue_many(
         self,
         topic: str,
@@ -727,7 +727,7 @@ class EngineCalls:
         return subscriber
 
     async def _send_dead_letter(self, topic: str, letter: Any) -> None:
-        await provide_topic(self.session, topic)
+        await ensure_topic(self.session, topic)
         await self.publish(topic, letter)
 
     def history(
@@ -821,7 +821,7 @@ class EngineCalls:
             lambda: Searcher(self.cluster, search, payloads(), deadline, report_progress).run()
         )
 
-    @fixes(parameters=as_copy, types=as_copy)
+    @copies_arguments(parameters=as_copy, types=as_copy)
     async def sql(
         self,
         query: str,
@@ -849,7 +849,7 @@ class EngineCalls:
         )
         return with_remarks(*await asked)
 
-    @fixes(columns=as_copy, types=as_copy)
+    @copies_arguments(columns=as_copy, types=as_copy)
     async def to_arrow(
         self,
         topic: str,
@@ -874,15 +874,15 @@ class EngineCalls:
 
 def typed_reader(
     session: Session, kind: Any, event_filter: EventFilter | None = None
-) -> Typed | None:
+) -> TypedDecoder | None:
     """For the argument `type`, which may be None. Raises `Misuse`."""
     if kind is None:
         return None
-    from aegis_cluster.client.read.typed import Typed  # few programs need these
+    from aegis_cluster.client.read.typed import TypedDecoder  # few programs need these
     from aegis_cluster.schemas.for_models import ModelDecoder
     from aegis_cluster.wire.models.reading import model_of
 
-    return Typed(model_of(kind), ModelDecoder(session), event_filter)
+    return TypedDecoder(model_of(kind), ModelDecoder(session), event_filter)
 
 
 def checked_progress(on_progress: OnProgress | None) -> OnProgress | None:

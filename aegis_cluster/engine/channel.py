@@ -30,7 +30,7 @@ if TYPE_CHECKING:
         SubscribeConfig,
     )
     from aegis_cluster.client.read.subscriber import Subscriber
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.client.subscriptions.persistent import (
         PersistentConfig,
         PersistentOptions,
@@ -66,7 +66,7 @@ class Channel(Generic[PayloadT]):
     """The calls of an engine for one topic, made by `engine.channel(topic)`. It needs no
     closing."""
 
-    def __init__(self, engine: EngineCalls, topic: str, typed: Typed | None = None) -> None:
+    def __init__(self, engine: EngineCalls, topic: str, typed: TypedDecoder | None = None) -> None:
         self.topic = topic
         self._typed = typed
         self._engine = engine

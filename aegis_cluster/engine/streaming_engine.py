@@ -39,15 +39,15 @@ from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.payload_types import NO_TYPE
-from aegis_cluster.client.fixed_arguments import fixed_items, fixes
-from aegis_cluster.client.home_loop import HomeLoop
+from aegis_cluster.client.fixed_arguments import copies_arguments, shallow_copy
+from aegis_cluster.client.home_loop import OwningLoop
 from aegis_cluster.client.session import (
-    BY_ENVIRONMENT,
-    CALLER,
-    IS_FAILING,
-    LEAVE_S,
+    CALLING_THREAD,
+    CLOSE_TIMEOUT_S,
+    DEFAULT_ADDRESS_SESSIONS,
+    IS_HANDLING_EXCEPTION,
     Session,
-    leaving_s,
+    close_timeout_s,
 )
 from aegis_cluster.engine.calls import (
     EngineCalls,
@@ -255,7 +255,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
                 cluster_id=cluster_id,
             )
         if bootstrap is None:
-            BY_ENVIRONMENT.add(engine.session)
+            DEFAULT_ADDRESS_SESSIONS.add(engine.session)
         return engine
 
     async def start(self) -> Self:
@@ -268,7 +268,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     async def __aenter__(self) -> Self:
         if self.session.is_open:
             raise Misuse("The engine is open already.")
-        self.session.home = HomeLoop(self.close, self.session.is_sending)
+        self.session.home = OwningLoop(self.close, self.session.is_sending)
         try:
             self.session.home.enter()
             if self._directory is None:
@@ -314,7 +314,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     async def _connect_again(self) -> None:
         """Open the engine of a forked process. If no node answers at once, the call that needs the
         engine tries on, within its own timeout."""
-        self.session.home = HomeLoop(self.close, self.session.is_sending)
+        self.session.home = OwningLoop(self.close, self.session.is_sending)
         self.session.home.enter()
         if self._directory is None:
             self.session.use(self._client(), self._client)
@@ -360,7 +360,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         unseen = list(self.session.failures)  # without those that closing causes
-        await self.close(timeout=leaving_s(kind))
+        await self.close(timeout=close_timeout_s(kind))
         raise_unreported(kind, *unseen)
 
     async def close(self, *, timeout: Timeout = None) -> None:
@@ -405,13 +405,13 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         kind: the exception of the step before; after a cancellation, do not wait.
         """
         left = until - asyncio.get_running_loop().time()
-        if leaving_s(kind) is not None:
+        if close_timeout_s(kind) is not None:
             left = 0.0
         publishers = (self._publisher, self._delayed_publisher, self._task_publisher)
         self._publisher = self._delayed_publisher = self._task_publisher = None
         await _each(
             # Callers of `publish` still wait for their receipts.
-            producer.close(timeout=min(left, LEAVE_S))
+            producer.close(timeout=min(left, CLOSE_TIMEOUT_S))
             if producer in publishers
             else producer._close(left, outwaits_quota=outwaits_quota)
             for producer in self.session.producers
@@ -442,7 +442,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             raise Misuse("This engine serves no Kafka clients; open it with `kafka=`.")
         return str(address)
 
-    @fixes(topics=fixed_items)
+    @copies_arguments(topics=shallow_copy)
     async def healthy(self, topics: str | Sequence[str] = (), *, timeout: Timeout = None) -> Health:
         """Whether the engine can work now, for a probe: it is open, the cluster has a majority, and
         all partitions of these topics have a leader. Otherwise the result is false, and has the
@@ -544,8 +544,10 @@ async def _each(ends: Iterable[Coroutine[Any, Any, None]]) -> None:
     # They run in separate tasks, but need to know which task closes them, and whether it handles
     # an exception.
     context = copy_context()
-    context.run(CALLER.set, CALLER.get(None) or asyncio.current_task())
-    context.run(IS_FAILING.set, IS_FAILING.get() or sys.exception() is not None)
+    context.run(CALLING_THREAD.set, CALLING_THREAD.get(None) or asyncio.current_task())
+    context.run(
+        IS_HANDLING_EXCEPTION.set, IS_HANDLING_EXCEPTION.get() or sys.exception() is not None
+    )
     owner = Tasks()
     tasks = [owner.start_awaited(end, context=context) for end in ends]
     for failure in await asyncio.gather(*tasks, return_exceptions=True):

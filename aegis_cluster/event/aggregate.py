@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
-from aegis_cluster.client.user_functions import as_nothing, call_plain
+from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.event.model import OwnedEvents, copy_event
 from aegis_cluster.event.names import check_plain
 from aegis_cluster.wire.copies import copy_value
@@ -54,8 +54,8 @@ class AggregateRoot:
         if is_model(type(event.data)):
             event._decode_data(*event._encoded_data())
         kept = copy_event(event)
-        # `call_plain` calls a synchronous function, and `as_nothing` discards its result.
-        call_plain(as_nothing, self.apply, copy_event(event))
+        # `call_sync` calls a synchronous function, and `discard_result` discards its result.
+        call_sync(discard_result, self.apply, copy_event(event))
         self.recorded.append(kept)
 
     @property
@@ -82,7 +82,7 @@ class AggregateRoot:
         """Apply copies of stored events. Returns the aggregate."""
         # The application has no reference to `OwnedEvents`, so they need no copy.
         for event in events if type(events) is OwnedEvents else map(copy_event, events):
-            call_plain(as_nothing, self.apply, event)
+            call_sync(discard_result, self.apply, event)
             if event.version is not None:
                 self.version = event.version
         return self

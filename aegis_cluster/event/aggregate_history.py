@@ -12,7 +12,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster import versions
-from aegis_cluster.client.user_functions import as_is, call_plain
+from aegis_cluster.client.user_functions import call_sync, keep_result
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.fingerprint import code_of
 from aegis_cluster.event.model import Event
@@ -75,8 +75,8 @@ def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Ev
         "code": code_of(kind),
         **inputs.fields(),
     }
-    # `call_plain` calls a synchronous function, and `as_is` takes its result uncopied.
-    state = call_plain(as_is, aggregate.snapshot)
+    # `call_sync` calls a synchronous function, and `keep_result` takes its result uncopied.
+    state = call_sync(keep_result, aggregate.snapshot)
     kept = packed(state, f"The state of {kind.__name__}")
     if isinstance(kept, str):
         event = Event(SNAPSHOT_TYPE, data | {"state": state}, subject=aggregate.subject)

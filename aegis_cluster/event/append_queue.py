@@ -175,10 +175,10 @@ class AppendQueue:
                 self._remove(call)
 
     def _too_late(self) -> RequestTimeout:
-        # `absent` names the nodes that do not answer.
+        # `unreachable_hint` names the nodes that do not answer.
         return RequestTimeout(
             f"An append to {self.link.topic} waited for earlier ones until its deadline."
-            f"{self._cluster.absent()}"
+            f"{self._cluster.unreachable_hint()}"
         )
 
     # ---- sending

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from aegis_cluster.basics.text.suggestions import is_series
-from aegis_cluster.client.fixed_messages import fixed_message
+from aegis_cluster.client.fixed_messages import frozen_message
 from aegis_cluster.event.model import Event, OwnedEvents, copy_event
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.wire.copies import copy_value
@@ -35,7 +35,7 @@ def fixed_outgoing(messages: Any) -> Any:
     """Fix the argument `publish`."""
     # An `Outgoing` is a message that is published in the transaction of an append.
     if isinstance(messages, Outgoing):
-        message = fixed_message(messages.message)
+        message = frozen_message(messages.message)
         return replace(messages, message=message, headers=copy_value(messages.headers))
     if (type(messages) is tuple and not messages) or not is_series(messages):
         return messages

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.cluster import CONNECT_S
-from aegis_cluster.client.connection.failures import is_answer
+from aegis_cluster.client.connection.failures import is_node_reply
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.client.connection.link import reply_to
 from aegis_cluster.client.connection.retries import retry_transient
@@ -312,7 +312,7 @@ class EventLink:
                         waiting.future.set_result((head, decoded))
         except AegisError as error:
             # Without a reply, the leader may have changed.
-            if not is_answer(error):
+            if not is_node_reply(error):
                 metadata.forget_leader(log)
 
     def _leave_alone(self, partition: int, reads: list[_SharedRead], _: object) -> None:

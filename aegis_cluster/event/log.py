@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
-from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.topics import TopicConfig, create_named_topic
-from aegis_cluster.client.user_functions import as_is, call_plain, is_async
+from aegis_cluster.client.user_functions import call_sync, is_async, keep_result
 from aegis_cluster.errors import Forbidden, InvalidTopic, Misuse
 from aegis_cluster.event.append_queue import AppendQueue
 from aegis_cluster.event.codec import events_of, from_record
@@ -278,8 +278,8 @@ class EventLog:
             stored = event
             earlier = getattr(stored, "_upcast_from", ())
             try:
-                # `call_plain` calls a synchronous function, and `as_is` takes its result uncopied.
-                event = call_plain(as_is, upcaster, event)
+                # `call_sync` calls a synchronous function, and `keep_result` takes its result uncopied.
+                event = call_sync(keep_result, upcaster, event)
             except Exception as error:
                 place = f"version {stored.version} of stream {stored.aggregate_id!r}"
                 error.add_note(f"The upcaster of {before!r} failed at {place}.")
@@ -322,7 +322,7 @@ class EventLog:
         topic = self._topic
         config = TopicConfig(partitions=self._partitions, kind=EVENT_STORE)
         # A permission error in this block gets advice on the fitting ACL preset.
-        async with advising(cluster, "producer" if writes else "consumer", topic=[topic]):
+        async with with_acl_hint(cluster, "producer" if writes else "consumer", topic=[topic]):
             try:
                 await create_named_topic(self._engine.session, topic, config, deadline)
             except Forbidden:

@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import DeadlineTimer
-from aegis_cluster.client.read.checkpoint import Span
+from aegis_cluster.client.read.checkpoint import BatchSpan
 from aegis_cluster.client.read.fetched_frames import is_hidden
 from aegis_cluster.errors import (
     OutcomeUnknown,
@@ -50,8 +50,8 @@ class StreamPage(NamedTuple):
     head: StreamRead
     records: list[tuple[int, Record]]
     following: int | None
-    # A `Span` has a batch's offsets and fingerprint.
-    batches: Sequence[Span] = ()
+    # A `BatchSpan` has a batch's offsets and fingerprint.
+    batches: Sequence[BatchSpan] = ()
 
 
 class Decoded(NamedTuple):
@@ -62,7 +62,7 @@ class Decoded(NamedTuple):
 
     records: dict[int, Record]
     scavenged: set[int]
-    batches: list[Span]
+    batches: list[BatchSpan]
 
 
 class FrameDecoder:
@@ -107,7 +107,7 @@ def _decoded(frame: bytes, header: FrameHeader) -> Decoded:
     if header.is_rewritten:
         batch = batch_header(payload)
         scavenged.update(range(batch.base_offset, batch.base_offset + batch.last_offset_delta + 1))
-    return Decoded(records, scavenged - records.keys(), [Span.of(columns)] if records else [])
+    return Decoded(records, scavenged - records.keys(), [BatchSpan.of(columns)] if records else [])
 
 
 def page_from(

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from typing import Any, Final, Literal, Self
 
-from aegis_cluster.client.user_functions import as_nothing, call_plain
+from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.catalog import Catalog, Lost
 from aegis_cluster.databases.errors import described, lacks_schema, sqlstate_of
@@ -325,8 +325,8 @@ class PostgresTarget(BuiltinTarget):
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
         name = projection.name
         revision = projection.revision
-        # `call_plain` calls a synchronous function, and `as_nothing` discards its result.
-        create = partial(call_plain, as_nothing, projection.create, db)
+        # `call_sync` calls a synchronous function, and `discard_result` discards its result.
+        create = partial(call_sync, discard_result, projection.create, db)
         if self._staged:
             create()
             return
@@ -341,7 +341,7 @@ class PostgresTarget(BuiltinTarget):
         else:
             with as_lost():
                 layout = self._rebuild(
-                    name, revision, partial(call_plain, as_nothing, projection.drop, db)
+                    name, revision, partial(call_sync, discard_result, projection.drop, db)
                 ).in_place(create)
         self.write_note("layout", name, revision, as_text(layout))
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.read.fetcher import Fetcher
-from aegis_cluster.client.read.offsets import list_offsets, settled_offsets
+from aegis_cluster.client.read.offsets import await_stable_offsets, list_offsets
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.records import DescribeProducers
@@ -48,7 +48,7 @@ async def present_of(
     first = later = await list_offsets(cluster, info.name, deadline)
     if any(offsets.last_stable_offset < offsets.high_watermark for offsets in first.values()):
         # Give the open transactions a moment to end.
-        later = await settled_offsets(cluster, info.name, deadline)  # most end within a moment
+        later = await await_stable_offsets(cluster, info.name, deadline)  # most end within a moment
     present = {}
     for number, found in first.items():
         unsettled = range(later[number].last_stable_offset, found.high_watermark)

@@ -35,12 +35,12 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.client.connection.retries import RESTART, retry_transient
+from aegis_cluster.client.connection.retries import RESTART_BACKOFF, retry_transient
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.service import BackgroundPart, Service
-from aegis_cluster.client.session import Work
-from aegis_cluster.client.user_functions import as_nothing, call
+from aegis_cluster.client.session import BackgroundActivity
+from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.address import ALLOWED, Address, Place
 from aegis_cluster.databases.errors import (
@@ -116,7 +116,7 @@ def _target_of(given: Any) -> Target:
     return target
 
 
-class ProjectionRunner(BackgroundPart, Work):
+class ProjectionRunner(BackgroundPart, BackgroundActivity):
     """Runs a projection on a target; an async context manager. Several runners may run the same
     projection at the same time.
 
@@ -268,7 +268,7 @@ class ProjectionRunner(BackgroundPart, Work):
                 query = partial(self.query, sql, parameters)
                 rows = await in_thread_to_end(query) if self._calls.is_remote else query()
             except SourceUnavailable:
-                await asyncio.sleep(RESTART.pause_s(0))
+                await asyncio.sleep(RESTART_BACKOFF.pause_s(0))
                 continue
             if rows != shown:
                 shown = rows
@@ -547,7 +547,7 @@ class ProjectionRunner(BackgroundPart, Work):
         if progress is not None:
             offsets = self._writer.checkpoint.offsets
             done = sum(min(offsets.get(partition, 0), end) for partition, end in ends.items())
-            await call(as_nothing, progress, done, sum(ends.values()))
+            await call(discard_result, progress, done, sum(ends.values()))
 
     # ---- whether the tables fit the store and the program
 

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.retries import retry_transient
-from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span
+from aegis_cluster.client.read.checkpoint import BatchSpan, Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import Fetcher
-from aegis_cluster.client.read.stored_order import Merge, SourceEnds
+from aegis_cluster.client.read.stored_order import SourceEnds, TimestampMerge
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire.event_frames import Annotation, read_annotation
@@ -52,8 +52,8 @@ class EventChunk:
     partition is in two chunks; in the global order, no append at all."""
 
     events: list[Event] = field(default_factory=list)
-    # A `Span` has a batch's offsets, and a checksum that reveals a replaced log.
-    spans: dict[int, list[Span]] = field(default_factory=dict)
+    # A `BatchSpan` has a batch's offsets, and a checksum that reveals a replaced log.
+    spans: dict[int, list[BatchSpan]] = field(default_factory=dict)
 
 
 class Bounds(NamedTuple):
@@ -79,7 +79,7 @@ class _Frame(NamedTuple):
     """
 
     partition: int
-    span: Span
+    span: BatchSpan
     batch: RecordColumns | None = None
     annotation: Annotation = Annotation([], 0, [])
 
@@ -180,7 +180,7 @@ class EventReader:
         wants = self._filter.wants_stream
         for batch in batches:
             noted = read_annotation(batch.annotation, batch.appended_ms or 0)
-            span = Span.of(batch)
+            span = BatchSpan.of(batch)
             is_wanted = any(wants(events.stream) for events in noted.streams)
             if self._bounds.from_now and noted.stamp <= self._bounds.stamp:
                 is_wanted = False
@@ -206,10 +206,10 @@ class EventReader:
         cursor.frames = read.frames
         self._arrived(partition, batches)
         if batches:
-            cursor.point = Point(*Span.of(batches[-1])[1:])
+            cursor.point = Point(*BatchSpan.of(batches[-1])[1:])
         if not cursor.frames and cursor.end > cursor.point.offset:
             cursor.point = await retry_transient(partial(self._point_at, partition, cursor.end))
-            self._add(_Frame(partition, Span.before(cursor.point)))
+            self._add(_Frame(partition, BatchSpan.before(cursor.point)))
             self._positions[partition] = cursor.point.offset
         if not cursor.frames and cursor.is_last:
             self._follow_log(partition)
@@ -253,7 +253,9 @@ class EventReader:
                     raise
                 # Several appends share a batch, so find the event that fails.
                 rows = [frame.batch.part(row, row + 1) for row in range(len(frame.batch))]
-                self._decode([frame._replace(span=Span.of(row), batch=row) for row in rows], chunk)
+                self._decode(
+                    [frame._replace(span=BatchSpan.of(row), batch=row) for row in rows], chunk
+                )
             else:
                 chunk.spans.setdefault(frame.partition, []).append(frame.span)
 
@@ -296,8 +298,8 @@ class MergingReader(EventReader):
     ) -> None:
         super().__init__(store, info, chosen, bounds, min(buffer_bytes, MERGE_BYTES))
         self._held = _MergeBuffer()
-        # `Merge` releases the frames whose stamp all partitions have passed.
-        self._merge = Merge(self._held, dict.fromkeys(range(len(info.partitions)), 0))
+        # `TimestampMerge` releases the frames whose stamp all partitions have passed.
+        self._merge = TimestampMerge(self._held, dict.fromkeys(range(len(info.partitions)), 0))
         # For each sealed partition, the offset at which it has reached the wanted stamp.
         self._ends = SourceEnds[int]()
         self._wanted = bounds.stamp + 1

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.fixed_arguments import fixes
-from aegis_cluster.client.outputs import note_output
+from aegis_cluster.client.fixed_arguments import copies_arguments
+from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.read.checkpoint import Checkpoint
-from aegis_cluster.client.user_functions import as_nothing, call_plain
+from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.errors import (
     AegisError,
     MessageTooLarge,
@@ -135,7 +135,7 @@ class EventStore(EventLog):
 
     # ---- appending
 
-    @fixes(events=fixed_events, publish=fixed_outgoing)
+    @copies_arguments(events=fixed_events, publish=fixed_outgoing)
     async def append(
         self,
         stream: str,
@@ -162,7 +162,7 @@ class EventStore(EventLog):
             by_stream, versions = {stream: events}, {stream: expected_version}
             done = await self.append_many(by_stream, versions, publish=publish, timeout=timeout)
             return done[stream]
-        note_output(self.topic)
+        record_output_topic(self.topic)
         deadline = self._engine.deadline(timeout)
         queue = self._queue
         info = await queue.enter(partial(self._info, writes=True), deadline)
@@ -170,7 +170,9 @@ class EventStore(EventLog):
         messages = () if publish == () else encoded(publish)
         return (await queue.append([write], messages, len(info.partitions), deadline))[0]
 
-    @fixes(events=fixed_events_by_stream, expected_versions=copy_value, publish=fixed_outgoing)
+    @copies_arguments(
+        events=fixed_events_by_stream, expected_versions=copy_value, publish=fixed_outgoing
+    )
     async def append_many(
         self,
         events: Mapping[str, Event | Iterable[Event]],
@@ -190,7 +192,7 @@ class EventStore(EventLog):
 
         Raises the errors of `append`.
         """
-        note_output(self.topic)
+        record_output_topic(self.topic)
         deadline = self._engine.deadline(timeout)
         queue = self._queue
         info = await queue.enter(partial(self._info, writes=True), deadline)
@@ -408,7 +410,7 @@ class EventStore(EventLog):
             aggregate = kind.from_events(OwnedEvents(history.events))
         else:
             aggregate = kind()
-            call_plain(as_nothing, aggregate.restore, history.snapshot.state)
+            call_sync(discard_result, aggregate.restore, history.snapshot.state)
             aggregate.version = history.snapshot.version
             aggregate = aggregate.replay(OwnedEvents(history.events))
         if history.missing:
@@ -465,7 +467,7 @@ class EventStore(EventLog):
         events = [self.decode(stream, v, partition, record) for v, record in records if v >= first]
         return AggregateHistory(snapshot, events, missing_versions(events, first, head.last))
 
-    @fixes(publish=fixed_outgoing)
+    @copies_arguments(publish=fixed_outgoing)
     async def save(
         self,
         stream: str,

@@ -25,12 +25,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.retries import retry_transient
-from aegis_cluster.client.delivery import AsyncLoopIterator, Delivery
-from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span, point_in
+from aegis_cluster.client.delivery import AsyncLoopIterator, DeliveryTracker
+from aegis_cluster.client.read.checkpoint import BatchSpan, Checkpoint, Point, point_in
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, RETRY
 from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.client.session import IS_FAILING, Work
+from aegis_cluster.client.session import IS_HANDLING_EXCEPTION, BackgroundActivity
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import Filter as Filter  # noqa: TC001 - found here too
 from aegis_cluster.event.present import PartitionEnd, present_of
@@ -74,7 +74,7 @@ class Position(NamedTuple):
         return ",".join(f"{partition}:{offset}" for partition, offset in self.offsets)
 
 
-class EventSubscription(Work):
+class EventSubscription(BackgroundActivity):
     """Reads events, stored and new ones; made by `EventStore.subscribe`. Iterate over it; `async
     with` closes it at the end.
 
@@ -97,8 +97,8 @@ class EventSubscription(Work):
         self._start = Checkpoint.of(start.as_dict()) if isinstance(start, Position) else start
         self._points = dict(self._start.points if self._start else {})
         """The checkpoint before the events in `_ready`."""
-        # A `Span` has a batch's offsets and fingerprint.
-        self._spans: Mapping[int, Sequence[Span]] = {}
+        # A `BatchSpan` has a batch's offsets and fingerprint.
+        self._spans: Mapping[int, Sequence[BatchSpan]] = {}
         """The batches of the events in `_ready`."""
         self._from_now = from_now
         self._live = live
@@ -112,11 +112,11 @@ class EventSubscription(Work):
         self._ready: Iterator[Event] = iter(())
         self._ahead: deque[EventChunk] = deque()
         """Chunks that were read already and come after `_ready`."""
-        self.delivery: Delivery[Event] = Delivery()
+        self.delivery: DeliveryTracker[Event] = DeliveryTracker()
         """The events of the last read. It is for this package."""
         self._again: deque[Event] = deque()
         """Events that the program has not finished, and gets before those in `_ready`."""
-        self._earlier: dict[int, list[Span]] = {}
+        self._earlier: dict[int, list[BatchSpan]] = {}
         """The batches before `_spans` that may have unfinished events."""
         self._closed = False
         self._is_at_end = self._is_waiting = False
@@ -144,8 +144,8 @@ class EventSubscription(Work):
         events = [*self.delivery.unfinished(), *self._again]
         return {event.partition or 0: event.offset or 0 for event in reversed(events)}
 
-    def _batches_of(self, partition: int) -> list[Span]:
-        before = [Span.before(self._points[partition])] if partition in self._points else []
+    def _batches_of(self, partition: int) -> list[BatchSpan]:
+        before = [BatchSpan.before(self._points[partition])] if partition in self._points else []
         return [*self._earlier.get(partition, before), *self._spans.get(partition, ())]
 
     def _read_so_far(self) -> Checkpoint:
@@ -197,9 +197,9 @@ class EventSubscription(Work):
 
     def next_without_waiting(self) -> Event | None:
         """Return the next event of a running loop if it is ready and nothing comes before it."""
-        # `is_plain`: the last read gave one event, whose handling was neither interrupted nor
+        # `is_single_uninterrupted`: the last read gave one event, whose handling was neither interrupted nor
         # failed.
-        if self._again or not self.delivery.is_plain:
+        if self._again or not self.delivery.is_single_uninterrupted:
             return None
         event = self._next_ready()
         if event is not None:
@@ -345,8 +345,8 @@ class EventSubscription(Work):
     async def close(self) -> None:
         """Stop reading, and end calls that wait for an event."""
         self._closed = True
-        # `IS_FAILING` says that a blocking caller's thread is handling an exception.
-        if sys.exception() is not None or IS_FAILING.get():
+        # `IS_HANDLING_EXCEPTION` says that a blocking caller's thread is handling an exception.
+        if sys.exception() is not None or IS_HANDLING_EXCEPTION.get():
             self.delivery.fail()
         self.delivery.close()
         self._earlier |= {partition: self._batches_of(partition) for partition in self._spans}
@@ -482,7 +482,7 @@ class EventSubscription(Work):
         # An open transaction on other streams may have begun before the newest event of this one.
         at = Checkpoint.of({partition: max(end, behind)})
         point = (await retry_transient(partial(self._checked, at))).points[partition]
-        yield EventChunk([], {partition: [Span.before(point)]})
+        yield EventChunk([], {partition: [BatchSpan.before(point)]})
 
     def _follow(self, info: TopicInfo, begin: Checkpoint) -> AsyncGenerator[EventChunk]:
         kind = MergingReader if self._is_global and len(info.partitions) > 1 else EventReader
@@ -507,7 +507,7 @@ class _Steps(AsyncLoopIterator):
         return await anext(self._subscription)
 
 
-def _ends_of(spans: Mapping[int, Sequence[Span]]) -> dict[int, Point]:
+def _ends_of(spans: Mapping[int, Sequence[BatchSpan]]) -> dict[int, Point]:
     return {partition: Point(*read[-1][1:]) for partition, read in spans.items()}
 
 

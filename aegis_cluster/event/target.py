@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, Protocol, Self
 
-from aegis_cluster.client.user_functions import as_nothing, call_plain
+from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.databases.address import Address, Addressed
 from aegis_cluster.databases.errors import explained, is_unavailable
 from aegis_cluster.databases.sqlite import SQLite
@@ -272,13 +272,13 @@ class SQLiteTarget(BuiltinTarget):
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
         name = projection.name
         revision = projection.revision
-        # `call_plain` calls a synchronous function, and `as_nothing` discards its result.
+        # `call_sync` calls a synchronous function, and `discard_result` discards its result.
         layout = sqlite_rebuild.rebuild(
             db,
             (lambda: None)
             if old_revision is None
-            else partial(call_plain, as_nothing, projection.drop, db),
-            partial(call_plain, as_nothing, projection.create, db),
+            else partial(call_sync, discard_result, projection.drop, db),
+            partial(call_sync, discard_result, projection.create, db),
             None if old_revision is None else self.note("layout", name, old_revision),
             is_same_revision=old_revision == revision,
         )

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
-from aegis_cluster.client.connection.retries import RETRY
+from aegis_cluster.client.connection.retries import RETRY_BACKOFF
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.publish.batches import InTransaction
 from aegis_cluster.errors import (
@@ -169,7 +169,7 @@ class EventTransactions:
                 if (name := write.append.stream) == held.details.get("stream"):
                     await self._link.read(write.partition, name, None, 0, deadline)
         except Forbidden:  # this user may only write
-            await asyncio.sleep(RETRY.pause_s(3))
+            await asyncio.sleep(RETRY_BACKOFF.pause_s(3))
         except StreamHeld as error:
             raise _not_done(error) from error
 

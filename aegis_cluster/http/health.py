@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.text.stuck import stuck_reason
-from aegis_cluster.client.admin.readiness import sentences, shortfalls
+from aegis_cluster.client.admin.readiness import describe_problems, readiness_problems
 from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.access import DeclaredRoute, Open
@@ -118,8 +118,8 @@ class HealthRoutes:
         me = next((info for info in snapshot.nodes if info.node == self._node.id), None)
         if me is None:
             return [f"Node {self._node.id} is no member of the cluster."]
-        found = self._keeping_up.judge(shortfalls(snapshot, me), cluster.now())
-        return [f"Not ready: {sentence}." for sentence in sentences(found)]
+        found = self._keeping_up.judge(readiness_problems(snapshot, me), cluster.now())
+        return [f"Not ready: {sentence}." for sentence in describe_problems(found)]
 
 
 def not_answering(shards: Sequence[Status | None], stuck_ms: Sequence[int]) -> list[str]:

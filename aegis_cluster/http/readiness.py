@@ -1,6 +1,6 @@
 """Tracks whether this node is reachable and its replicas are in sync, for `/ready`.
 
-A `Shortfall` is one such problem, and its `blame` says whether this node is the cause.
+A `ReadinessProblem` is one such problem, and its `blame` says whether this node is the cause.
 
 The idea: after its start, a node has to be seen in sync in all of its logs. From then on,
 only its own lasting failures count. Otherwise a moment of lag, or one broken peer, would take all
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from aegis_cluster.client.admin.readiness import FaultOrigin, Shortfall
+from aegis_cluster.client.admin.readiness import FaultOrigin, ReadinessProblem
 
 LASTING_S: Final = 10.0
 AGAIN_S: Final = 5.0
@@ -25,13 +25,13 @@ class KeepingUp:
     def __init__(self, boot_ids: tuple[str, ...] = ()) -> None:
         self.boot_ids = boot_ids
         self._was_ready = False
-        self._since: dict[Shortfall, float] = {}
+        self._since: dict[ReadinessProblem, float] = {}
         self._next_snapshot_at = 0.0
 
     def needs_snapshot(self, now: float) -> bool:
         return now >= self._next_snapshot_at
 
-    def judge(self, found: Iterable[Shortfall], now: float) -> list[Shortfall]:
+    def judge(self, found: Iterable[ReadinessProblem], now: float) -> list[ReadinessProblem]:
         """Return those of a new snapshot's shortfalls that count."""
         counted = {FaultOrigin.NODE} if self._was_ready else {FaultOrigin.NODE, FaultOrigin.UNCLEAR}
         self._since = {

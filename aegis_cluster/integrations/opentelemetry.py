@@ -3,7 +3,7 @@
 The context travels in the headers of the configured propagators, by default `traceparent`, as with
 instrumented Kafka clients. Spans follow the semantic conventions for messaging.
 
-A job is a worker's handling of one message; the context variable `JOB` has the current one.
+A job is a worker's handling of one message; the context variable `CURRENT_JOB` has the current one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions.failures import in_one_line
 from aegis_cluster.client.subscriptions.hooks import add_job_hook, remove_job_hook
-from aegis_cluster.client.subscriptions.job import JOB
+from aegis_cluster.client.subscriptions.job import CURRENT_JOB
 
 try:
     from opentelemetry import context, propagate, trace
@@ -59,7 +59,7 @@ def process_span(message: Any) -> Iterator[trace.Span]:
         "messaging.destination.partition.id": str(message.partition),
         "messaging.message.id": f"{message.topic}/{message.partition}/{message.offset}",
     }
-    if (job := JOB.get()) is not None:
+    if (job := CURRENT_JOB.get()) is not None:
         attributes["messaging.destination.subscription.name"] = job.message.subscription.name
         attributes["messaging.aegis.message.delivery_count"] = job.message.delivery_count
     token = context.attach(_context_of(message))
@@ -114,7 +114,7 @@ class _Tracer:
         """The spans of the running jobs."""
 
     def name_job(self, task: str) -> None:
-        if (job := JOB.get()) is not None and (span := self.of_jobs.get(job)) is not None:
+        if (job := CURRENT_JOB.get()) is not None and (span := self.of_jobs.get(job)) is not None:
             _name(span, job.message.topic, task)
 
     def end_job(self, job: object, error: BaseException) -> None:
@@ -170,7 +170,7 @@ class _Tracer:
                 yield span
             except BaseException as error:  # the SDK would not count an interruption as an error
                 if span.is_recording():
-                    job = JOB.get()
+                    job = CURRENT_JOB.get()
                     _fail(span, error, "TimeLimitExceeded" if job and job.is_late else "")
                 raise
             finally:

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
+from aegis_cluster.client.admin.status import SHARD_TIMEOUT_S, take_status_snapshot
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import NodeId
@@ -78,7 +78,7 @@ class InSync:
     async def _ask(self, topics: list[str] | None) -> None:
         cluster = self._gateway.cluster
         is_down = self._gateway.brokers.is_down
-        deadline = self._now() + SHARD_S
+        deadline = self._now() + SHARD_TIMEOUT_S
         snapshot = await take_status_snapshot(
             cluster, deadline, topics, lambda info, _: is_down(info.node)
         )

@@ -13,9 +13,9 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from aegis_cluster.client.read.offsets import settled_offsets
+from aegis_cluster.client.read.offsets import await_stable_offsets
 from aegis_cluster.client.read.scan import scan
-from aegis_cluster.client.user_functions import as_nothing, call
+from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import MIB
@@ -149,12 +149,12 @@ class ClusterSource:
         ]
 
     def topic(self, name: str) -> TopicInfo:
-        self._call(lambda: self._cluster.look_again(name, self._deadline()))
+        self._call(lambda: self._cluster.refresh_partitions(name, self._deadline()))
         return self._call(lambda: self._cluster.topic(name, self._deadline(), Operation.READ))
 
     def offsets(self, topic: str, time_ms: int | None = None) -> dict[int, FoundOffsets]:
         return self._call(
-            lambda: settled_offsets(self._cluster, topic, self._deadline(), time_ms=time_ms)
+            lambda: await_stable_offsets(self._cluster, topic, self._deadline(), time_ms=time_ms)
         )
 
     def catalog(self, feed: str) -> Catalog | None:
@@ -183,7 +183,7 @@ class ClusterSource:
             chunk = await anext(chunks, None)
             if chunk is not None and is_counted and self._on_progress is not None:
                 self._read += len(chunk.offsets)
-                await call(as_nothing, self._on_progress, self._read, self._total)
+                await call(discard_result, self._on_progress, self._read, self._total)
             return chunk
 
         ahead = self._begin(following)

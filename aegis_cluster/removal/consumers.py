@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.basics.concurrency.backoff import RetryDelays
 from aegis_cluster.client.connection.coordinators import ask_coordinator
-from aegis_cluster.client.connection.retries import RESTART
+from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.errors import Unavailable, UnsupportedVersion
 from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.causes import retiring
@@ -52,7 +52,7 @@ class ConsumerIndex:
         """List the consumers of a cluster. Raises `Unavailable` if some may be missing."""
         await engine.list_topics()
         deadline = engine.deadline(None)
-        pauses = RetryDelays(RESTART)
+        pauses = RetryDelays(RESTART_BACKOFF)
         while (found := await lookup.take(engine)).unknown:
             if engine.cluster.now() >= deadline:
                 raise Unavailable(f"Nothing was changed. {found.unknown}")

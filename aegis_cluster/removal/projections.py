@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check, has_lost_records
-from aegis_cluster.client.user_functions import as_nothing, call_plain
+from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.databases.errors import described, explained, is_drivers
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.event import TOPIC, PostgresTarget
@@ -130,7 +130,7 @@ def _delete(projection: Projection, address: Address, drops: bool) -> None:
 def _delete_in(target: BuiltinTarget, db: object, projection: Projection, drops: bool) -> None:
     target.forget(projection.name)
     if drops:
-        call_plain(as_nothing, projection.drop, db)
+        call_sync(discard_result, projection.drop, db)
     target.drop_if_empty()
 
 

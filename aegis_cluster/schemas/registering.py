@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.basics.text.printable import escape_controls
-from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
@@ -73,8 +73,8 @@ async def _in_topic(session: Session, subject: str, text: str, deadline: float) 
     posted = decisions.Posted(Schema(text, JSON))
     until = session.cluster.delays.moving(deadline)  # extended by the throttling of quotas
     try:
-        # `advising` adds to a permission error the command that grants the access.
-        async with advising(session.cluster, "registry"):
+        # `with_acl_hint` adds to a permission error the command that grants the access.
+        async with with_acl_hint(session.cluster, "registry"):
             version = await Examiner(in_this_process).run(
                 lambda ask: store.change(
                     lambda registry: decisions.register(registry, ask, subject, posted), until()

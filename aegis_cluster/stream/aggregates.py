@@ -19,7 +19,7 @@ from functools import reduce
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.client.user_functions import as_is, as_value, call_plain, is_async
+from aegis_cluster.client.user_functions import call_sync, copy_result, is_async, keep_result
 from aegis_cluster.stream.common.declared import interval_mean, interval_sum, is_interval
 from aegis_cluster.stream.common.ordering import ascending
 from aegis_cluster.wire.models.kinds import field_getter
@@ -100,8 +100,8 @@ class _By(Aggregator):
 
     def _term_of(self, value: Any) -> Any:
         by = self._by
-        # `call_plain` calls a user's synchronous function, and `as_value` copies its result.
-        return call_plain(as_value, by, value) if callable(by) else self._read(value)
+        # `call_sync` calls a user's synchronous function, and `copy_result` copies its result.
+        return call_sync(copy_result, by, value) if callable(by) else self._read(value)
 
     def _fields_read(self, role: str) -> dict[str, str]:
         return {role: self._by} if isinstance(self._by, str) else {}
@@ -200,7 +200,7 @@ class Reduce(Aggregator):
         return []
 
     def add(self, state: list[Any], value: Any) -> list[Any]:
-        return [call_plain(as_is, self.combine, state[0], value)] if state else [value]
+        return [call_sync(keep_result, self.combine, state[0], value)] if state else [value]
 
     def result(self, state: list[Any]) -> Any:
         return state[0] if state else None

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.message import EPOCH, from_ms, to_ms
-from aegis_cluster.client.user_functions import as_is, call_plain, is_async
+from aegis_cluster.client.user_functions import call_sync, is_async, keep_result
 from aegis_cluster.errors import Misuse
 from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.json_batches import Fields
@@ -44,9 +44,9 @@ def time_reader(timestamp: object) -> Callable[[Any], int] | None:
         return _field_reader(timestamp)
     if callable(timestamp) and not is_async(timestamp):
         function: Callable[[Any], Any] = timestamp
-        # `call_plain` calls a user's synchronous function, and `as_is` takes its result uncopied.
+        # `call_sync` calls a user's synchronous function, and `keep_result` takes its result uncopied.
         return lambda value: milliseconds(
-            call_plain(as_is, function, value), "what timestamp() returned"
+            call_sync(keep_result, function, value), "what timestamp() returned"
         )
     raise refusal(
         "timestamp", timestamp, "the name of a field, or a function of the value that is not async"

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.service import BackgroundPart, Service
-from aegis_cluster.client.user_functions import as_nothing, call_plain
+from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX
 from aegis_cluster.query.calls import check_types, require
@@ -700,9 +700,9 @@ class WindowedStream:
         )
         results = _step(_together(self.stream), "window", step_spec, name)
         if late is not None:
-            call_plain(as_nothing, late, _at(results, Port(results.port.node, 1)))
+            call_sync(discard_result, late, _at(results, Port(results.port.node, 1)))
         if early is not None:
-            call_plain(as_nothing, early, _at(results, Port(results.port.node, 2)))
+            call_sync(discard_result, early, _at(results, Port(results.port.node, 2)))
         return results
 
     def reduce(

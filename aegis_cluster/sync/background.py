@@ -17,10 +17,10 @@ from aegis_cluster.client.portal import (
     Blocking,
     BlockingJob,
     Portal,
-    closing,
-    inner_of,
+    async_object_of,
+    blocking_close,
+    blocking_health_check,
     portal_of,
-    probing,
 )
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import process_end
@@ -71,8 +71,8 @@ class Background(BlockingJob[background.Background]):
     """See `aegis_cluster.Background`. Async functions run on the engine's event loop, and get its
     asyncio form."""
 
-    healthy = probing(background.Background.healthy)
-    close = closing(background.Background.close)
+    healthy = blocking_health_check(background.Background.healthy)
+    close = blocking_close(background.Background.close)
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class Background(BlockingJob[background.Background]):
             inner, inner_parts(portal, parts), restart=restart, grace=grace
         )
         super().__init__(portal, block)
-        self._again = lambda: Background(engine, *parts, restart=restart, grace=grace)
+        self._recreate = lambda: Background(engine, *parts, restart=restart, grace=grace)
 
     def wait(self) -> None:
         """See `aegis_cluster.Background.wait`."""
@@ -121,4 +121,4 @@ def inner_parts(portal: Portal, parts: tuple[object, ...]) -> list[Any]:
 
 
 def asyncio_form(part: object) -> object:
-    return inner_of(part) if isinstance(part, Blocking) else part
+    return async_object_of(part) if isinstance(part, Blocking) else part

@@ -1,8 +1,8 @@
 """Change data capture for code that blocks.
 
-Each class wraps its asyncio namesake (`_inner`). `blocking`, `probing` (health checks) and
-`closing` make methods that run on the engine's event loop thread, through its *portal*, and wait.
-`_again` recreates an object in a forked process.
+Each class wraps its asyncio namesake (`_inner`). `blocking`, `blocking_health_check` (health checks) and
+`blocking_close` make methods that run on the engine's event loop thread, through its *portal*, and wait.
+`_recreate` recreates an object in a forked process.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from aegis_cluster.client.portal import (
     BlockingJob,
     BlockingReader,
     blocking,
-    closing,
-    probing,
-    returning_fork_safe,
+    blocking_close,
+    blocking_fork_safe,
+    blocking_health_check,
 )
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 class ChangeSubscription(BlockingReader[cdc.ChangeSubscription]):
     """See `aegis_cluster.cdc.ChangeSubscription`; a step blocks until there is a change."""
 
-    close = closing(cdc.ChangeSubscription.close)
+    close = blocking_close(cdc.ChangeSubscription.close)
 
     def ack(self, change: cdc.ChangeEvent | cdc.ChangeTransaction) -> None:
         """Call `change.ack()` or `transaction.ack()`."""
@@ -53,8 +53,8 @@ class Mirror(BlockingJob[cdc.Mirror]):
     caught_up = blocking(cdc.Mirror.caught_up)
     stopped = blocking(cdc.Mirror.stopped)
     wait = blocking(cdc.Mirror.wait)
-    healthy = probing(cdc.Mirror.healthy)
-    close = closing(cdc.Mirror.close)
+    healthy = blocking_health_check(cdc.Mirror.healthy)
+    close = blocking_close(cdc.Mirror.close)
 
     @property
     def applied(self) -> int:
@@ -72,8 +72,8 @@ class OutboxRouter(BlockingJob[cdc.OutboxRouter]):
 
     stopped = blocking(cdc.OutboxRouter.stopped)
     wait = blocking(cdc.OutboxRouter.wait)
-    healthy = probing(cdc.OutboxRouter.healthy)
-    close = closing(cdc.OutboxRouter.close)
+    healthy = blocking_health_check(cdc.OutboxRouter.healthy)
+    close = blocking_close(cdc.OutboxRouter.close)
 
     @property
     def published(self) -> int:
@@ -86,8 +86,8 @@ class DebeziumPublisher(BlockingJob[cdc.DebeziumPublisher]):
 
     stopped = blocking(cdc.DebeziumPublisher.stopped)
     wait = blocking(cdc.DebeziumPublisher.wait)
-    healthy = probing(cdc.DebeziumPublisher.healthy)
-    close = closing(cdc.DebeziumPublisher.close)
+    healthy = blocking_health_check(cdc.DebeziumPublisher.healthy)
+    close = blocking_close(cdc.DebeziumPublisher.close)
 
     @property
     def published(self) -> int:
@@ -103,12 +103,12 @@ class CDCEngine(BlockingJob[cdc.CDCEngine]):
     skipped = blocking(cdc.CDCEngine.skipped)
     stopped = blocking(cdc.CDCEngine.stopped)
     wait = blocking(cdc.CDCEngine.wait)
-    healthy = probing(cdc.CDCEngine.healthy)
-    close = closing(cdc.CDCEngine.close)
-    subscribe = returning_fork_safe(ChangeSubscription, cdc.CDCEngine.subscribe)
-    apply_to = returning_fork_safe(Mirror, cdc.CDCEngine.apply_to)
-    outbox = returning_fork_safe(OutboxRouter, cdc.CDCEngine.outbox)
-    debezium = returning_fork_safe(DebeziumPublisher, cdc.CDCEngine.debezium)
+    healthy = blocking_health_check(cdc.CDCEngine.healthy)
+    close = blocking_close(cdc.CDCEngine.close)
+    subscribe = blocking_fork_safe(ChangeSubscription, cdc.CDCEngine.subscribe)
+    apply_to = blocking_fork_safe(Mirror, cdc.CDCEngine.apply_to)
+    outbox = blocking_fork_safe(OutboxRouter, cdc.CDCEngine.outbox)
+    debezium = blocking_fork_safe(DebeziumPublisher, cdc.CDCEngine.debezium)
 
     def __init__(
         self,
@@ -127,7 +127,7 @@ class CDCEngine(BlockingJob[cdc.CDCEngine]):
             inner, source, connector=connector, topic=topic, tables=tables, skip=skip, verify=verify
         )
         super().__init__(portal, capture)
-        self._again = lambda: CDCEngine(
+        self._recreate = lambda: CDCEngine(
             engine,
             source,
             connector=connector,

@@ -1,8 +1,8 @@
 """Engines and channels for code that blocks. What their calls return is imported on first use.
 
 A *portal* runs coroutines on the engine's event loop thread, and waits for them. `blocking` and
-`reads` wrap a method or property of the asyncio object (`_inner`) in that way; `returning` also
-wraps the result. `_present` is the current portal, and `_again` recreates an object after a fork.
+`loop_property` wrap a method or property of the asyncio object (`_inner`) in that way; `blocking_wrapped` also
+wraps the result. `_current_portal` is the current portal, and `_recreate` recreates an object after a fork.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from aegis_cluster.client.portal import (
     NO_PORTAL,
     Blocking,
     Portal,
+    async_object_of,
     blocking,
+    blocking_fork_safe,
+    blocking_wrapped,
+    blocking_wrapped_list,
     health_through,
-    inner_of,
+    loop_property,
     portal_of,
-    reads,
-    returning,
-    returning_fork_safe,
-    returning_list,
 )
 from aegis_cluster.errors import Misuse
 
@@ -116,14 +116,14 @@ def _group(portal: Portal, inner: Any) -> ConsumerGroup:
 class Channel(Blocking[engine.Channel], Generic[PayloadT]):
     """See `aegis_cluster.Channel`."""
 
-    publish = returning(_receipt, engine.Channel.publish)
-    enqueue = returning(_task, engine.Channel.enqueue)
-    enqueue_many = returning_list(_task, engine.Channel.enqueue_many)
+    publish = blocking_wrapped(_receipt, engine.Channel.publish)
+    enqueue = blocking_wrapped(_task, engine.Channel.enqueue)
+    enqueue_many = blocking_wrapped_list(_task, engine.Channel.enqueue_many)
     list_tasks = blocking(engine.Channel.list_tasks)
     cancel_tasks = blocking(engine.Channel.cancel_tasks)
     list_waiting = blocking(engine.Channel.list_waiting)
     publish_many = blocking(engine.Channel.publish_many)
-    find = returning_list(_as_it_is, engine.Channel.find)
+    find = blocking_wrapped_list(_as_it_is, engine.Channel.find)
     to_arrow = blocking(engine.Channel.to_arrow)
     offsets = blocking(engine.Channel.offsets)
     alter = blocking(engine.Channel.alter)
@@ -191,12 +191,10 @@ class Channel(Blocking[engine.Channel], Generic[PayloadT]):
         def history_after(self, *args: Any, **options: Any) -> Any: ...
 
     else:
-        history = returning_list(_history_message, engine.Channel.history)
-        history_after = returning_list(_history_message, engine.Channel.history_after)
-        subscribe = returning_fork_safe(_subscriber, engine.Channel.subscribe)
-        persistent_subscription = returning_fork_safe(
-            _queue, engine.Channel.persistent_subscription
-        )
+        history = blocking_wrapped_list(_history_message, engine.Channel.history)
+        history_after = blocking_wrapped_list(_history_message, engine.Channel.history_after)
+        subscribe = blocking_fork_safe(_subscriber, engine.Channel.subscribe)
+        persistent_subscription = blocking_fork_safe(_queue, engine.Channel.persistent_subscription)
 
     @property
     def topic(self) -> str:
@@ -227,23 +225,23 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     offsets = blocking(engine.StreamingEngine.offsets)
     check_checkpoint = blocking(engine.StreamingEngine.check_checkpoint)
     stats = blocking(engine.StreamingEngine.stats)
-    publish = returning(_receipt, engine.StreamingEngine.publish)
+    publish = blocking_wrapped(_receipt, engine.StreamingEngine.publish)
     publish_many = blocking(engine.StreamingEngine.publish_many)
-    publish_to_many = returning_list(_receipt, engine.StreamingEngine.publish_to_many)
-    enqueue = returning(_task, engine.StreamingEngine.enqueue)
-    enqueue_many = returning_list(_task, engine.StreamingEngine.enqueue_many)
-    task = returning_fork_safe(_task, engine.StreamingEngine.task)
+    publish_to_many = blocking_wrapped_list(_receipt, engine.StreamingEngine.publish_to_many)
+    enqueue = blocking_wrapped(_task, engine.StreamingEngine.enqueue)
+    enqueue_many = blocking_wrapped_list(_task, engine.StreamingEngine.enqueue_many)
+    task = blocking_fork_safe(_task, engine.StreamingEngine.task)
     list_tasks = blocking(engine.StreamingEngine.list_tasks)
     cancel_tasks = blocking(engine.StreamingEngine.cancel_tasks)
     cancel = blocking(engine.StreamingEngine.cancel)
     count_waiting = blocking(engine.StreamingEngine.count_waiting)
     list_waiting = blocking(engine.StreamingEngine.list_waiting)
-    find = returning_list(_as_it_is, engine.StreamingEngine.find)
+    find = blocking_wrapped_list(_as_it_is, engine.StreamingEngine.find)
     sql = blocking(engine.StreamingEngine.sql)
     to_arrow = blocking(engine.StreamingEngine.to_arrow)
-    producer = returning_fork_safe(_producer, engine.StreamingEngine.producer)
-    group = returning_fork_safe(_group, engine.StreamingEngine.group)
-    lease = returning(_lease, engine.StreamingEngine.lease)
+    producer = blocking_fork_safe(_producer, engine.StreamingEngine.producer)
+    group = blocking_fork_safe(_group, engine.StreamingEngine.group)
+    lease = blocking_wrapped(_lease, engine.StreamingEngine.lease)
     register_schema = blocking(engine.StreamingEngine.register_schema)
     backup = blocking(engine.StreamingEngine.backup)
     list_groups = blocking(engine.StreamingEngine.list_groups)
@@ -251,7 +249,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     describe_transaction = blocking(engine.StreamingEngine.describe_transaction)
     abort_transaction = blocking(engine.StreamingEngine.abort_transaction)
     list_subscriptions = blocking(engine.StreamingEngine.list_subscriptions)
-    kafka_address = reads(engine.StreamingEngine.kafka_address)
+    kafka_address = loop_property(engine.StreamingEngine.kafka_address)
 
     if TYPE_CHECKING:  # the results have the `type` of the call
 
@@ -286,13 +284,15 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         def channel(self, topic: str, *, type: TypeOf[ModelT] = NO_TYPE) -> Channel[ModelT]: ...
 
     else:
-        subscribe = returning_fork_safe(_subscriber, engine.StreamingEngine.subscribe)
-        persistent_subscription = returning_fork_safe(
+        subscribe = blocking_fork_safe(_subscriber, engine.StreamingEngine.subscribe)
+        persistent_subscription = blocking_fork_safe(
             _queue, engine.StreamingEngine.persistent_subscription
         )
-        history = returning_list(_history_message, engine.StreamingEngine.history)
-        history_after = returning_list(_history_message, engine.StreamingEngine.history_after)
-        channel = returning_fork_safe(Channel, engine.StreamingEngine.channel)
+        history = blocking_wrapped_list(_history_message, engine.StreamingEngine.history)
+        history_after = blocking_wrapped_list(
+            _history_message, engine.StreamingEngine.history_after
+        )
+        channel = blocking_fork_safe(Channel, engine.StreamingEngine.channel)
 
     def __init__(self, inner: engine.StreamingEngine) -> None:
         super().__init__(NO_PORTAL, inner)
@@ -315,7 +315,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         return self.__enter__()
 
     def __enter__(self) -> Self:
-        if self._present is not NO_PORTAL:
+        if self._current_portal is not NO_PORTAL:
             raise Misuse("The engine is open already.")
         return self._opened_by(self._inner.__aenter__)
 
@@ -329,9 +329,9 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
             portal.close()
             raise
         portal.owns(inner.close)
-        self._present = portal
+        self._current_portal = portal
         if not inner.is_exclusive:
-            self._again = functools.partial(_connected_again, inner)
+            self._recreate = functools.partial(_connected_again, inner)
             portal.suspend_before_fork()
         return self
 
@@ -344,11 +344,11 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         self._end(self._inner.close(timeout=timeout))
 
     def _end(self, work: Coroutine[Any, Any, object]) -> None:
-        portal = self._present
-        self._present = NO_PORTAL
-        self._again = None
+        portal = self._current_portal
+        self._current_portal = NO_PORTAL
+        self._recreate = None
         if portal.was_open_at_fork:
-            self._become(StreamingEngine(self._inner._unopened()))
+            self._take_state_from(StreamingEngine(self._inner._unopened()))
         portal.end_engine(work)
 
 
@@ -362,4 +362,4 @@ def parts(of: StreamingEngine) -> tuple[Portal, engine.StreamingEngine]:
     `aegis_cluster`."""
     hint = "give a StreamingEngine of aegis_cluster.sync"
     arguments.instance(of, StreamingEngine, "engine", hint)
-    return portal_of(of), inner_of(of)
+    return portal_of(of), async_object_of(of)

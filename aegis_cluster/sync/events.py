@@ -1,8 +1,8 @@
 """Event stores and projections for code that blocks.
 
 Each class wraps its asyncio namesake (`_inner`), which it calls on the engine's event loop thread
-through a *portal*. `blocking` wraps a coroutine method, `plain` an ordinary one, `reads` a
-property, `stepping` an async iterator and `probing` a health check. `_again` recreates an object
+through a *portal*. `blocking` wraps a coroutine method, `on_event_loop` an ordinary one, `loop_property` a
+property, `blocking_iterator` an async iterator and `blocking_health_check` a health check. `_recreate` recreates an object
 after a fork.
 """
 
@@ -18,16 +18,16 @@ from aegis_cluster.client.portal import (
     BlockingJob,
     BlockingReader,
     Portal,
+    async_object_of,
     blocking,
-    closing,
-    inner_of,
-    plain,
+    blocking_close,
+    blocking_fork_safe,
+    blocking_health_check,
+    blocking_iterator,
+    loop_property,
+    on_event_loop,
     portal_of,
-    probing,
-    reads,
     renew_after_fork,
-    returning_fork_safe,
-    stepping,
 )
 from aegis_cluster.event.log import PARTITIONS
 from aegis_cluster.sync.engine import StreamingEngine, parts
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 class EventSubscription(BlockingReader[event.EventSubscription]):
     """See `aegis_cluster.event.EventSubscription`; a step blocks until there is an event."""
 
-    close = closing(event.EventSubscription.close)
-    checkpoint = reads(event.EventSubscription.checkpoint)
-    has_ended = reads(event.EventSubscription.has_ended)
-    position = reads(event.EventSubscription.position)
+    close = blocking_close(event.EventSubscription.close)
+    checkpoint = loop_property(event.EventSubscription.checkpoint)
+    has_ended = loop_property(event.EventSubscription.has_ended)
+    position = loop_property(event.EventSubscription.position)
 
     def next(self, timeout: Timeout = None) -> event.Event | None:
         """See `aegis_cluster.event.EventSubscription.next`."""
@@ -84,7 +84,7 @@ class EventConsumer(QueueReader[event.EventConsumer]):
     nack = blocking(event.EventConsumer.nack)
     park = blocking(event.EventConsumer.park)
     extend = blocking(event.EventConsumer.extend)
-    close = closing(event.EventConsumer.close)
+    close = blocking_close(event.EventConsumer.close)
 
     @property
     def subscription(self) -> PersistentSubscription:
@@ -113,7 +113,7 @@ class EventStore(Blocking[event.EventStore]):
     append = blocking(event.EventStore.append)
     append_many = blocking(event.EventStore.append_many)
     load = blocking(event.EventStore.load)
-    read = stepping(event.EventStore.read)
+    read = blocking_iterator(event.EventStore.read)
     describe = blocking(event.EventStore.describe)
     streams = blocking(event.EventStore.streams)
     barrier = blocking(event.EventStore.barrier)
@@ -123,8 +123,8 @@ class EventStore(Blocking[event.EventStore]):
     save = blocking(event.EventStore.save)
     snapshot = blocking(event.EventStore.snapshot)
     partition_of = blocking(event.EventStore.partition_of)
-    subscribe = returning_fork_safe(EventSubscription, event.EventStore.subscribe)
-    persistent_subscription = returning_fork_safe(
+    subscribe = blocking_fork_safe(EventSubscription, event.EventStore.subscribe)
+    persistent_subscription = blocking_fork_safe(
         EventConsumer, event.EventStore.persistent_subscription
     )
 
@@ -153,8 +153,8 @@ class EventStore(Blocking[event.EventStore]):
             return Blocking(portal, store)
 
         first = make()
-        super().__init__(portal_of(first), inner_of(first))
-        self._again = make
+        super().__init__(portal_of(first), async_object_of(first))
+        self._recreate = make
 
 
 class ProjectionRunner(BlockingJob[event.ProjectionRunner]):
@@ -162,13 +162,13 @@ class ProjectionRunner(BlockingJob[event.ProjectionRunner]):
 
     catch_up = blocking(event.ProjectionRunner.catch_up)
     run = blocking(event.ProjectionRunner.run)
-    healthy = probing(event.ProjectionRunner.healthy)
+    healthy = blocking_health_check(event.ProjectionRunner.healthy)
     rebuild = blocking(event.ProjectionRunner.rebuild)
     accept_loss = blocking(event.ProjectionRunner.accept_loss)
-    query = plain(event.ProjectionRunner.query)
-    live = stepping(event.ProjectionRunner.live)
-    state = plain(event.ProjectionRunner.state)
-    states = plain(event.ProjectionRunner.states)
+    query = on_event_loop(event.ProjectionRunner.query)
+    live = blocking_iterator(event.ProjectionRunner.live)
+    state = on_event_loop(event.ProjectionRunner.state)
+    states = on_event_loop(event.ProjectionRunner.states)
 
     def __init__(
         self,
@@ -185,9 +185,9 @@ class ProjectionRunner(BlockingJob[event.ProjectionRunner]):
         arguments.instance(store, EventStore, "store", "give an EventStore of aegis_cluster.sync")
         options: dict[str, Any] = {"on_error": on_error, "dead_letter": dead_letter}
         options |= {"strict_upcasters": strict_upcasters, "on_edit": on_edit}
-        runner = event.ProjectionRunner(inner_of(store), projection, target, **options)
+        runner = event.ProjectionRunner(async_object_of(store), projection, target, **options)
         super().__init__(portal_of(store), runner)
-        self._again = lambda: ProjectionRunner(store, projection, target, **options)
+        self._recreate = lambda: ProjectionRunner(store, projection, target, **options)
 
     @property
     def skipped(self) -> int:

@@ -1,6 +1,6 @@
 """An engine that a module can make at import, because it connects at its first use.
 
-`_inner` is the asyncio engine, and `_present` the current *portal*, through which blocking code
+`_inner` is the asyncio engine, and `_current_portal` the current *portal*, through which blocking code
 calls its event loop thread. A portal is *inherited* in a forked process, where that thread is gone.
 """
 
@@ -15,10 +15,10 @@ from aegis_cluster import engine
 from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.client.portal import (
     NO_PORTAL,
-    RENEWING,
+    RENEWAL_LOCK,
     Portal,
 )
-from aegis_cluster.client.session import leaving_s
+from aegis_cluster.client.session import close_timeout_s
 from aegis_cluster.sync.engine import StreamingEngine
 
 if TYPE_CHECKING:
@@ -42,13 +42,17 @@ class LazyEngine(StreamingEngine):
     """
 
     def __init__(self, bootstrap: Location | None = None, **options: Any) -> None:
-        self._present = NO_PORTAL
+        self._current_portal = NO_PORTAL
         self._make = partial(engine.StreamingEngine.connect, bootstrap, **options)
         if bootstrap is None:
             _BY_ENVIRONMENT.add(self)
 
     def __repr__(self) -> str:
-        return "<LazyEngine, not connected>" if self._present is NO_PORTAL else super().__repr__()
+        return (
+            "<LazyEngine, not connected>"
+            if self._current_portal is NO_PORTAL
+            else super().__repr__()
+        )
 
     @cached_property
     def _inner(self) -> engine.StreamingEngine:  # type: ignore[override]
@@ -57,13 +61,13 @@ class LazyEngine(StreamingEngine):
     @property
     def _portal(self) -> Portal:
         if not self._is_usable():
-            with RENEWING:
+            with RENEWAL_LOCK:
                 if not self._is_usable():
                     self._open()
-        return self._present
+        return self._current_portal
 
     def _is_usable(self) -> bool:
-        portal = self._present
+        portal = self._current_portal
         if portal is NO_PORTAL or portal.is_inherited:
             return False
         if portal.is_closed:  # the process ends, and only an `atexit` function may open it again
@@ -71,7 +75,7 @@ class LazyEngine(StreamingEngine):
         return not self._inner._needs_successor()
 
     def _open(self) -> None:
-        is_renewed = self._present is not NO_PORTAL
+        is_renewed = self._current_portal is not NO_PORTAL
         if is_renewed:
             successor = self._inner._unopened()
             super().close(timeout=0)
@@ -79,20 +83,20 @@ class LazyEngine(StreamingEngine):
         inner = self._inner
         waits = inner.is_embedded and not is_renewed
         self._opened_by(inner.start if waits else inner._connect_again)
-        self._present.repairs(lambda: inner.session.has_failed, inner._rejoin)
-        self._present.close_last()
+        self._current_portal.repairs(lambda: inner.session.has_failed, inner._rejoin)
+        self._current_portal.close_last()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *raised: Any) -> None:
-        unseen = [] if self._present is NO_PORTAL else list(self._inner.session.failures)
-        self.close(timeout=leaving_s(raised[0]))
+        unseen = [] if self._current_portal is NO_PORTAL else list(self._inner.session.failures)
+        self.close(timeout=close_timeout_s(raised[0]))
         raise_unreported(raised[0], *unseen)
 
     def close(self, *, timeout: Timeout = None) -> None:
         """Close the connections or the directory, until the next call."""
-        with RENEWING:
-            if self._present is not NO_PORTAL:
+        with RENEWAL_LOCK:
+            if self._current_portal is not NO_PORTAL:
                 super().close(timeout=timeout)
             vars(self).pop("_inner", None)

@@ -1,7 +1,7 @@
 """Stream processors for code that blocks.
 
 The asyncio objects (`inner`) live on the engine's event loop thread. A *portal* runs calls there
-and waits; `blocking`, `plain`, `probing` and `closing` make such methods. A *branch* is the portal
+and waits; `blocking`, `on_event_loop`, `blocking_health_check` and `blocking_close` make such methods. A *branch* is the portal
 of one object, and `keep` holds the engine open for it.
 """
 
@@ -16,10 +16,10 @@ from aegis_cluster.client.portal import (
     NO_PORTAL,
     Blocking,
     blocking,
-    closing,
-    plain,
+    blocking_close,
+    blocking_health_check,
+    on_event_loop,
     portal_of,
-    probing,
 )
 from aegis_cluster.stream import running
 from aegis_cluster.sync.engine import StreamingEngine, parts
@@ -37,12 +37,12 @@ if TYPE_CHECKING:
 class Running(Blocking[running.Running]):
     """See `aegis_cluster.stream.running.Running`; the processor works in the background."""
 
-    stop = closing(running.Running.stop)
+    stop = blocking_close(running.Running.stop)
     finish = blocking(running.Running.finish)
     wait = blocking(running.Running.wait)
-    healthy = probing(running.Running.healthy)
+    healthy = blocking_health_check(running.Running.healthy)
     pause = blocking(running.Running.pause)
-    resume = plain(running.Running.resume)
+    resume = on_event_loop(running.Running.resume)
     query = blocking(running.Running.query)
     range = blocking(running.Running.range)
 
@@ -125,5 +125,5 @@ class MaterializedView(Blocking[stream.MaterializedView]):
         """See `aegis_cluster.stream.MaterializedView`."""
         portal, inner = parts(engine)
         super().__init__(portal, stream.MaterializedView(inner, name))
-        self._again = partial(MaterializedView, engine, name)
+        self._recreate = partial(MaterializedView, engine, name)
         self.name = name

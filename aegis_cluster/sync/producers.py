@@ -11,22 +11,22 @@ import functools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
-from aegis_cluster.client.outputs import note_output
+from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.portal import (
     Blocking,
-    Entered,
+    BlockingContext,
     Method,
     Portal,
+    async_object_of,
     blocking,
-    closing,
-    inner_of,
+    blocking_close,
+    blocking_wrapped,
+    loop_property,
     portal_of,
-    reads,
     result_of,
-    returning,
 )
 from aegis_cluster.client.publish import pending, producer, transaction
-from aegis_cluster.client.publish.posting import LoopPosting, Posting
+from aegis_cluster.client.publish.posting import LoopPostMixin, PostMixin
 from aegis_cluster.sync.messages import Receipt
 from aegis_cluster.sync.tasks import Task
 
@@ -36,17 +36,17 @@ if TYPE_CHECKING:
     from aegis_cluster.sync.subscribers import Subscriber
 
 
-Sender = TypeVar("Sender", bound=LoopPosting)
+Sender = TypeVar("Sender", bound=LoopPostMixin)
 P = ParamSpec("P")
 
 
 class Pending(Blocking[pending.Pending]):
     """A message that is being sent; see `aegis_cluster.Pending`."""
 
-    result = returning(Receipt._of, pending.Pending.receipt)
+    result = blocking_wrapped(Receipt._of, pending.Pending.receipt)
 
     def __init__(self, portal: Portal, pending: pending.Pending) -> None:
-        self._present = portal  # a call of the base class would take a tenth of a `send`
+        self._current_portal = portal  # a call of the base class would take a tenth of a `send`
         self._inner = pending
 
     @property
@@ -55,7 +55,7 @@ class Pending(Blocking[pending.Pending]):
         return self._inner.done
 
 
-class ThreadPosting(Posting, Entered[Sender]):
+class ThreadPosting(PostMixin, BlockingContext[Sender]):
     """The call `post` from any thread. It waits while the buffer is full."""
 
     def _queue_for(self, topic: str, size: int, *, has_key: bool) -> PostQueue:
@@ -71,7 +71,7 @@ class ThreadPosting(Posting, Entered[Sender]):
 
 def _queueing(method: Callable[Concatenate[Any, P], Any]) -> Method[P, Pending]:
     """Turn a `send` into one that blocks, and that needs the event loop only to open a queue."""
-    general: Any = returning(Pending, method)
+    general: Any = blocking_wrapped(Pending, method)
     inner_send: Any = method
 
     @functools.wraps(method)
@@ -86,10 +86,10 @@ def _queueing(method: Callable[Concatenate[Any, P], Any]) -> Method[P, Pending]:
         **options: Any,
     ) -> Any:
         if not options:
-            note_output(topic)
+            record_output_topic(topic)
             queued = self._send_queued(topic, message, key, headers, timestamp)
             if queued is not None:
-                return Pending(self._present, queued)
+                return Pending(self._current_portal, queued)
         keywords = {"key": key, "headers": headers, "timestamp": timestamp}
         if options:
             return general(self, topic, message, **keywords, **options)
@@ -108,10 +108,10 @@ class Transaction(ThreadPosting[transaction.Transaction]):
 
     send = _queueing(transaction.Transaction.send)
     send_many = blocking(transaction.Transaction.send_many)
-    enqueue = returning(Task, transaction.Transaction.enqueue)
+    enqueue = blocking_wrapped(Task, transaction.Transaction.enqueue)
     drain = blocking(transaction.Transaction.drain)
     outcome = blocking(transaction.Transaction.outcome)
-    buffered_bytes = reads(transaction.Transaction.buffered_bytes)
+    buffered_bytes = loop_property(transaction.Transaction.buffered_bytes)
 
     def send_offsets(
         self, subscriber: Subscriber, *, unmoved: bool = False, timeout: Timeout = None
@@ -127,16 +127,16 @@ class Producer(ThreadPosting[producer.Producer]):
     send = _queueing(producer.Producer.send)
     drain = blocking(producer.Producer.drain)
     flush = blocking(producer.Producer.flush)
-    close = closing(producer.Producer.close)
-    buffered_bytes = reads(producer.Producer.buffered_bytes)
-    _transaction = returning(Transaction, producer.Producer.transaction)
+    close = blocking_close(producer.Producer.close)
+    buffered_bytes = loop_property(producer.Producer.buffered_bytes)
+    _transaction = blocking_wrapped(Transaction, producer.Producer.transaction)
 
-    def _become(self, twin: Blocking[producer.Producer]) -> None:
+    def _take_state_from(self, twin: Blocking[producer.Producer]) -> None:
         self._is_entered = False  # it connects by itself, within the timeout of each call
-        super()._become(twin)
+        super()._take_state_from(twin)
 
     def transaction(self, *subscribers: Subscriber) -> Transaction:
         """See `aegis_cluster.Producer.transaction`."""
         for subscriber in subscribers:
             portal_of(subscriber)  # renews it in a forked process
-        return self._transaction(*map(inner_of, subscribers))
+        return self._transaction(*map(async_object_of, subscribers))

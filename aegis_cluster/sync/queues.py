@@ -18,7 +18,7 @@ from aegis_cluster.client.portal import (
     Inner,
     Portal,
     blocking,
-    closing,
+    blocking_close,
     health_through,
 )
 from aegis_cluster.client.subscriptions import persistent
@@ -118,7 +118,7 @@ class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Gen
     reset = blocking(persistent.PersistentSubscription.reset)
     update = blocking(persistent.PersistentSubscription.update)
     delete = blocking(persistent.PersistentSubscription.delete)
-    close = closing(persistent.PersistentSubscription.close)
+    close = blocking_close(persistent.PersistentSubscription.close)
 
     def run(
         self,

@@ -6,15 +6,15 @@ The asyncio scheduler runs on the engine's event loop thread. The *portal* runs 
 from __future__ import annotations
 
 from aegis_cluster.background.scheduling import schedule
-from aegis_cluster.client.portal import BlockingJob, closing, probing
+from aegis_cluster.client.portal import BlockingJob, blocking_close, blocking_health_check
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 
 class Scheduler(BlockingJob[schedule.Scheduler]):
     """See `aegis_cluster.Scheduler`; it publishes in the background of a `with` block."""
 
-    healthy = probing(schedule.Scheduler.healthy)
-    close = closing(schedule.Scheduler.close)
+    healthy = blocking_health_check(schedule.Scheduler.healthy)
+    close = blocking_close(schedule.Scheduler.close)
 
     def __init__(self, engine: StreamingEngine, *schedules: schedule.Schedule) -> None:
         portal, inner = parts(engine)

@@ -4,7 +4,7 @@ The idea: a call of the event loop's thread, through the *portal*, takes a hundr
 decoding a message. So after the first message of a fetched batch, the reading thread takes the
 others by itself, as a *run*. The event loop ends the run whenever it needs the positions.
 
-`Loop` watches the application's `for` statement, so that `Delivery` does not count a message as
+`Loop` watches the application's `for` statement, so that `DeliveryTracker` does not count a message as
 handled if the loop's body has raised.
 """
 
@@ -21,7 +21,7 @@ from aegis_cluster.host import python_internals, system
 from aegis_cluster.sync.messages import ReceivedMessage
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.delivery import Delivery
+    from aegis_cluster.client.delivery import DeliveryTracker
     from aegis_cluster.client.portal import Portal
 
 _RUNS: Final[WeakSet[MessageRun]] = WeakSet()
@@ -38,7 +38,7 @@ class Steps(LoopIterator):
 
     def __init__(
         self,
-        delivery: Delivery[Any],
+        delivery: DeliveryTracker[Any],
         step: Callable[[MessageRun | None], ReceivedMessage],
     ) -> None:
         super().__init__(delivery)

@@ -1,7 +1,7 @@
 """Subscribers and consumer groups for code that blocks.
 
 A *portal* runs calls of the asyncio object (`_inner`) on the engine's event loop thread, and waits;
-`blocking`, `plain`, `probing` and `reads` make such methods and properties. A *run* is the rest of
+`blocking`, `on_event_loop`, `blocking_health_check` and `loop_property` make such methods and properties. A *run* is the rest of
 a fetched batch, which the reading thread takes without such calls. After a fork, an object takes
 the state of a newly made *twin*.
 """
@@ -18,12 +18,12 @@ from aegis_cluster.client.portal import (
     Blocking,
     BlockingReader,
     Portal,
+    async_object_of,
     blocking,
-    inner_of,
+    blocking_health_check,
+    loop_property,
     next_of,
-    plain,
-    probing,
-    reads,
+    on_event_loop,
 )
 from aegis_cluster.client.read import consumer_group, subscriber
 from aegis_cluster.client.user_functions import begin
@@ -32,7 +32,7 @@ from aegis_cluster.sync.steps import Steps
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
-    from aegis_cluster.client.delivery import Delivery
+    from aegis_cluster.client.delivery import DeliveryTracker
     from aegis_cluster.client.read.buffer import MessageRun
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.ids import TopicPartition
@@ -67,40 +67,40 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
         inner.consumer.buffer.message_kind = ReceivedMessage
 
     @property
-    def _delivery(self) -> Delivery[Any]:
+    def _delivery(self) -> DeliveryTracker[Any]:
         return self._inner.consumer.delivery
 
-    def _become(self, twin: Blocking[subscriber.Subscriber]) -> None:
-        inner_of(twin).on_assigned = _in_thread(self._on_assigned)
-        inner_of(twin).on_revoked = _in_thread(self._on_revoked)
-        super()._become(twin)
+    def _take_state_from(self, twin: Blocking[subscriber.Subscriber]) -> None:
+        async_object_of(twin).on_assigned = _in_thread(self._on_assigned)
+        async_object_of(twin).on_revoked = _in_thread(self._on_revoked)
+        super()._take_state_from(twin)
 
     def _close_abandoned_members(self) -> None:
         """Close the members of its group that only a message refers to, as after a notebook's cell
         has failed in its loop. With manual acknowledgements, that message may still be in use."""
         group = self._inner.consumer.config.group_id
-        if group is None or self._present in _READING:
+        if group is None or self._current_portal in _READING:
             return
         for portal in filter(None, (reference() for reference in _READING.keyrefs())):
             its_group, outer, inner = _READING[portal]
             if its_group == group and outer() is None and getattr(inner(), "acks_by_asking", 0):
                 portal.drop()
-        _READING[self._present] = group, weakref.ref(self), weakref.ref(self._inner.consumer)
+        _READING[self._current_portal] = group, weakref.ref(self), weakref.ref(self._inner.consumer)
 
-    healthy = probing(subscriber.Subscriber.healthy)
+    healthy = blocking_health_check(subscriber.Subscriber.healthy)
     lag = blocking(subscriber.Subscriber.lag)
     seek = blocking(subscriber.Subscriber.seek)
     seek_checkpoint = blocking(subscriber.Subscriber.seek_checkpoint)
-    checkpoint = reads(subscriber.Subscriber.checkpoint)
-    pause = plain(subscriber.Subscriber.pause)
-    resume = plain(subscriber.Subscriber.resume)
-    position = plain(subscriber.Subscriber.position)
-    assignment = reads(subscriber.Subscriber.assignment)
-    positions = reads(subscriber.Subscriber.positions)
-    is_closed = reads(subscriber.Subscriber.is_closed)
-    group_id = reads(subscriber.Subscriber.group_id)
-    member_id = reads(subscriber.Subscriber.member_id)
-    skipped = reads(subscriber.Subscriber.skipped)
+    checkpoint = loop_property(subscriber.Subscriber.checkpoint)
+    pause = on_event_loop(subscriber.Subscriber.pause)
+    resume = on_event_loop(subscriber.Subscriber.resume)
+    position = on_event_loop(subscriber.Subscriber.position)
+    assignment = loop_property(subscriber.Subscriber.assignment)
+    positions = loop_property(subscriber.Subscriber.positions)
+    is_closed = loop_property(subscriber.Subscriber.is_closed)
+    group_id = loop_property(subscriber.Subscriber.group_id)
+    member_id = loop_property(subscriber.Subscriber.member_id)
+    skipped = loop_property(subscriber.Subscriber.skipped)
 
     @property
     def on_assigned(self) -> OnPartitions | None:

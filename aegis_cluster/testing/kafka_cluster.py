@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import errors
-from aegis_cluster.client.portal import inner_of
+from aegis_cluster.client.portal import async_object_of
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.host import children
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC
@@ -131,7 +131,7 @@ def kafka_cluster(*, directory: Path | None = None, **keywords: Any) -> Iterator
                 ClusterBroker(node_id, address, keeper)
                 for node_id, address in enumerate(started["kafka"], start=1)
             )
-            # The engine is the blocking native client, and `inner_of` returns its asyncio client.
+            # The engine is the blocking native client, and `async_object_of` returns its asyncio client.
             with StreamingEngine.connect(started["nodes"], config=StreamingConfig()) as engine:
                 options.create_in(engine)
                 servers = ",".join(started["kafka"])
@@ -140,7 +140,7 @@ def kafka_cluster(*, directory: Path | None = None, **keywords: Any) -> Iterator
                     servers,
                     engine,
                     urls,
-                    ",".join(inner_of(engine)._bootstrap),
+                    ",".join(async_object_of(engine)._bootstrap),
                     brokers=brokers,
                     _keeper=keeper,
                 )

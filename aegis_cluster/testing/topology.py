@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.fixed_messages import fixed_payload
+from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.message import Message, ReceivedMessage, from_ms, to_row
 from aegis_cluster.client.user_functions import PAUSES_BEFORE_AWAITING, is_async
 from aegis_cluster.errors import Misuse
@@ -202,7 +202,7 @@ class TopologyTestDriver:
         rows = [
             (
                 m.key,
-                fixed_payload(m.payload),
+                frozen_payload(m.payload),
                 0 if m.timestamp is None else milliseconds(m.timestamp, "timestamp"),
                 copy_value(m.headers),
             )

@@ -15,7 +15,7 @@ from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.mysql.connection import Address
 from aegis_cluster.cli.records import BadInput, Source, read_rows
 from aegis_cluster.client.message import EPOCH, ReceivedMessage
-from aegis_cluster.client.message_json import leniently, message_from_json
+from aegis_cluster.client.message_json import message_from_json, read_message_leniently
 from aegis_cluster.client.read import comparisons
 from aegis_cluster.client.read.conditions import Conditions
 from aegis_cluster.config import load_streaming_config, parse_duration, parse_size
@@ -74,7 +74,7 @@ EVENT: Final = (
 
 
 def _message(data: bytes) -> Any:
-    return message_from_json(leniently(exact_json.read(data)))
+    return message_from_json(read_message_leniently(exact_json.read(data)))
 
 
 def _condition(text: str) -> bool:

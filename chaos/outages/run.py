@@ -8,7 +8,7 @@ import time
 from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
+from aegis_cluster.client.admin.status import SHARD_TIMEOUT_S, take_status_snapshot
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import ShardId
 from aegis_cluster.wire.messages.moves import ElectPreferred
@@ -155,10 +155,10 @@ class Run:
         """What keeps the next fault from hitting a node that leads a part of everything."""
         cluster = self._clients.admin.cluster
         try:
-            await cluster.refresh(None, cluster.deadline(SHARD_S))
+            await cluster.refresh(None, cluster.deadline(SHARD_TIMEOUT_S))
         except AegisError as error:
             return [str(error)]
-        snapshot = await take_status_snapshot(cluster, cluster.deadline(SHARD_S))
+        snapshot = await take_status_snapshot(cluster, cluster.deadline(SHARD_TIMEOUT_S))
         rows = {
             f"{t}/{n}": row
             for t, partitions in snapshot.topics.items()
@@ -168,7 +168,7 @@ class Run:
             for node in self._nodes.nodes.values():
                 with suppress(AegisError):  # leaders also return by themselves, only later
                     at = node.config.control_endpoint(ShardId(0))
-                    await cluster.ask(at, ElectPreferred(astray), cluster.deadline(SHARD_S))
+                    await cluster.ask(at, ElectPreferred(astray), cluster.deadline(SHARD_TIMEOUT_S))
         found = [f"{name} is led elsewhere" for name, row in rows.items() if row.log in astray]
         rows["the metadata"] = snapshot.metadata
         found += [

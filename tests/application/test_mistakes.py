@@ -6,7 +6,7 @@ import pytest
 
 from aegis_cluster.broker.groups.reports import Reports
 from aegis_cluster.cdc.targets.rows import RowWriter
-from aegis_cluster.client.subscriptions.notices import Notices
+from aegis_cluster.client.subscriptions.notices import ConsumerWarnings
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.event.projections.writer import ProjectionWriter
 from aegis_cluster.security.acl import sets
@@ -53,7 +53,9 @@ def coordinator_keeps_the_first_offsets(patch):
 
 
 def queue_skips_in_silence(patch):
-    patch.setattr(Notices, "skips_lost", property(lambda _: True, lambda *_: None), raising=False)
+    patch.setattr(
+        ConsumerWarnings, "skips_lost", property(lambda _: True, lambda *_: None), raising=False
+    )
 
 
 def moved_keys_say(patch, text):

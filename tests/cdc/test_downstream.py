@@ -32,11 +32,11 @@ from aegis_cluster.cdc import (
 )
 from aegis_cluster.cdc.envelope import RowChange, encode_row_key
 from aegis_cluster.cdc.mirror.mirror import Mirror
-from aegis_cluster.client.delivery import Delivery
+from aegis_cluster.client.delivery import DeliveryTracker
 from aegis_cluster.client.message import ReceivedMessage
 from aegis_cluster.client.read.subscribe_config import AckMode
 from aegis_cluster.client.service import BackgroundPart
-from aegis_cluster.client.session import Work
+from aegis_cluster.client.session import BackgroundActivity
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import (
     ConfigError,
@@ -95,7 +95,7 @@ def test_a_cancelled_read_keeps_the_transaction_whole() -> None:
         settings = StreamingConfig()
 
         def __init__(self) -> None:
-            self.consumer = SimpleNamespace(delivery=Delivery())
+            self.consumer = SimpleNamespace(delivery=DeliveryTracker())
             self.batches: asyncio.Queue[list[ReceivedMessage]] = asyncio.Queue()
 
         def subscribe(self, *_: Any, **__: Any) -> Feed:
@@ -634,7 +634,7 @@ def test_the_blocking_api_works_without_asyncio(
         with capture.subscribe("users", CDCConfig(operations=[Operation.INSERT])) as changes:
             assert [next(changes).key for _ in range(3)][-1] == {"id": 1}
     public = {n for n in dir(cdc.CDCEngine) if not n.startswith("_")}
-    life_cycle = {*vars(BackgroundPart), *vars(Work)} - {
+    life_cycle = {*vars(BackgroundPart), *vars(BackgroundActivity)} - {
         "healthy"
     }  # only runners and sandboxes call these
     assert public - life_cycle <= set(dir(sync.CDCEngine))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.client.connection.delays import Delays
+from aegis_cluster.client.connection.delays import QuotaDelays
 from aegis_cluster.network.pacing import Pacer
 from chaos.quotas import Run
 from tests.planted import find
@@ -30,7 +30,7 @@ def each_shard_has_the_whole_quota(patch):
 
 
 def deadlines_run_while_a_quota_delays(patch):
-    patch.setattr(Delays, "note", lambda *_: None)
+    patch.setattr(QuotaDelays, "note", lambda *_: None)
 
 
 @pytest.mark.sampled

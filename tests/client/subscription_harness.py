@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.parts import HandlerRegistry
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
-from aegis_cluster.client.connection.delays import Delays
+from aegis_cluster.client.connection.delays import QuotaDelays
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
@@ -247,7 +247,7 @@ class _Calls(SubscriptionCalls):
     def __init__(self, world: SubscriptionHarness, consumer: Consumer) -> None:
         metadata = SimpleNamespace(topics={})
         cluster: Any = SimpleNamespace(
-            metadata=metadata, absent=str, delays=Delays(), queue_consumers=0
+            metadata=metadata, absent=str, delays=QuotaDelays(), queue_consumers=0
         )
         super().__init__(cluster, *KEY)
         self._world = world

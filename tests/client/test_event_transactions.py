@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from aegis_cluster.client.connection.delays import Delays
+from aegis_cluster.client.connection.delays import QuotaDelays
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import ProducerFenced, RequestTimeout
 from aegis_cluster.event import transactions as module
@@ -25,7 +25,7 @@ def one_partition_to_join(monkeypatch):
 
 
 def transactions():
-    cluster = SimpleNamespace(now=asyncio.get_running_loop().time, delays=Delays())
+    cluster = SimpleNamespace(now=asyncio.get_running_loop().time, delays=QuotaDelays())
     return EventTransactions(SimpleNamespace(cluster=cluster), None)
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.client.connection.delays import Delays
+from aegis_cluster.client.connection.delays import QuotaDelays
 from aegis_cluster.errors import RequestTimeout, TopicNotFound
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.event.link import EventLink
@@ -37,7 +37,7 @@ def test_a_read_fails_if_its_store_was_created_again_with_other_partitions(
 
         metadata = SimpleNamespace(topics={}, address_of=lambda *_: None)
         cluster: Any = SimpleNamespace(
-            topic=topic, refresh=refresh, metadata=metadata, now=loop.time, delays=Delays()
+            topic=topic, refresh=refresh, metadata=metadata, now=loop.time, delays=QuotaDelays()
         )
         with pytest.raises(TopicNotFound, match="created again"):
             await EventLink(cluster, "events").read(3, "a", None, None, loop.time() + 5)

@@ -16,7 +16,7 @@ from tests.waiting import WAIT_MAX_S
 if TYPE_CHECKING:
     import pytest
 
-    from aegis_cluster.client.read.heartbeats import News
+    from aegis_cluster.client.read.heartbeats import MembershipEvent
     from aegis_cluster.wire.protocol import Request
 
 
@@ -42,7 +42,7 @@ def test_a_refusal_of_an_earlier_session_does_not_affect_the_new_one(
                 Api.GROUP_BEAT: fenced,
                 Api.GROUP_LEAVE: lambda _: [],
             }
-            news: list[News] = []
+            news: list[MembershipEvent] = []
             config = MemberConfig("g", "m", static=False, topics=("t",), session_timeout_ms=30_000)
             session = GroupSession(engine.session.background, config, news.append)
             reported, goes_on = threading.Event(), threading.Event()

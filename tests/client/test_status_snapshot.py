@@ -8,7 +8,7 @@ from aegis_cluster import GroupDescription, Offset, StreamingEngine, TopicPartit
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.cli.consumers.lags import group_lags
 from aegis_cluster.client.admin.status import cluster_status
-from aegis_cluster.client.admin.status_snapshot import Bounds, keeping_up
+from aegis_cluster.client.admin.status_snapshot import OffsetBounds, keeping_up
 from aegis_cluster.client.read.lag import group_lag
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.monitoring.explain import gather
@@ -62,17 +62,17 @@ def test_hidden_partitions_are_unknown_beside_a_node_that_leaves_them_out():
 @pytest.mark.parametrize(
     ("position", "second", "total", "unknown"),
     [
-        (7, Bounds(5, 5), 3, None),
-        (0, Bounds(0, 0), 8, None),  # two of its messages were deleted
-        (12, Bounds(0, 0), 0, None),
-        (7, Bounds(0, 4), 3, "The group has committed no offset in t/1."),
-        (10, Bounds(0, 4), None, "The group has committed no offset in t/1."),
+        (7, OffsetBounds(5, 5), 3, None),
+        (0, OffsetBounds(0, 0), 8, None),  # two of its messages were deleted
+        (12, OffsetBounds(0, 0), 0, None),
+        (7, OffsetBounds(0, 4), 3, "The group has committed no offset in t/1."),
+        (10, OffsetBounds(0, 4), None, "The group has committed no offset in t/1."),
         (7, None, None, "There is no leader for t/1."),
     ],
 )
 def test_a_sum_says_what_it_lacks(position, second, total, unknown):
     group = GroupDescription("g", "empty", 1, "node-1", (), {TopicPartition("t", 0): position})
-    lag = group_lag(group, {}, {"t": [Bounds(2, 10), second]})
+    lag = group_lag(group, {}, {"t": [OffsetBounds(2, 10), second]})
     assert (lag.total, lag.unknown) == (total, unknown)
 
 

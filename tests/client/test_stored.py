@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.client.publish.outcome import BatchLocation, BatchOutcome, Lost
+from aegis_cluster.client.publish.outcome import BatchLocation, BatchOutcome, UnconfirmedCounter
 from aegis_cluster.errors import OutcomeUnknown
 
 OUTCOME = BatchLocation(partition=0, base_offset=7, count=2, time_ms=1)
@@ -14,7 +14,7 @@ OUTCOME = BatchLocation(partition=0, base_offset=7, count=2, time_ms=1)
 
 def test_early_and_late_waiters_get_the_outcome() -> None:
     async def main() -> None:
-        batch = BatchOutcome(asyncio.get_running_loop(), Lost())
+        batch = BatchOutcome(asyncio.get_running_loop(), UnconfirmedCounter())
         waiters = [batch.waiter(), batch.waiter()]
         batch.end(OUTCOME, 2)
         assert await asyncio.gather(*waiters, batch.waiter()) == [OUTCOME] * 3
@@ -24,7 +24,7 @@ def test_early_and_late_waiters_get_the_outcome() -> None:
 
 def test_a_cancelled_waiter_does_not_cancel_the_others() -> None:
     async def main() -> None:
-        batch = BatchOutcome(asyncio.get_running_loop(), Lost())
+        batch = BatchOutcome(asyncio.get_running_loop(), UnconfirmedCounter())
 
         async def wait() -> BatchLocation:
             return await batch.waiter()
@@ -43,7 +43,7 @@ def test_a_cancelled_waiter_does_not_cancel_the_others() -> None:
 
 def test_early_and_late_waiters_get_the_error() -> None:
     async def main() -> None:
-        batch = BatchOutcome(asyncio.get_running_loop(), Lost())
+        batch = BatchOutcome(asyncio.get_running_loop(), UnconfirmedCounter())
         waiter = batch.waiter()
         batch.end(OutcomeUnknown("nobody answered"), 2)
         for one in (waiter, batch.waiter()):
@@ -55,7 +55,7 @@ def test_early_and_late_waiters_get_the_error() -> None:
 
 def test_only_messages_without_a_reported_error_count_as_lost() -> None:
     async def main() -> None:
-        lost = Lost()
+        lost = UnconfirmedCounter()
         batch = BatchOutcome(asyncio.get_running_loop(), lost)
         waits, has_given_up = batch.waiter(2), batch.waiter()
         has_given_up.cancel()

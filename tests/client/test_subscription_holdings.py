@@ -1,4 +1,4 @@
-"""`Holdings` decides what a consumer fetches ahead and gives back, and which locks it extends."""
+"""`LockedMessages` decides what a consumer fetches ahead and gives back, and which locks it extends."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.client.subscriptions.holdings import Holdings, MessageLock, ReceivedBatch
+from aegis_cluster.client.subscriptions.holdings import LockedMessages, MessageLock, ReceivedBatch
 from aegis_cluster.ids import LogId
 
 if TYPE_CHECKING:
@@ -24,16 +24,18 @@ def offsets(locks: Iterable[MessageLock]) -> list[int]:
     return [message.offset for message in locks]
 
 
-def holding(count: int, *, at_most: int = 100, alone: bool = False, since: float = 0.0) -> Holdings:
+def holding(
+    count: int, *, at_most: int = 100, alone: bool = False, since: float = 0.0
+) -> LockedMessages:
     """Holdings in which messages wait. Their offsets stand for them."""
-    held = Holdings(at_most, LOCK_S)
+    held = LockedMessages(at_most, LOCK_S)
     numbers = range(count)
     held.add(ReceivedBatch(since, [lock(n) for n in numbers], list(numbers), alone))
     return held
 
 
 def test_nothing_is_fetched_ahead_before_the_program_settles_messages() -> None:
-    held = Holdings(100, LOCK_S)
+    held = LockedMessages(100, LOCK_S)
     assert held.wanted(0, now=0) == 0
     assert held.wanted(1, now=0) == 1
     held.add(ReceivedBatch(0, [lock(0)], [0]))
@@ -113,7 +115,7 @@ def test_messages_that_were_put_back_are_taken_first() -> None:
 
 @pytest.mark.parametrize("lock_s", [0.1, 1.0, 8.0, 43_200.0])
 def test_a_message_waits_for_less_than_half_of_its_lock_time(lock_s: float) -> None:
-    held = Holdings(10, lock_s)
+    held = LockedMessages(10, lock_s)
     assert held.moment_s <= 1
     held.add(ReceivedBatch(0, [lock(0)], [0]))
     assert held.is_stale(now=lock_s / 2)

@@ -12,7 +12,7 @@ from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import member_commits as module
 from aegis_cluster.client.read.heartbeats import Assigned, MemberConfig
 from aegis_cluster.client.read.membership import Membership
-from aegis_cluster.client.read.progress import Handled
+from aegis_cluster.client.read.progress import HandledOffsets
 from aegis_cluster.errors import MemberFenced, RequestTimeout
 from aegis_cluster.ids import TopicPartition
 from tests.places import run_simulated
@@ -52,7 +52,7 @@ def member(*, in_transactions: bool) -> Membership:
     )
     membership.commits.assignment = Assigned("first", 1, 1, frozenset({PLACE}))
     membership.positions.logs[PLACE] = 1
-    membership.positions.current[PLACE] = Handled(0)
+    membership.positions.current[PLACE] = HandledOffsets(0)
     for offset in range(10):
         membership.positions.handed_out(PLACE, offset)
     return membership
@@ -61,7 +61,7 @@ def member(*, in_transactions: bool) -> Membership:
 def comes_back(membership: Membership) -> None:
     """Let the member lose its partition and get it again. Others have committed offset 20 since."""
     membership.commits.assignment = Assigned("second", 5, 1, frozenset({PLACE}))
-    membership.positions.current[PLACE] = Handled(20)
+    membership.positions.current[PLACE] = HandledOffsets(20)
     membership.positions.committed[PLACE] = 20
 
 

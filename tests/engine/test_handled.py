@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aegis_cluster.client.read.progress import Handled
+from aegis_cluster.client.read.progress import HandledOffsets
 
 
 def test_the_position_moves_over_consecutive_handled_messages() -> None:
-    handled = Handled(5)
+    handled = HandledOffsets(5)
     for offset in (5, 6, 7):
         handled.handed_out(offset)
     handled.handled(6)
@@ -22,7 +22,7 @@ def test_the_position_moves_over_consecutive_handled_messages() -> None:
 
 
 def test_a_transaction_handles_all_before_its_position() -> None:
-    handled = Handled(0)
+    handled = HandledOffsets(0)
     for offset in range(5):
         handled.handed_out(offset)
     handled.all_before(3)
@@ -32,7 +32,7 @@ def test_a_transaction_handles_all_before_its_position() -> None:
 
 
 def test_the_position_passes_messages_that_a_filter_leaves_out() -> None:
-    handled = Handled(0)
+    handled = HandledOffsets(0)
     handled.passed(0)
     assert handled.position == 1
     handled.handed_out(1)
@@ -43,7 +43,7 @@ def test_the_position_passes_messages_that_a_filter_leaves_out() -> None:
 
 
 def test_a_returned_message_is_unhandled_until_it_is_delivered_again() -> None:
-    handled = Handled(0)
+    handled = HandledOffsets(0)
     for offset in range(4):
         handled.handed_out(offset)
     handled.given_back(2)
@@ -57,7 +57,7 @@ def test_a_returned_message_is_unhandled_until_it_is_delivered_again() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from(["out", "handled", "again"]), st.integers(0, 30))))
 def test_the_position_is_the_lowest_unhandled_offset(steps: list[tuple[str, int]]) -> None:
-    handled, end, unhandled = Handled(0), 0, set[int]()
+    handled, end, unhandled = HandledOffsets(0), 0, set[int]()
     for what, number in steps:
         if what == "out":
             handled.handed_out(end)
@@ -73,7 +73,7 @@ def test_the_position_is_the_lowest_unhandled_offset(steps: list[tuple[str, int]
 
 
 def test_whole_batches_are_handled_apart_from_single_messages() -> None:
-    handled = Handled(0)
+    handled = HandledOffsets(0)
     handled.many_out([0, 1, 2])
     handled.handed_out(3)
     handled.many_out([4, 5])
@@ -84,7 +84,7 @@ def test_whole_batches_are_handled_apart_from_single_messages() -> None:
 
 
 def test_a_batch_that_is_delivered_again_is_handled_with_the_others() -> None:
-    handled = Handled(0)
+    handled = HandledOffsets(0)
     for offset in range(4):
         handled.handed_out(offset)
     for offset in (1, 2):

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from aegis_cluster.broker.subscriptions.live import LiveSubscription
 from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
 from aegis_cluster.client.read.sessions import FetchSession
-from aegis_cluster.client.subscriptions.holdings import Holdings
+from aegis_cluster.client.subscriptions.holdings import LockedMessages
 from aegis_cluster.client.subscriptions.runner import Runner
 from tests.engine.test_tasks import now, working
 from tests.places import in_simulated_time
@@ -17,7 +17,7 @@ TIMERS = [
     (LiveSubscription, "poll"),
     (TaskRequests, "_visit"),
     (FetchSession, "poll"),
-    (Holdings, "forget_lost"),
+    (LockedMessages, "forget_lost"),
     (Runner, "_locks_at"),
 ]
 

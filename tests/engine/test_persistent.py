@@ -24,7 +24,7 @@ from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.read import time_lookup
 from aegis_cluster.client.subscriptions import dead_letters, settling, settling_transaction
-from aegis_cluster.client.subscriptions.holdings import Holdings
+from aegis_cluster.client.subscriptions.holdings import LockedMessages
 from aegis_cluster.errors import (
     ConfigError,
     Misuse,
@@ -60,7 +60,7 @@ async def some(subscription: PersistentSubscription, count: int) -> list[LeasedM
 @pytest.fixture
 def much_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     """Consumers fetch ahead as many messages as they may hold, as with a fast program."""
-    monkeypatch.setattr(Holdings, "_ahead", lambda self, _now: self.free)
+    monkeypatch.setattr(LockedMessages, "_ahead", lambda self, _now: self.free)
 
 
 async def none_is_left(subscription: PersistentSubscription) -> None:

@@ -368,8 +368,10 @@ def test_lists_by_state_are_complete_and_read_only_their_tasks(run, topic, monke
     monkeypatch.setattr(topic_scan, "SPANS_AT_ONCE", 2)
     monkeypatch.setattr("aegis_cluster.broker.delayed.task_rows.OUTCOMES_PASSED_AT_ONCE", 5)
     asked = []
-    sight = listing.sight
-    monkeypatch.setattr(listing, "sight", lambda *call: asked.append(call[1]) or sight(*call))
+    sight = listing.look_up_task
+    monkeypatch.setattr(
+        listing, "look_up_task", lambda *call: asked.append(call[1]) or sight(*call)
+    )
 
     async def handler(job):
         assert job.payload != "failed"

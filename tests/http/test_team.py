@@ -243,7 +243,7 @@ def test_a_repeat_may_have_its_fields_in_another_order_except_in_an_old_topic():
     async def test(site, admin):
         await site.engine.create_topic("t", partitions=1)
         settings = settings_to_fields(TopicSettings())
-        await site.cluster.have_created("old", 1, 1, settings, site.deadline, "no-role")
+        await site.cluster.request_creation("old", 1, 1, settings, site.deadline, "no-role")
         for path, body, count in (
             ("t/messages", b'{"payload": %b}', 2),
             ("e/streams/s", b'{"type": "Paid", "data": %b}', 2),

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from aegis_cluster.client.connection.delays import Delays
+from aegis_cluster.client.connection.delays import QuotaDelays
 from aegis_cluster.errors import Misuse, RequestTimeout
 from aegis_cluster.stream.stores import state_queries
 from aegis_cluster.stream.stores.state_queries import Answer, QueryRouter, StateQuery
@@ -27,7 +27,7 @@ class ScriptedAnswers:
         self._answers = list(answers)
         self._other = other
         engine: Any = SimpleNamespace(
-            publish=self._publish, cluster=SimpleNamespace(delays=Delays())
+            publish=self._publish, cluster=SimpleNamespace(delays=QuotaDelays())
         )
         self.router = QueryRouter(engine, "questions", "me", self._answer)
 

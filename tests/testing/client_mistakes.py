@@ -12,10 +12,10 @@ from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.partition_queue import PartitionQueue
 from aegis_cluster.client.publish.posts import PostQueue, Posts
 from aegis_cluster.client.read.buffer import ReadBuffer
-from aegis_cluster.client.read.progress import Handled
-from aegis_cluster.client.subscriptions.holdings import Holdings
+from aegis_cluster.client.read.progress import HandledOffsets
+from aegis_cluster.client.subscriptions.holdings import LockedMessages
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
-from aegis_cluster.client.subscriptions.settling import SettleDecision, Settling
+from aegis_cluster.client.subscriptions.settling import SettleDecision, SettlementSender
 from tests.chaos.client_mistakes import answers_count_after_a_seek
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def positions_cover_what_is_in_hand(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Handled, "position", property(lambda self: self.end))
+    patch.setattr(HandledOffsets, "position", property(lambda self: self.end))
 
 
 # ---- persistent subscriptions
@@ -46,19 +46,19 @@ def messages_fetched_ahead_lose_their_tries(patch: pytest.MonkeyPatch) -> None:
         return right(self, consumer, runs, 1_000_000, now_ms)
 
     patch.setattr(Dispatcher, "hold", hold)
-    patch.setattr(Holdings, "is_stale", lambda self, now: False)
-    patch.setattr(Holdings, "_ahead", lambda self, now: 1_000)
+    patch.setattr(LockedMessages, "is_stale", lambda self, now: False)
+    patch.setattr(LockedMessages, "_ahead", lambda self, now: 1_000)
 
 
 def the_rest_of_a_batch_keeps_no_lock(patch: pytest.MonkeyPatch) -> None:
     """Messages are delivered again if their batch takes longer than one lock."""
-    patch.setattr(Holdings, "extend", lambda self, now: [])
+    patch.setattr(LockedMessages, "extend", lambda self, now: [])
 
 
 def an_acknowledgement_returns_before_it_is_durable(patch: pytest.MonkeyPatch) -> None:
-    right = Settling.settle
+    right = SettlementSender.settle
 
-    def settle(self: Settling, *what: Any, own: bool = False) -> asyncio.Future[None]:
+    def settle(self: SettlementSender, *what: Any, own: bool = False) -> asyncio.Future[None]:
         found = right(self, *what, own=own)
         if own:  # the consumer itself settles these messages, not its user
             return found
@@ -66,7 +66,7 @@ def an_acknowledgement_returns_before_it_is_durable(patch: pytest.MonkeyPatch) -
         done.set_result(None)
         return done
 
-    patch.setattr(Settling, "settle", settle)
+    patch.setattr(SettlementSender, "settle", settle)
 
 
 def a_poll_that_is_given_up_is_forgotten(patch: pytest.MonkeyPatch) -> None:
@@ -81,14 +81,14 @@ def a_poll_that_is_given_up_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_delay_is_sent_in_seconds(patch: pytest.MonkeyPatch) -> None:
-    right = Settling.settle
+    right = SettlementSender.settle
 
     def settle(
-        self: Settling, decision: SettleDecision, *what: Any, **how: Any
+        self: SettlementSender, decision: SettleDecision, *what: Any, **how: Any
     ) -> asyncio.Future[None]:
         return right(self, decision._replace(delay_ms=decision.delay_ms // 1000), *what, **how)
 
-    patch.setattr(Settling, "settle", settle)
+    patch.setattr(SettlementSender, "settle", settle)
 
 
 # ---- closing of producers and engines
@@ -156,5 +156,5 @@ def a_pause_keeps_what_waits(patch: pytest.MonkeyPatch) -> None:
 
 def a_position_is_one_too_far(patch: pytest.MonkeyPatch) -> None:
     """The committed position skips one message."""
-    right = Handled.position
-    patch.setattr(Handled, "position", property(lambda self: right.fget(self) + 1))
+    right = HandledOffsets.position
+    patch.setattr(HandledOffsets, "position", property(lambda self: right.fget(self) + 1))

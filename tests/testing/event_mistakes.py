@@ -13,7 +13,7 @@ from aegis_cluster.cdc.envelope import RowChange
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.mirror.mirror import Mirror
 from aegis_cluster.cdc.sqlite import source
-from aegis_cluster.client.read.checkpoint import Point, Span
+from aegis_cluster.client.read.checkpoint import BatchSpan, Point
 from aegis_cluster.event import subscription
 from aegis_cluster.event.append_queue import AppendQueue
 from aegis_cluster.event.link import EventLink
@@ -119,7 +119,9 @@ def what_came_behind_the_index_is_skipped(patch: pytest.MonkeyPatch) -> None:
         async for chunk in right(self, name, partition):
             yield chunk
         await asyncio.sleep(0.1)
-        yield EventChunk([], {partition: [Span.before(Point(await self._store.end_of(partition)))]})
+        yield EventChunk(
+            [], {partition: [BatchSpan.before(Point(await self._store.end_of(partition)))]}
+        )
 
     patch.setattr(EventSubscription, "_stream_so_far", so_far)
 

@@ -10,7 +10,7 @@ from itertools import tee
 import pytest
 
 from aegis_cluster import Message, PartlyPublished, StreamingEngine, UnsupportedPayload
-from aegis_cluster.client.user_functions import as_nothing, call, call_plain
+from aegis_cluster.client.user_functions import call, call_sync, discard_result
 from aegis_cluster.errors import Misuse
 from aegis_cluster.stream import ProcessingFailed, StreamProcessor
 from aegis_cluster.testing import TopologyTestDriver
@@ -51,7 +51,7 @@ def test_work_that_nothing_would_do_stops_the_processor(lazy):
 
 def test_the_cursor_of_a_database_is_finished_work():
     with closing(sqlite3.connect(":memory:")) as db:
-        assert call_plain(as_nothing, db.execute, "SELECT 1") is None
+        assert call_sync(discard_result, db.execute, "SELECT 1") is None
 
 
 @pytest.mark.filterwarnings("ignore:coroutine 'double' was never awaited")
@@ -63,7 +63,7 @@ def test_a_missing_await_fails_only_its_record():
 
     assert piped(lambda s: s.map(forgetful), 1, 2, 3, on_error="skip") == [1, 3]
     with pytest.raises(Misuse, match=r"forgetful called double\(\) without `await`"):
-        asyncio.run(call(as_nothing, forgetful, 2))
+        asyncio.run(call(discard_result, forgetful, 2))
 
 
 def test_the_driver_awaits_within_a_running_loop():

@@ -2,7 +2,7 @@
 
 A *tick* is one time at which the job is due. During a deployment, two *versions* of the application
 may give it different timings; the one that was started later wins. A `Ticker` sends status reports
-for monitoring under its `Subject`, and is `Work` for which a test can wait.
+for monitoring under its `Subject`, and is `BackgroundActivity` for which a test can wait.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ from aegis_cluster.basics.options import (
     text,
 )
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
-from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.failures import is_transient
-from aegis_cluster.client.fixed_messages import fixed_payload
+from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import Message, from_ms, now_ms, to_row
-from aegis_cluster.client.publish.delayed import When
+from aegis_cluster.client.publish.delayed import DeliveryTime
 from aegis_cluster.client.service import BackgroundPart, Service
-from aegis_cluster.client.session import Work
+from aegis_cluster.client.session import BackgroundActivity
 from aegis_cluster.client.tasks.enqueueing import Naming, send_named
 from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedVersion
@@ -139,7 +139,7 @@ class Schedule(BackgroundPart):
         if isinstance(payload, Message) or callable(payload):
             raise Misuse(f"payload is {payload!r:.60}; give the value for the handler of a Worker.")
         to_row(payload, 0, key, headers)
-        self._payload = fixed_payload(payload)
+        self._payload = frozen_payload(payload)
         self._key = key
         self._headers = {**(headers or {}), NAME_HEADER: name}
 
@@ -150,7 +150,7 @@ class Schedule(BackgroundPart):
         """Publish the ticks until cancelled, and wait out failures of the cluster. Raises lasting
         errors, such as `TopicNotFound` and `Forbidden`."""
         ticker = Ticker(self, arguments.engine(engine, "Scheduler"))
-        async with advising(engine.cluster, "scheduler", topic=[self.topic]):
+        async with with_acl_hint(engine.cluster, "scheduler", topic=[self.topic]):
             await ticker.run()
 
     def as_service(self) -> Service:
@@ -173,7 +173,7 @@ class Schedule(BackgroundPart):
         unique = f"schedule {self.name}" if self._skips else None
         row = to_row(self._payload, tick_ms, self._key, self._headers)
         header = (self._task or TaskConfig()).header(tick_ms)
-        naming = Naming(When(0), name, unique, True)
+        naming = Naming(DeliveryTime(0), name, unique, True)
         task = await send_named(session, self.topic, row, header, naming, session.deadline(None))
         return None if task.id.endswith(f":{name}") else task.id
 
@@ -218,7 +218,7 @@ class _ScheduleService(Service):
         self._schedule = schedule
 
     async def start(self, engine: StreamingEngine) -> None:
-        advice = advising(engine.cluster, "scheduler", topic=[self._schedule.topic])
+        advice = with_acl_hint(engine.cluster, "scheduler", topic=[self._schedule.topic])
         await self.block.enter_async_context(advice)
         self._ticker = Ticker(self._schedule, engine)
         await self._ticker.publish_due()
@@ -227,7 +227,7 @@ class _ScheduleService(Service):
         await self._ticker.run()
 
 
-class Ticker(Work):
+class Ticker(BackgroundActivity):
     """Runs one schedule in one process."""
 
     def __init__(self, schedule: Schedule, engine: StreamingEngine) -> None:

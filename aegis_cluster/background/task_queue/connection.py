@@ -6,7 +6,7 @@ import asyncio
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from aegis_cluster.client.portal import Blocking, inner_of, portal_of
+from aegis_cluster.client.portal import Blocking, async_object_of, portal_of
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
 
@@ -34,7 +34,7 @@ class TaskConnection(NamedTuple):
         if not isinstance(sender, Blocking):
             return cls(sender)
         portal = portal_of(sender)
-        return cls(inner_of(sender), portal)
+        return cls(async_object_of(sender), portal)
 
     @classmethod
     async def open(cls, sender: Any) -> TaskConnection:

@@ -19,9 +19,9 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import parse_options
 from aegis_cluster.client.subscriptions.descriptions import PersistentConfig
 from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
-from aegis_cluster.client.subscriptions.providing import provide_queue
+from aegis_cluster.client.subscriptions.providing import ensure_queue
 from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
-from aegis_cluster.client.topics import provide_topic
+from aegis_cluster.client.topics import ensure_topic
 from aegis_cluster.client.user_functions import is_async, is_generator
 from aegis_cluster.errors import Misuse, UnsupportedPayload
 
@@ -148,10 +148,10 @@ class TaskQueue(Worker[Any]):
 
     async def provide(self, session: Session) -> None:
         """Create the topic and its queue at their first use. It is for this package."""
-        if await provide_topic(session, self.topic):
+        if await ensure_topic(session, self.topic):
             options = {name: value for name, value in self._of_queue.items() if name != "type"}
             config = PersistentConfig(**options)
-            await provide_queue(
+            await ensure_queue(
                 PersistentSubscription(session, self.topic, self.name, config, named=options)
             )
 
@@ -160,7 +160,7 @@ class TaskQueue(Worker[Any]):
     ) -> Callable[[Any], object]:
         for function in self._functions.values():
             function.signature.check()
-        await provide_topic(engine.session, self.topic)
+        await ensure_topic(engine.session, self.topic)
         self._running_on.append(engine)
         block.callback(self._running_on.remove, engine)
         are_async = all(is_async(known.__wrapped__) for known in self._functions.values())

@@ -162,7 +162,7 @@ class TopicRestore:
         # An idempotency key, by which a repeated restore recognises its topic.
         token = f"backup {self._saved.backup.name} {source.identity}"
         try:
-            index = await cluster.have_created(
+            index = await cluster.request_creation(
                 self._name, len(source.partitions), replicas, settings, deadline, token
             )
         except TopicExists as error:
@@ -171,7 +171,7 @@ class TopicRestore:
                 f" {source.name!r}. Choose another name with --as, or delete that topic.",
                 topic=self._name,
             ) from error
-        await cluster.know([self._name], deadline, index)
+        await cluster.await_metadata([self._name], deadline, index)
         return await cluster.topic(self._name, deadline)
 
     def _requests(self, log: CommittedPart) -> Iterator[list[bytes]]:

@@ -4,7 +4,7 @@
 from the database. The changes of one key are in one partition of their topic, in order and without
 duplicates.
 
-`UNFIT` are the errors that concern one record. `advising` adds to a permission error the command
+`UNFIT` are the errors that concern one record. `with_acl_hint` adds to a permission error the command
 that grants the access.
 """
 
@@ -22,7 +22,7 @@ from aegis_cluster.cdc.debezium.values import DECIMALS
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Truncate
 from aegis_cluster.cdc.publisher import UNFIT, FeedPublisher
-from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
 from aegis_cluster.errors import ConfigError
 
@@ -135,7 +135,7 @@ class DebeziumPublisher(FeedPublisher):
             wanted = self._config.topic or TopicConfig(
                 partitions=partitions, retention=UNLIMITED, max_message_size=MESSAGE_SIZE
             )
-            async with advising(self._engine.cluster, "connector", self._feed, output=[topic]):
+            async with with_acl_hint(self._engine.cluster, "connector", self._feed, output=[topic]):
                 session = self._engine.session
                 deadline = session.deadline(None)
                 await create_named_topic(

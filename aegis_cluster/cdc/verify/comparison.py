@@ -38,7 +38,7 @@ from aegis_cluster.cdc.verify.requests import SILENT_S, Unanswered
 from aegis_cluster.cdc.verify.verdicts import judge, unexplained
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
-from aegis_cluster.client.user_functions import as_nothing, call
+from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.host import system
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ class Comparison:
 
     async def report(self, progress: VerifyProgress) -> None:
         # The callback may be async, and its result is ignored.
-        await call(as_nothing, self._on_progress, progress)
+        await call(discard_result, self._on_progress, progress)
 
     async def feed_ends(self) -> list[int]:
         """Return the end of each partition."""

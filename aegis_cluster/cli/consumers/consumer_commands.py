@@ -30,7 +30,7 @@ from aegis_cluster.monitoring.states import expiry_in_words, summary_of
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.client.admin.status import Access
+    from aegis_cluster.client.admin.status import ConnectionOptions
 
 _COORDINATOR_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC)
 ROWS_IN_STATUS: Final = 20
@@ -92,7 +92,7 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Output
 
 
 async def status_with_consumers(
-    bootstrap: str, timeout: float, **access: Unpack[Access]
+    bootstrap: str, timeout: float, **access: Unpack[ConnectionOptions]
 ) -> dict[str, Any]:
     """`cluster_status`, with the consumers unless a coordinator is known to be down."""
     view = await cluster_status(bootstrap, timeout, **access)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.cli.output.terminal import note
-from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
+from aegis_cluster.client.admin.status import SHARD_TIMEOUT_S, take_status_snapshot
 from aegis_cluster.client.read.lag import ask_lag, group_lag
 
 if TYPE_CHECKING:
@@ -24,7 +24,9 @@ async def group_lags(engine: StreamingEngine, groups: Sequence[GroupDescription]
     if not topics:
         return [group_lag(group, {}, {}) for group in groups]
     await cluster.look_up(topics, engine.deadline(None))
-    bounds = (await take_status_snapshot(cluster, cluster.deadline_in(SHARD_S), topics)).bounds
+    bounds = (
+        await take_status_snapshot(cluster, cluster.deadline_in(SHARD_TIMEOUT_S), topics)
+    ).bounds
     deadline = cluster.deadline_in(min(LAG_S, engine.request_timeout))
     return await map_concurrently(lambda group: ask_lag(cluster, group, bounds, deadline), groups)
 

@@ -27,7 +27,7 @@ from aegis_cluster.monitoring.explain.findings import counted, listed
 from aegis_cluster.node_config import own_node_config
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.status import Access
+    from aegis_cluster.client.admin.status import ConnectionOptions
     from aegis_cluster.node_config import NodeConfig
 
     Checks = dict[str, list[Check]]
@@ -108,7 +108,9 @@ def _show(checks: Mapping[str, list[Check]], *, with_ok: bool) -> None:
             say(*([f"  What to do: {check.do}"] if check.do else []))
 
 
-async def _of_cluster(bootstrap: str, timeout: float, **access: Unpack[Access]) -> Checks:
+async def _of_cluster(
+    bootstrap: str, timeout: float, **access: Unpack[ConnectionOptions]
+) -> Checks:
     from aegis_cluster.cli.doctor.running import check_nodes
     from aegis_cluster.client.admin.status import client_for
 

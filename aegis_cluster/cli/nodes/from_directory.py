@@ -18,7 +18,7 @@ from aegis_cluster.node.local_cluster.discovery import embedded_engines
 from aegis_cluster.node.local_cluster.node_files import LocalNode, bootstrap_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.status import Access
+    from aegis_cluster.client.admin.status import ConnectionOptions
 
 REPLICAS: Final = 3
 NOT_REPLICATED: Final = "Not all data is replicated yet; `aegis cluster up` continues with that."
@@ -48,7 +48,7 @@ def finish(nodes: list[LocalNode], timeout_s: float) -> None:
 
     replicas = REPLICAS if len(nodes) >= REPLICAS else 1  # two would survive no failure either
 
-    async def work(bootstrap: str, timeout: float, **access: Unpack[Access]) -> int:
+    async def work(bootstrap: str, timeout: float, **access: Unpack[ConnectionOptions]) -> int:
         async with client_for(bootstrap, timeout, **access) as (cluster, _):
             with progress("replicated") as show:
                 await replicate_all(cluster, replicas, timeout, show)

@@ -36,7 +36,7 @@ from aegis_cluster.wire.messages.joining import Added
 from aegis_cluster.wire.messages.moves import Rebalance
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.status import Access
+    from aegis_cluster.client.admin.status import ConnectionOptions
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.wire.descriptions import NodeInfo
@@ -55,7 +55,7 @@ class Cluster:
     like: NodeConfig
     seconds: float
 
-    def _access(self) -> Access:
+    def _access(self) -> ConnectionOptions:
         config = settings()
         template = self.like.security
         keys = configured_links(config)

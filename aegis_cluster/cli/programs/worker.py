@@ -75,10 +75,10 @@ class WorkerProgram(Program):
 
     async def _call(self, function: Any, engine: StreamingEngine) -> object:
         from aegis_cluster.background.parts import accepts_arguments
-        from aegis_cluster.client.session import FUNCTION
+        from aegis_cluster.client.session import CURRENT_FUNCTION_NAME
 
         given = [self._blocking or engine] if accepts_arguments(function, engine) else []
-        before = FUNCTION.set(self.name)
+        before = CURRENT_FUNCTION_NAME.set(self.name)
         try:
             loaded = (
                 await asyncio.to_thread(function, *given) if self._blocking else function(*given)
@@ -86,7 +86,7 @@ class WorkerProgram(Program):
             while inspect.isawaitable(loaded):
                 loaded = await loaded
         finally:
-            FUNCTION.reset(before)
+            CURRENT_FUNCTION_NAME.reset(before)
         return loaded
 
     def _parts_in(self, loaded: object) -> list[Runnable]:

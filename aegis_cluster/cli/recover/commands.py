@@ -22,7 +22,7 @@ from aegis_cluster.limits import RECOVERY_SKIP_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.recover.steps import Target
-    from aegis_cluster.client.admin.status import Access
+    from aegis_cluster.client.admin.status import ConnectionOptions
     from aegis_cluster.cluster.recovery_plan import RecoveryPlan
 
 
@@ -106,7 +106,7 @@ async def _recover(
     from aegis_cluster.client.connection.cluster import addresses_of
     from aegis_cluster.cluster.recovery_plan import RecoveryOptions
 
-    async def run(bootstrap: str, timeout: float, **access: Unpack[Access]) -> Output:
+    async def run(bootstrap: str, timeout: float, **access: Unpack[ConnectionOptions]) -> Output:
         async with client_for(bootstrap, timeout, stale_ok=True, **access) as (cluster, _):
             is_directory = "client" in access
             addresses = (
@@ -125,7 +125,9 @@ async def _recover(
             say(*report.as_lines(plan), err=bool(context and context.params["as_json"]))
             if not yes:
                 _confirm()
-            plan = await steps.carry_out(plan, cluster.deadline(timeout), look_again=not yes)
+            plan = await steps.carry_out(
+                plan, cluster.deadline(timeout), refresh_partitions=not yes
+            )
             _mark_given_up(plan, cluster.metadata.cluster_id)
             return report.as_json(plan, done=True), list(report.afterwards(plan))
 

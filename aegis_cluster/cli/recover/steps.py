@@ -214,16 +214,16 @@ class RecoveryRun:
     # ---- deciding and waiting
 
     async def carry_out(
-        self, agreed: RecoveryPlan, deadline: float, *, look_again: bool = False
+        self, agreed: RecoveryPlan, deadline: float, *, refresh_partitions: bool = False
     ) -> RecoveryPlan:
         """Recover, and return the plan once all its partitions serve.
 
-        look_again: time has passed since it was made.
+        refresh_partitions: time has passed since it was made.
 
         Raises `Refused`, `OutcomeUnknown`.
         """
         self._deadline = deadline
-        plan = await self.plan(deadline) if look_again else agreed
+        plan = await self.plan(deadline) if refresh_partitions else agreed
         if plan.is_empty or plan.exceeds(agreed):
             raise Refused("The cluster has changed meanwhile, and nothing was done. Run it again.")
         choices = [step.choice for step in plan.steps]

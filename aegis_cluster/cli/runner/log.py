@@ -12,7 +12,7 @@ from typing import Any, Final
 from aegis_cluster.basics.text.json_log import json_line
 from aegis_cluster.basics.text.printable import escape_controls, escape_controls_in_lines
 from aegis_cluster.client.subscriptions.hooks import add_job_hook
-from aegis_cluster.client.subscriptions.job import JOB
+from aegis_cluster.client.subscriptions.job import CURRENT_JOB
 from aegis_cluster.host import python_internals
 
 log = logging.getLogger("aegis_cluster.worker")
@@ -54,7 +54,7 @@ def prepared_logging(level: str | None, form: str = "text") -> Iterator[None]:
 
     def with_job(*arguments: Any, **options: Any) -> logging.LogRecord:
         record = make(*arguments, **options)
-        job = JOB.get()
+        job = CURRENT_JOB.get()
         record.aegis_job = "" if job is None or job.has_ended else str(job)
         return record
 

@@ -20,7 +20,7 @@ from aegis_cluster.basics.quantities import size_text
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.runner.log import finish_logging
 from aegis_cluster.cli.runner.scoreboard import BEAT_S, QueueLimits
-from aegis_cluster.client.session import FUNCTION
+from aegis_cluster.client.session import CURRENT_FUNCTION_NAME
 from aegis_cluster.client.subscriptions.failures import texts_of
 from aegis_cluster.client.subscriptions.job_terms import task_options
 from aegis_cluster.client.subscriptions.leftovers import descendants
@@ -126,7 +126,7 @@ class Reporter:
                 del self._queues[earlier]
         self._queues[runner] = next(self._numbers), subscription
         self._own_workers = [known for known in self._own_workers if known in self._queues]
-        if FUNCTION.get():
+        if CURRENT_FUNCTION_NAME.get():
             self._own_workers.append(runner)
         self._note_queues()
         if self._check_parts is None:

@@ -20,7 +20,7 @@ import msgspec
 
 from aegis_cluster.basics.concurrency.backoff import Backoff  # noqa: TC001 - msgspec reads it
 from aegis_cluster.client.subscriptions.holdings import MessageLock
-from aegis_cluster.client.subscriptions.job_terms import JobTerms
+from aegis_cluster.client.subscriptions.job_terms import JobOptions
 from aegis_cluster.host import system
 from aegis_cluster.host.process_tree import ProcessTree  # noqa: TC001 - msgspec reads it
 from aegis_cluster.limits import MIB
@@ -82,7 +82,7 @@ class QueueLimits(NamedTuple):
 
     def replaced(self, most: int, limit_ms: int, delay_ms: int) -> QueueLimits:
         """Return it with the options of a task, of which a negative one is missing."""
-        usual = JobTerms(self.time_limit_s, self.retries, self.max_deliveries, self.dead_letter)
+        usual = JobOptions(self.time_limit_s, self.retries, self.max_deliveries, self.dead_letter)
         task_terms = usual.replaced(most, *(None if ms < 0 else ms for ms in (limit_ms, delay_ms)))
         return self._replace(**task_terms._asdict())
 

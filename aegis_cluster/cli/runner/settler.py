@@ -1,6 +1,6 @@
 """Lets the parent process extend or fail the queue jobs of a worker that is frozen or killed.
 
-A job's lock is its visibility timeout. `settle_as_nobody` sends such a request without being a
+A job's lock is its visibility timeout. `settle_without_consumer` sends such a request without being a
 consumer of the queue. `QueueLimits` are the queue's settings, with a `token` that distinguishes it
 from an earlier queue of the same name.
 """
@@ -21,7 +21,11 @@ from aegis_cluster.client.subscriptions.job_outcomes import log_failure
 from aegis_cluster.client.subscriptions.job_terms import retry_delay_s
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded
-from aegis_cluster.client.subscriptions.settling import EXTEND, SettleDecision, settle_as_nobody
+from aegis_cluster.client.subscriptions.settling import (
+    EXTEND,
+    SettleDecision,
+    settle_without_consumer,
+)
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.wire.messages.reports import Subject
@@ -59,7 +63,7 @@ class ParentAcknowledger:
             with suppress(AegisError):  # the next call tries again
                 calls = await self._calls(queue)
                 locks = sorted(job.lock for job in jobs if job.queue == queue)
-                await settle_as_nobody(calls, queue.token, EXTEND, locks, EXTEND_S)
+                await settle_without_consumer(calls, queue.token, EXTEND, locks, EXTEND_S)
 
         await map_concurrently(of_queue, {job.queue for job in jobs})
 
@@ -104,7 +108,7 @@ class ParentAcknowledger:
         except ConfigError as refusal:  # the topic does not keep the message for so long
             delay_ms = round(refusal.details.get("at_most", 0) * 1000 / 2)
         failure = SettleDecision("nack", delay_ms, why, trace, error_class=class_of(late))
-        await settle_as_nobody(calls, queue.token, failure, [job.lock], FAIL_S)
+        await settle_without_consumer(calls, queue.token, failure, [job.lock], FAIL_S)
 
     async def _calls(self, queue: QueueLimits) -> SubscriptionCalls:
         return SubscriptionCalls((await self._opened()).cluster, queue.topic, queue.name)

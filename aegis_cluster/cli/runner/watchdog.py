@@ -1,7 +1,7 @@
 """Decides when the parent extends the locks of a worker process's jobs, and when it kills it.
 
 The input is the scoreboard: shared memory with the child's heartbeat, status and jobs. A lock is a
-job's visibility timeout, renewed `TIMES_IN_A_LOCK` times within its duration. A job is stuck if it
+job's visibility timeout, renewed `RENEWALS_PER_TIMEOUT` times within its duration. A job is stuck if it
 goes on after an interruption, and `BLOCKED_S` is the grace period of a blocked event loop.
 
 The watchdog counts only the time for which it has watched. So a machine that was suspended kills
@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.quantities import duration_text
-from aegis_cluster.client.subscriptions.lock_keeper import TIMES_IN_A_LOCK
+from aegis_cluster.client.subscriptions.lock_keeper import RENEWALS_PER_TIMEOUT
 from aegis_cluster.client.subscriptions.runner import BLOCKED_S
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Watchdog:
         """Return the jobs whose locks the parent has to extend now, because the child may not."""
         due = []
         for job in self._begun:
-            every_s = job.queue.ack_timeout_s / TIMES_IN_A_LOCK
+            every_s = job.queue.ack_timeout_s / RENEWALS_PER_TIMEOUT
             is_ours = job.is_stuck or self.silent_s >= every_s
             if is_ours and self._now - self._extended.get(job.queue.key, -every_s) >= every_s:
                 due.append(job)

@@ -100,7 +100,7 @@ async def issue(engine: StreamingEngine, name: str, out: Path | None) -> Output:
         raise ConfigError("This cluster has no keys, so its clients need no credential.")
     deadline = engine.deadline(None)
     done = await engine.cluster.ask_controller(IssueKey(name, pair.public), deadline)
-    await engine.cluster.await_everybody(done.index, deadline)
+    await engine.cluster.await_propagation(done.index, deadline)
     created = {
         "name": name,
         "public": pair.public,

@@ -189,7 +189,7 @@ async def remove(engine: StreamingEngine, name: str, purge: bool, keep_keys: boo
         raise CommandFailed(" ".join(warnings)) if left else _no_user(name, warnings)
     if revoked:
         done = await cluster.ask_controller(RevokeKeys(name, revoked), deadline)
-        await cluster.await_everybody(done.index, deadline)
+        await cluster.await_propagation(done.index, deadline)
     if account.has_password:
         await cluster.remove_user(name, deadline)
     if purge:

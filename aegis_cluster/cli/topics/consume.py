@@ -19,7 +19,7 @@ from aegis_cluster.cli.output.message_lines import as_fields, as_json, format_op
 from aegis_cluster.cli.output.terminal import note, write
 from aegis_cluster.cli.positions import SINCE_HELP, hint_if_timestamp, parse_since
 from aegis_cluster.cli.topics.find import condition_options, print_found
-from aegis_cluster.client.read.offsets import settled_offsets
+from aegis_cluster.client.read.offsets import await_stable_offsets
 from aegis_cluster.client.read.search import Conditions, FoundMessage, is_match
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.schemas.payloads import Payloads
@@ -185,7 +185,7 @@ async def _ends(engine: StreamingEngine, topic: str, subscriber: Subscriber) -> 
     """The end of each partition now. Raises `OffsetOutOfRange` if a start lies beyond it."""
     offsets = await engine.offsets(topic)
     if any(end.last_stable_offset < end.high_watermark for end in offsets.values()):
-        await settled_offsets(engine.cluster, topic, engine.deadline(None))
+        await await_stable_offsets(engine.cluster, topic, engine.deadline(None))
         offsets = await engine.offsets(topic)
     for partition, position in subscriber.positions.items():
         end = offsets[partition].high_watermark

@@ -73,7 +73,7 @@ def _text(time: datetime) -> str:
 
 def when_of(delay: Seconds | None, at: str | None) -> dict[str, Any]:
     """Return the keyword of `send` for these options, if there is one."""
-    from aegis_cluster.client.publish.delayed import When
+    from aegis_cluster.client.publish.delayed import DeliveryTime
 
     if delay is None and at is None:
         return {}
@@ -83,7 +83,7 @@ def when_of(delay: Seconds | None, at: str | None) -> dict[str, Any]:
         time = None if at is None else datetime.fromisoformat(at).astimezone()
     except (ValueError, OverflowError):
         raise click.UsageError(f"--at is {at!r}; give a time such as 2031-05-01T09:00Z.") from None
-    When.of(delay, time)
+    DeliveryTime.of(delay, time)
     return {"delay": delay, "at": time}
 
 

@@ -4,7 +4,7 @@ A row does not say whether its key was edited. So if its partition is not the on
 choose for its key, the stored message is read: the same key stays there, and a new one does not.
 
 A row's views are the decoded forms of its key and payload, whose edits are encoded again. A
-`Routed` message has an explicit partition.
+`PartitionedMessage` message has an explicit partition.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from aegis_cluster.client import resending
 from aegis_cluster.client.message import to_row
 from aegis_cluster.client.message_json import (
     bytes_of,
-    leniently,
     message_from_json,
     read_message,
+    read_message_leniently,
     row_of,
 )
-from aegis_cluster.client.publish.many import Routed
+from aegis_cluster.client.publish.many import PartitionedMessage
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.scan import records_at
 from aegis_cluster.errors import Forbidden, MessageTooLarge, Misuse, UnsupportedPayload
@@ -47,7 +47,7 @@ UNVERIFIED: Final = "message kept a partition that may not be its key's (see --r
 def checked(row: Row) -> Row:
     """The row with a `NewMessage`. Raises `BadInput`."""
     try:
-        return row._replace(value=read_message(leniently(row.value)))
+        return row._replace(value=read_message(read_message_leniently(row.value)))
     except ValueError as error:
         raise row.bad(str(error)) from error
 
@@ -95,7 +95,7 @@ class MessageRows:
             except ValueError as error:
                 raise row.bad(str(error)) from error
 
-    async def _message(self, row: Row, originals: dict[Position, Record]) -> Routed:
+    async def _message(self, row: Row, originals: dict[Position, Record]) -> PartitionedMessage:
         new = row.value
         key = row.value.key
         if resending.has_views(new):
@@ -104,7 +104,9 @@ class MessageRows:
         to_row(message, 0)
         needs_new_partition = self._repartition or new.key is not key
         partition = None if needs_new_partition else await self._partition(row, originals)
-        return Routed(message.key, message.payload, message.headers, message.timestamp, partition)
+        return PartitionedMessage(
+            message.key, message.payload, message.headers, message.timestamp, partition
+        )
 
     async def _partition(self, row: Row, originals: dict[Position, Record]) -> int | None:
         new = row.value

@@ -57,7 +57,7 @@ async def change_rules(
         )
         index = (await cluster.ask_controller(request, deadline)).index
     # Wait until the reachable nodes have applied this entry of the metadata log.
-    await cluster.await_everybody(index, deadline)
+    await cluster.await_propagation(index, deadline)
 
 
 async def read_grants(cluster: ClusterClient, user: str, deadline: float) -> set[Grant]:
@@ -89,7 +89,7 @@ async def set_mode(
     if mode is not Mode.OFF:
         await _require_release(cluster, deadline)
     done = await cluster.ask_controller(SetMode(mode, without_keys), deadline)
-    await cluster.await_everybody(done.index, deadline)
+    await cluster.await_propagation(done.index, deadline)
 
 
 async def read_acls(cluster: ClusterClient, deadline: float) -> Acls:

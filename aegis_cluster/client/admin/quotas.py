@@ -24,7 +24,7 @@ async def set_quotas(
         raise versions.not_finalized("Quotas", cluster.metadata.release)
     done = await cluster.ask_controller(ChangeQuotas(list(changes)), deadline)
     # Wait until the reachable nodes have applied this entry of the metadata log.
-    await cluster.await_everybody(done.index, deadline)
+    await cluster.await_propagation(done.index, deadline)
 
 
 async def list_quotas(cluster: ClusterClient, deadline: float) -> list[Quota]:

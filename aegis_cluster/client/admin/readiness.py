@@ -29,7 +29,7 @@ class FaultOrigin(Enum):
     OTHERS = auto()
 
 
-class Shortfall(NamedTuple):
+class ReadinessProblem(NamedTuple):
     """One reason against readiness.
 
     where: the log that it is about, if any.
@@ -40,18 +40,18 @@ class Shortfall(NamedTuple):
     blame: FaultOrigin = FaultOrigin.NODE
 
 
-def shortfalls(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
+def readiness_problems(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[ReadinessProblem]:
     """Yield what a node lacks, by a status snapshot of all topics."""
     shards = [shard for shard in snapshot.nodes[info] if shard]
     if len(shards) < len(snapshot.nodes[info]):
         state = (
             "has an empty disk and waits" if info.node in snapshot.waiting else "does not answer"
         )
-        yield Shortfall(f"{info.name} {state}", blame=FaultOrigin.UNCLEAR)
+        yield ReadinessProblem(f"{info.name} {state}", blame=FaultOrigin.UNCLEAR)
         return
     # `identity` is the shard's report on itself; `boot_id` changes with each start.
     if shards[0].identity.get("boot_id") != info.boot_id:
-        yield Shortfall(f"{info.name} has not registered since its start")
+        yield ReadinessProblem(f"{info.name} has not registered since its start")
     yield from _of_links(snapshot, info)
     damaged = {damage["group"] for shard in shards for damage in shard.damaged if _stops(damage)}
     for name, row in _logs(snapshot):
@@ -65,19 +65,21 @@ def _stops(damage: dict[str, object]) -> bool:
     return damage.get("about") in (None, "partition")
 
 
-def _of_links(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
+def _of_links(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[ReadinessProblem]:
     for other, shards in snapshot.nodes.items():
         if other == info:
             continue
         # `reached_by` lists the nodes that are connected to one that does not answer us.
         if not all(shards) and (any(shards) or snapshot.reached_by.get(other.node)):
-            yield Shortfall(f"{other.name} runs, but does not answer", blame=FaultOrigin.UNCLEAR)
+            yield ReadinessProblem(
+                f"{other.name} runs, but does not answer", blame=FaultOrigin.UNCLEAR
+            )
         for shard in filter(None, shards):
             if info.node not in shard.linked or info.node in shard.identity.get("unlinked", ()):
                 blame = (
                     FaultOrigin.NODE if set(shard.linked) - {other.node} else FaultOrigin.UNCLEAR
                 )
-                yield Shortfall(f"{other.name} has no link to {info.name}", blame=blame)
+                yield ReadinessProblem(f"{other.name} has no link to {info.name}", blame=blame)
 
 
 def _logs(snapshot: StatusSnapshot) -> Iterator[tuple[str, PartitionStatus]]:
@@ -94,24 +96,24 @@ def _logs(snapshot: StatusSnapshot) -> Iterator[tuple[str, PartitionStatus]]:
 
 def _of_log(
     snapshot: StatusSnapshot, info: NodeInfo, name: str, row: PartitionStatus, *, is_damaged: bool
-) -> Iterator[Shortfall]:
+) -> Iterator[ReadinessProblem]:
     if row.leader is None:
         running = sum(_runs(snapshot, node) for node in row.replicas)
         blame = FaultOrigin.UNCLEAR if 2 * running > len(row.replicas) else FaultOrigin.OTHERS
-        yield Shortfall("there is no leader for", name, blame)
+        yield ReadinessProblem("there is no leader for", name, blame)
         return
     voters = row.replicas if row.report is None else row.report.voters
     if info.node not in voters and len(voters) >= len(row.replicas):
         return
     if is_damaged or info.node not in voters or info.node not in row.in_sync:
-        yield Shortfall(f"{info.name} is not in sync in", name)
+        yield ReadinessProblem(f"{info.name} is not in sync in", name)
 
 
 def _runs(snapshot: StatusSnapshot, node: NodeId) -> bool:
     return node in snapshot.names and snapshot.reached_by.get(node) != []
 
 
-def sentences(found: list[Shortfall]) -> list[str]:
+def describe_problems(found: list[ReadinessProblem]) -> list[str]:
     """Say each kind of shortfall once, with its first logs."""
     logs: dict[str, dict[str, None]] = {}
     for shortfall in found:
@@ -125,11 +127,11 @@ def _some(names: list[str]) -> str:
 
 def not_ready(snapshot: StatusSnapshot) -> list[str]:
     """Return the reasons why no node should be stopped now."""
-    found = [Shortfall(f"{name} has never started") for name in snapshot.unstarted]
+    found = [ReadinessProblem(f"{name} has never started") for name in snapshot.unstarted]
     for info in snapshot.nodes:
-        found += shortfalls(snapshot, info)
+        found += readiness_problems(snapshot, info)
     if not snapshot.nodes:
-        found.append(Shortfall("no node has joined the cluster yet"))
+        found.append(ReadinessProblem("no node has joined the cluster yet"))
     if snapshot.unknown:
-        found.append(Shortfall(snapshot.unknown))
-    return sentences(found)
+        found.append(ReadinessProblem(snapshot.unknown))
+    return describe_problems(found)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.topic_roles import METADATA_TOPIC, is_internal_topic
 from aegis_cluster.client.admin import moves
-from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
+from aegis_cluster.client.admin.status import SHARD_TIMEOUT_S, take_status_snapshot
 from aegis_cluster.client.admin.status_snapshot import REASONS
 from aegis_cluster.errors import Forbidden, RequestTimeout, TopicNotFound, UnsupportedVersion
 from aegis_cluster.wire.messages.moves import Rebalance
@@ -36,7 +36,7 @@ async def replicate_all(
     while True:
         await _widen_topics(cluster, replicas, timeout_s)
         # Ask every shard (broker process) for its replicas. A row's `report` is its leader's.
-        snapshot = await take_status_snapshot(cluster, cluster.deadline(SHARD_S))
+        snapshot = await take_status_snapshot(cluster, cluster.deadline(SHARD_TIMEOUT_S))
         if any(len(row.replicas) < replicas for row in snapshot.hidden):
             raise Forbidden(
                 "ACLs hide topics from this user, so it cannot replicate them. Set"

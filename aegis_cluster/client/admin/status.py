@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import NodeInfo
     from aegis_cluster.wire.messages.records import Status
 
-SHARD_S: Final = 2.0
+SHARD_TIMEOUT_S: Final = 2.0
 """Seconds to wait for the reply of a shard before it is shown as not alive."""
 
 SECOND_LOOK_S: Final = 0.05
@@ -58,7 +58,7 @@ ViewAnswer = dict[str, Any]
 """One node's copy of the view, as `described` in `node.view.view` returns it."""
 
 
-class Access(TypedDict, total=False):
+class ConnectionOptions(TypedDict, total=False):
     """How to reach a cluster: arguments of `ClusterClient`, or an embedded node's `client`."""
 
     keys: LinkKeys | None
@@ -69,7 +69,7 @@ class Access(TypedDict, total=False):
 
 @asynccontextmanager
 async def client_for(
-    bootstrap: str, timeout: float, *, stale_ok: bool = False, **access: Unpack[Access]
+    bootstrap: str, timeout: float, *, stale_ok: bool = False, **access: Unpack[ConnectionOptions]
 ) -> AsyncIterator[tuple[ClusterClient, float]]:
     """A client for one call, and the deadline of the call."""
     options: dict[str, Any] = dict(access)
@@ -84,7 +84,7 @@ async def client_for(
 
 
 async def cluster_status(
-    bootstrap: str, timeout: float, **access: Unpack[Access]
+    bootstrap: str, timeout: float, **access: Unpack[ConnectionOptions]
 ) -> dict[str, Any]:
     """The status of a cluster, from the reports of its shards: `{"nodes": [...], "topics": [...]}`.
 
@@ -93,7 +93,7 @@ async def cluster_status(
     async with client_for(bootstrap, timeout, stale_ok=True, **access) as (cluster, deadline):
         await cluster.refresh(None, deadline)
         infos = sorted(cluster.metadata.nodes.values(), key=lambda info: info.node)
-        soon = min(deadline, cluster.now() + SHARD_S)
+        soon = min(deadline, cluster.now() + SHARD_TIMEOUT_S)
         reasons, views, snapshot = await asyncio.gather(
             asyncio.gather(*(_merge_metadata_of(cluster, info, soon) for info in infos)),
             asyncio.gather(*(_ask_view(cluster, info, deadline) for info in infos)),
@@ -110,17 +110,21 @@ async def cluster_status(
 
 async def topics_status(cluster: ClusterClient, deadline: float) -> list[dict[str, Any]]:
     """The `topics` of a status, for a client that is connected and has fresh metadata."""
-    return _topics(await take_status_snapshot(cluster, min(deadline, cluster.now() + SHARD_S)))
+    return _topics(
+        await take_status_snapshot(cluster, min(deadline, cluster.now() + SHARD_TIMEOUT_S))
+    )
 
 
-async def shard_status(endpoint: str, timeout: float, **access: Unpack[Access]) -> dict[str, Any]:
+async def shard_status(
+    endpoint: str, timeout: float, **access: Unpack[ConnectionOptions]
+) -> dict[str, Any]:
     """The status of the shard at this control endpoint. Raises the errors of `cluster_status`."""
     async with client_for(endpoint, timeout, **access) as (cluster, deadline):
         status = await cluster.ask(endpoint, AskStatus(), deadline, connect_s=timeout)
         return asdict(status) | {"replicas": list(map(asdict, status.replicas))}
 
 
-async def step_down(endpoint: str, timeout: float, **access: Unpack[Access]) -> int:
+async def step_down(endpoint: str, timeout: float, **access: Unpack[ConnectionOptions]) -> int:
     """Have a shard transfer its leaderships to other nodes. Returns the number that it could not
     transfer."""
     async with client_for(endpoint, timeout, **access) as (cluster, deadline):
@@ -128,7 +132,7 @@ async def step_down(endpoint: str, timeout: float, **access: Unpack[Access]) -> 
 
 
 async def finalize(
-    bootstrap: str, timeout: float, without: Sequence[str] = (), **access: Unpack[Access]
+    bootstrap: str, timeout: float, without: Sequence[str] = (), **access: Unpack[ConnectionOptions]
 ) -> str:
     """Finalize the cluster at the newest release, so that no node can go back to an older one.
     Returns the name of the release.
@@ -147,7 +151,7 @@ async def finalize(
 async def _require_one_release(cluster: ClusterClient, deadline: float) -> None:
     """Raise `UnsupportedVersion` in the middle of an upgrade. A controller that still runs the
     older program knows no later release, and would answer that all is done."""
-    soon = cluster.now() + min(SHARD_S, (deadline - cluster.now()) / 4)
+    soon = cluster.now() + min(SHARD_TIMEOUT_S, (deadline - cluster.now()) / 4)
     running: list[tuple[int, str, str]] = []
 
     async def greet(info: NodeInfo) -> None:
@@ -169,7 +173,7 @@ async def _merge_metadata_of(cluster: ClusterClient, info: NodeInfo, deadline: f
     try:
         endpoint = cluster.metadata.routes.control(info)
         request = AskMetadata(0, None, True, cluster.metadata.current_at)
-        reply = await cluster.ask(endpoint, request, deadline, connect_s=SHARD_S)
+        reply = await cluster.ask(endpoint, request, deadline, connect_s=SHARD_TIMEOUT_S)
         cluster.metadata.merge(reply, None)
     except AegisError as error:
         if error.details.get(EMPTY_DISK):

@@ -40,7 +40,7 @@ def keeping_up(leader: ReplicaReport, committed_before: int) -> list[NodeId]:
     return sorted({*leader.in_sync, *close})
 
 
-class Bounds(NamedTuple):
+class OffsetBounds(NamedTuple):
     """The offsets that a partition has.
 
     records_end: the offset after the last record, if only markers or aborted records follow.
@@ -90,10 +90,12 @@ class PartitionStatus(NamedTuple):
         return self.report.leader if self.report else self.followed
 
     @property
-    def bounds(self) -> Bounds | None:
+    def bounds(self) -> OffsetBounds | None:
         leader_report = self.report
         return (
-            Bounds(leader_report.log_start, leader_report.high_watermark, leader_report.records_end)
+            OffsetBounds(
+                leader_report.log_start, leader_report.high_watermark, leader_report.records_end
+            )
             if leader_report
             else None
         )
@@ -164,7 +166,7 @@ class StatusSnapshot:
         }
 
     @cached_property
-    def bounds(self) -> dict[str, list[Bounds | None]]:
+    def bounds(self) -> dict[str, list[OffsetBounds | None]]:
         return {name: [row.bounds for row in rows] for name, rows in self.topics.items()}
 
     @cached_property

@@ -30,7 +30,7 @@ async def _change(cluster: ClusterClient, change: AddToken | RemoveToken, deadli
         raise versions.not_finalized("Tokens", cluster.metadata.release)
     done = await cluster.ask_controller(change, deadline)
     # Wait until the reachable nodes have applied this entry of the metadata log.
-    await cluster.await_everybody(done.index, deadline)
+    await cluster.await_propagation(done.index, deadline)
 
 
 async def tokens_of(cluster: ClusterClient, token_id: str | None, deadline: float) -> list[Token]:

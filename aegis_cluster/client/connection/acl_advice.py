@@ -23,7 +23,7 @@ REPORT_S: Final = 2.0
 
 
 @asynccontextmanager
-async def advising(
+async def with_acl_hint(
     cluster: ClusterClient, job: str, value: str = "", **resources: Iterable[str | None]
 ) -> AsyncIterator[None]:
     """Put a preset into the block's `Forbidden` error, if it gives the missing permission."""

@@ -44,7 +44,7 @@ class _PendingChange(NamedTuple):
     """The reply, or the error."""
 
 
-class Bundles:
+class TopicChangeBatcher:
     """Bundles changes of topics.
 
     ask: sends one request to an endpoint, as `ClusterClient.ask` does.

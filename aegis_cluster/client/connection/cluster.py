@@ -25,9 +25,9 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import RetryDelays
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.topic_roles import USER, Role
-from aegis_cluster.client.connection.bundles import Bundles
-from aegis_cluster.client.connection.delays import Delays
-from aegis_cluster.client.connection.failures import better, is_answer, is_undecided
+from aegis_cluster.client.connection.bundles import TopicChangeBatcher
+from aegis_cluster.client.connection.delays import QuotaDelays
+from aegis_cluster.client.connection.failures import is_node_reply, is_undecided, more_informative
 from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT
 from aegis_cluster.client.connection.link import Link, NotAccepted, WrongPort
@@ -39,7 +39,7 @@ from aegis_cluster.client.connection.metadata import (
     hidden_topic,
     split_node_name,
 )
-from aegis_cluster.client.connection.retries import RETRY, Failures, ask_until
+from aegis_cluster.client.connection.retries import RETRY_BACKOFF, FailedAttempts, retry_until
 from aegis_cluster.client.connection.watchdog import Watchdog
 from aegis_cluster.config import PORT_MAX
 from aegis_cluster.errors import (
@@ -139,7 +139,7 @@ class ClusterClient:
         self.name_server: Callable[[], str] | None = None
         """For a shared directory, returns a sentence about the process that serves it."""
         self.client_id = uuid.uuid4().hex
-        self.delays = Delays()
+        self.delays = QuotaDelays()
         self.event_stamps: dict[str, int] = {}
         """By event store, the highest logical timestamp that this client has appended or read."""
         self._bootstrap = [split_node_name(address)[1] for address in bootstrap]
@@ -148,7 +148,7 @@ class ClusterClient:
         self.links: dict[str, Link] = {}
         self._watchdog = Watchdog(self._control_of, self._give_up)
         self._tasks = Tasks()
-        self._bundles = Bundles(self.ask)
+        self._bundles = TopicChangeBatcher(self.ask)
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._renew_at = self._loop.time() + RENEW_S
@@ -239,7 +239,7 @@ class ClusterClient:
             if link.hello is not None and link.hello == stuck.hello:
                 link.suspend()
 
-    def absent(self) -> str:
+    def unreachable_hint(self) -> str:
         """A sentence to append to an error, with the nodes that were dialled and do not answer; ""
         if there are none."""
         if self.name_server is not None:
@@ -358,7 +358,7 @@ class ClusterClient:
             if name in self.metadata.hidden:
                 await self.check_acls([Need(to, Kind.TOPIC, name)], deadline)
         else:
-            self.renew_aside(self._loop.time())
+            self.refresh_in_background(self._loop.time())
         return self.metadata.topic(name)
 
     async def check_acls(self, needs: list[Need], deadline: float) -> None:
@@ -375,7 +375,7 @@ class ClusterClient:
         if unknown := sorted({name for name in topics if name not in self.metadata.topics}):
             await self.find(unknown, deadline)
         else:
-            self.renew_aside(self._loop.time())
+            self.refresh_in_background(self._loop.time())
 
     async def find(self, topics: list[str], deadline: float) -> None:
         """As `refresh`, for topics that should exist. A node may lack one that another client has
@@ -397,7 +397,7 @@ class ClusterClient:
         if newest.index > index:
             await self.refresh(topics, deadline, newest.index)
 
-    async def look_again(self, topic: str, deadline: float) -> None:
+    async def refresh_partitions(self, topic: str, deadline: float) -> None:
         """Learn of new partitions, before a call that has to cover a whole topic. If no node
         reports soon, the known ones count, since their leaders may still answer."""
         if topic in self.metadata.topics:
@@ -405,7 +405,7 @@ class ClusterClient:
                 wait_s = min(NODE_REPLY_S, (deadline - self.now()) / 2)
                 await self.catch_up([topic], self.deadline(wait_s))
 
-    def renew_aside(self, now: float) -> None:
+    def refresh_in_background(self, now: float) -> None:
         """Refresh the metadata in the background if it is older than `RENEW_S`, because topics may
         have changed."""
         if now < self._renew_at or self._closed:
@@ -422,36 +422,38 @@ class ClusterClient:
     async def ask_any(self, request: Request[R], deadline: float) -> R:
         """Send a request that any node can answer to one node after the other."""
 
-        async def ask_all(_: Failures) -> R | AegisError:
+        async def ask_all(_: FailedAttempts) -> R | AegisError:
             asks = [partial(self._try, node, request, deadline) for node in self._endpoints()]
             reply, failures = await first_answer(asks, SILENT_S)
-            self.refusal = next(filter(is_answer, failures), None) if reply is None else None
+            self.refusal = next(filter(is_node_reply, failures), None) if reply is None else None
             if reply is not None:
                 return reply
             if all(
                 isinstance(failure, NotAccepted | WrongCluster | WrongPort) for failure in failures
             ):
                 return failures[0]  # every node has refused permanently, so waiting does not help
-            raise reduce(better, failures)
+            raise reduce(more_informative, failures)
 
         deadline = max(deadline, self.delays.until)  # a quota has delayed an earlier step
-        reply = await ask_until(deadline, ask_all, self._nobody_serves, passes=_another_may_serve)
+        reply = await retry_until(deadline, ask_all, self._nobody_serves, passes=_another_may_serve)
         if isinstance(reply, AegisError):
             raise reply
         return reply
 
-    def _nobody_serves(self, failures: Failures) -> Unavailable:
+    def _nobody_serves(self, failures: FailedAttempts) -> Unavailable:
         """The error at the deadline of `ask_any`."""
         best = failures.best
         if best is None:
-            return Unavailable(f"The deadline passed before a node could be asked.{self.absent()}")
+            return Unavailable(
+                f"The deadline passed before a node could be asked.{self.unreachable_hint()}"
+            )
         endpoints = self._endpoints()
         running = [
             endpoint
             for endpoint in endpoints
             if endpoint in self.links and self.links[endpoint].is_ready
         ]
-        if running and is_answer(best):
+        if running and is_node_reply(best):
             return Unavailable(f"The cluster could not serve in time: {best}")
         if self.name_server is not None:
             return Unavailable(f"No answer came in time. {self.name_server()}")
@@ -525,18 +527,18 @@ class ClusterClient:
         request: Request[R],
         deadline: float,
         *,
-        before_again: Callable[[Failures], Awaitable[None]] | None = None,
+        before_again: Callable[[FailedAttempts], Awaitable[None]] | None = None,
         reply_s: float = NODE_REPLY_S,
     ) -> R:
         """Have the controller execute a change.
 
-        before_again: see `ask_until`.
+        before_again: see `retry_until`.
 
         Raises the controller's refusal; `RequestTimeout` if it has not executed the request in
         time; `OutcomeUnknown`.
         """
 
-        async def ask(_: Failures) -> R:
+        async def ask(_: FailedAttempts) -> R:
             try:
                 endpoint = await self.controller_endpoint(deadline)
                 until = min(deadline, self.now() + reply_s)
@@ -548,13 +550,13 @@ class ClusterClient:
                     self.metadata.controller = next(named, NO_NODE)
                 raise
 
-        def late(failures: Failures) -> AegisError:
-            why = f"{failures.best or 'No controller is known.'}{self.absent()}"
+        def late(failures: FailedAttempts) -> AegisError:
+            why = f"{failures.best or 'No controller is known.'}{self.unreachable_hint()}"
             if failures.is_unsure:
                 return OutcomeUnknown(f"The controller did not answer in time: {why}")
             return RequestTimeout(f"The controller did not do it in time: {why}")
 
-        return await ask_until(
+        return await retry_until(
             deadline, ask, late, passes=is_undecided, knows_repeats=False, before_again=before_again
         )
 
@@ -581,10 +583,12 @@ class ClusterClient:
     ) -> None:
         """Create a topic, and get its metadata. Raises `TopicExists`, `InvalidTopic`,
         `NotEnoughReplicas`."""
-        index = await self.have_created(name, partitions, replicas, settings, deadline, role=role)
-        await self.know([name], deadline, index)
+        index = await self.request_creation(
+            name, partitions, replicas, settings, deadline, role=role
+        )
+        await self.await_metadata([name], deadline, index)
 
-    async def have_created(
+    async def request_creation(
         self,
         name: str,
         partitions: int | None,
@@ -616,10 +620,10 @@ class ClusterClient:
         last = UNSET if replicas is None else replicas
         request = AlterTopic(name, partitions, dict(changes), last)
         done = await self.ask_controller(request, deadline)
-        await self.know([name], deadline, done.index)
-        await self.await_everybody(done.index, deadline)
+        await self.await_metadata([name], deadline, done.index)
+        await self.await_propagation(done.index, deadline)
 
-    async def await_everybody(self, index: int, deadline: float, release: int = 0) -> None:
+    async def await_propagation(self, index: int, deadline: float, release: int = 0) -> None:
         """Wait until every shard that answers has applied a change, so that leaders follow it, too.
         A shard that is down applies it after its start.
 
@@ -627,7 +631,7 @@ class ClusterClient:
         """
 
         async def has_applied(endpoint: str) -> None:
-            pauses = RetryDelays(RETRY, deadline)
+            pauses = RetryDelays(RETRY_BACKOFF, deadline)
             reported = -1
             with contextlib.suppress(AegisError):
                 while reported < release and self.now() < deadline:
@@ -645,7 +649,7 @@ class ClusterClient:
         ]
         await asyncio.gather(*map(has_applied, shards))
 
-    async def know(self, topics: Sequence[str], deadline: float, index: int) -> None:
+    async def await_metadata(self, topics: Sequence[str], deadline: float, index: int) -> None:
         """Get metadata that includes our change. The change itself has succeeded, so after the
         deadline the next call gets the metadata."""
         try:
@@ -654,12 +658,12 @@ class ClusterClient:
             self.metadata.require(LogIndex(index), topics)
 
     async def delete_topic(self, name: str, deadline: float) -> None:
-        """Delete a topic, and forget it here. Raises what `have_deleted` does."""
-        index = await self.have_deleted(name, deadline)
-        await self.know([name], deadline, index)
-        await self.await_everybody(index, deadline)  # or a leader may still acknowledge writes
+        """Delete a topic, and forget it here. Raises what `request_deletion` does."""
+        index = await self.request_deletion(name, deadline)
+        await self.await_metadata([name], deadline, index)
+        await self.await_propagation(index, deadline)  # or a leader may still acknowledge writes
 
-    async def have_deleted(self, name: str, deadline: float) -> int:
+    async def request_deletion(self, name: str, deadline: float) -> int:
         """Have the controller delete a topic. Returns the index of the change, if that is known.
         Raises `TopicNotFound`, except after an attempt without a reply, which has then deleted the
         topic."""
@@ -668,7 +672,7 @@ class ClusterClient:
                 await self.refresh([name], deadline)
         known = self.metadata.topics.get(name)
 
-        async def still_the_same(failures: Failures) -> None:
+        async def still_the_same(failures: FailedAttempts) -> None:
             """Raise an error if the topic was created again since, so that a retry does not delete
             the new one."""
             if not failures.is_unsure:
@@ -702,7 +706,7 @@ class ClusterClient:
         Raises `UnsupportedVersion`; `NotReady` with the reason, if it is not possible in time;
         `RequestTimeout`, `OutcomeUnknown`.
         """
-        pauses = RetryDelays(RETRY, deadline)
+        pauses = RetryDelays(RETRY_BACKOFF, deadline)
         while True:
             try:
                 reply = await self.ask_controller(
@@ -719,7 +723,7 @@ class ClusterClient:
                 raise NotReady(reply.why)
             await pauses.wait()
         await self.refresh([], deadline, reply.index)
-        await self.await_everybody(reply.index, deadline, 0 if wanted else self.metadata.release)
+        await self.await_propagation(reply.index, deadline, 0 if wanted else self.metadata.release)
         return self.metadata.release
 
     # An `Addition` is a format feature that may be written once its release is finalized.
@@ -739,14 +743,14 @@ class ClusterClient:
         if not await self.may_write(versions.USERS, deadline):
             raise versions.not_finalized("Users", self.metadata.release)
         done = await self.ask_controller(SetUser(user, replace), deadline)
-        await self.await_everybody(done.index, deadline)
+        await self.await_propagation(done.index, deadline)
 
     async def remove_user(self, name: str, deadline: float) -> None:
         """Remove a user on all nodes that answer. Raises `Refused`."""
         from aegis_cluster.wire.messages.users import RemoveUser
 
         done = await self.ask_controller(RemoveUser(name), deadline)
-        await self.await_everybody(done.index, deadline)
+        await self.await_propagation(done.index, deadline)
 
     async def users(self, names: Sequence[str] | None, deadline: float) -> list[User]:
         """Return those of these users that exist, by name.
@@ -760,7 +764,7 @@ class ClusterClient:
         asked = AskUsers(None if names is None else list(names))
         return (await self.ask_any(asked, deadline)).users
 
-    def topic_gone(self, name: str) -> TopicNotFound | Forbidden:
+    def topic_gone_error(self, name: str) -> TopicNotFound | Forbidden:
         """The error for messages to a topic that was deleted or hidden meanwhile."""
         if name in self.metadata.hidden:
             return hidden_topic(name, self.metadata.user)

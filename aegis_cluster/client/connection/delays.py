@@ -19,7 +19,7 @@ POLL_NOTICE_S: Final = 3.0
 """Each long poll gets one such notice."""
 
 
-class Delays:
+class QuotaDelays:
     """The quota delays of all connections of one client.
 
     total_s: the time that notices have covered so far.

@@ -29,12 +29,12 @@ def is_undecided(error: AegisError) -> bool:
     return isinstance(error, NotLeader | NotReady | OutcomeUnknown | Throttled | Unavailable)
 
 
-def better(known: AegisError | None, new: AegisError) -> AegisError:
+def more_informative(known: AegisError | None, new: AegisError) -> AegisError:
     """The failure that explains more; the new one if they are alike."""
     return new if known is None or _weight(new) >= _weight(known) else known
 
 
-def is_answer(error: AegisError) -> bool:
+def is_node_reply(error: AegisError) -> bool:
     """Whether the error is the reply of a node, and not its silence."""
     return not isinstance(error, Unavailable | OutcomeUnknown | RequestTimeout)
 
@@ -45,4 +45,4 @@ def _weight(error: AegisError) -> int:
     if isinstance(error, NotLeader):
         # One that names the leader only refers to the node that has the reason.
         return 0 if error.details.get("leader") else 2
-    return 3 if is_answer(error) else 1
+    return 3 if is_node_reply(error) else 1

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from aegis_cluster.client.connection.cluster import CONNECT_S, ClusterClient
 from aegis_cluster.client.connection.failures import is_transient
-from aegis_cluster.client.connection.retries import Failures, ask_until
+from aegis_cluster.client.connection.retries import FailedAttempts, retry_until
 from aegis_cluster.errors import (
     AegisError,
     NotLeader,
@@ -62,7 +62,7 @@ async def ask_leader(
     """
     info = await find()
 
-    async def ask_once(failures: Failures) -> T:
+    async def ask_once(failures: FailedAttempts) -> T:
         nonlocal info
         if failures.count:
             info = await find()
@@ -84,7 +84,7 @@ async def ask_leader(
                 on_failure(error)
             raise
 
-    async def refresh(failures: Failures) -> None:
+    async def refresh(failures: FailedAttempts) -> None:
         if isinstance(failures.last, StreamHeld):
             return
         is_named = isinstance(failures.last, NotLeader) and failures.last.details.get("leader")
@@ -98,7 +98,7 @@ async def ask_leader(
                 raise  # at every address
 
     def ask_in_time() -> Awaitable[T]:
-        return ask_until(
+        return retry_until(
             deadline,
             ask_once,
             lambda failures: _late(cluster, f"{info.name}/{partition}", failures),
@@ -120,7 +120,7 @@ async def ask_leader(
     return await ask_in_time()
 
 
-def _late(cluster: ClusterClient, partition: str, failures: Failures) -> AegisError:
+def _late(cluster: ClusterClient, partition: str, failures: FailedAttempts) -> AegisError:
     why = why_no_leader(cluster, partition, failures.best)
     if failures.is_unsure:
         return OutcomeUnknown(f"The leader of {partition} did not answer in time: {why}")
@@ -137,9 +137,9 @@ def why_no_leader(cluster: ClusterClient, partition: str, best: AegisError | Non
     """The reason for the error at a deadline, from the best failure of a partition's replicas."""
     if isinstance(best, NotLeader) and not best.details.get("leader"):
         explain = f"`aegis explain partition {partition}` says why."
-        # `absent` is a sentence that names the unreachable nodes.
-        return f"Its replicas that answer know no leader.{cluster.absent()} {explain}"
-    return f"{best or 'The deadline passed before it could be asked.'}{cluster.absent()}"
+        # `unreachable_hint` is a sentence that names the unreachable nodes.
+        return f"Its replicas that answer know no leader.{cluster.unreachable_hint()} {explain}"
+    return f"{best or 'The deadline passed before it could be asked.'}{cluster.unreachable_hint()}"
 
 
 def same_topic(
@@ -151,7 +151,7 @@ def same_topic(
         topic = await cluster.topic(info.name, deadline)
         # A topic's `identity` changes if it is deleted and created again.
         if topic.identity != info.identity:
-            raise cluster.topic_gone(info.name)
+            raise cluster.topic_gone_error(info.name)
         return topic
 
     return find

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics.concurrency.tasks import DeadlineTimer
 from aegis_cluster.basics.concurrency.waiting import is_set_within
-from aegis_cluster.client.connection.delays import Delays
+from aegis_cluster.client.connection.delays import QuotaDelays
 from aegis_cluster.client.connection.plain_socket import PlainSocket
 from aegis_cluster.errors import (
     AegisError,
@@ -116,7 +116,7 @@ class Link:
         self.refusal: AegisError | None = None
         self.is_ready = False
         """Whether requests can be sent now."""
-        self.delays = Delays()
+        self.delays = QuotaDelays()
         self.replies = 0
         """The number of messages that have come from the shard's loop."""
         self.timeout_s = LINK_TIMEOUT_MS_DEFAULT / 1_000

@@ -12,22 +12,22 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
-from aegis_cluster.client.connection.failures import better, is_transient
+from aegis_cluster.client.connection.failures import is_transient, more_informative
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT
 from aegis_cluster.errors import AegisError, OutcomeUnknown, StreamHeld
 
 T = TypeVar("T")
 
-RETRY: Final = Backoff(0.02, 0.5, factor=1.5)
+RETRY_BACKOFF: Final = Backoff(0.02, 0.5, factor=1.5)
 """The pauses between the attempts of one request."""
 RETRY_HELD: Final = Backoff(0.003, 0.05, factor=1.5)
 """The pauses while a transaction holds an event stream, which usually takes a few milliseconds."""
-RESTART: Final = Backoff(0.5, 0.5)
+RESTART_BACKOFF: Final = Backoff(0.5, 0.5)
 """The pause before work begins again whose request has failed until its deadline."""
 
 
 @dataclass(slots=True)
-class Failures:
+class FailedAttempts:
     """The failed attempts of one request.
 
     best: the failure that explains most.
@@ -40,15 +40,15 @@ class Failures:
     is_unsure: bool = False
 
 
-async def ask_until(
+async def retry_until(
     deadline: float,
-    ask: Callable[[Failures], Awaitable[T]],
-    late: Callable[[Failures], AegisError],
+    ask: Callable[[FailedAttempts], Awaitable[T]],
+    late: Callable[[FailedAttempts], AegisError],
     *,
     passes: Callable[[AegisError], bool] = is_transient,
     is_read: bool = False,
     knows_repeats: bool = True,
-    before_again: Callable[[Failures], Awaitable[None]] | None = None,
+    before_again: Callable[[FailedAttempts], Awaitable[None]] | None = None,
 ) -> T:
     """Call `ask` until it succeeds, or raises an error for which `passes` is false.
 
@@ -59,8 +59,8 @@ async def ask_until(
     before_again: called after each pause; its errors end the attempts.
     """
     now = asyncio.get_running_loop().time
-    failures = Failures()
-    pauses = RetryDelays(RETRY, deadline)
+    failures = FailedAttempts()
+    pauses = RetryDelays(RETRY_BACKOFF, deadline)
     held_pauses = RetryDelays(RETRY_HELD, deadline)
     # Count the request, so that a test can wait for it.
     with IN_FLIGHT.get():
@@ -79,9 +79,9 @@ async def ask_until(
                 failures.is_unsure |= isinstance(error, OutcomeUnknown) and not is_read
                 if failures.best is not None and now() >= deadline:
                     # An attempt that was cut short says less.
-                    failures.best = better(error, failures.best)
+                    failures.best = more_informative(error, failures.best)
                 else:
-                    failures.best = better(failures.best, error)
+                    failures.best = more_informative(failures.best, error)
             await (held_pauses if isinstance(failures.last, StreamHeld) else pauses).wait(
                 failures.last
             )
@@ -99,4 +99,4 @@ async def retry_transient(attempt: Callable[[], Awaitable[T]]) -> T:
         except AegisError as error:
             if not is_transient(error):
                 raise
-            await asyncio.sleep(RESTART.pause_s(0, error))
+            await asyncio.sleep(RESTART_BACKOFF.pause_s(0, error))

@@ -225,7 +225,9 @@ class Accumulator:
         sender.allow_for_stall(batch.since)  # before the new deadline, which must not move
         target.open = batch
         sender.busy[target.log_id] = target
-        self._cluster.renew_aside(batch.since)  # sending alone would never refresh the metadata
+        self._cluster.refresh_in_background(
+            batch.since
+        )  # sending alone would never refresh the metadata
         sender.wake()
         return batch
 

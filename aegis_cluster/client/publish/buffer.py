@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster.client.publish.outcome import BatchOutcome, Lost
+from aegis_cluster.client.publish.outcome import BatchOutcome, UnconfirmedCounter
 
 if TYPE_CHECKING:
     import asyncio
@@ -27,7 +27,7 @@ class Buffer:
         self.failure: BaseException | None = None
         """The first error of a record since the caller has reset this."""
         # Counts failed records whose error no caller has seen.
-        self.lost: Lost = Lost()
+        self.lost: UnconfirmedCounter = UnconfirmedCounter()
         self._waiters: list[asyncio.Future[None]] = []
 
     def has_space(self, size: int) -> bool:

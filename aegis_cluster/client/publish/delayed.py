@@ -46,21 +46,21 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 _ID: Final = re.compile(r"([A-Za-z0-9._-]{1,249}):([0-9]{1,18}):([0-9]{1,18})")
-UNDATED: Final = -(2**63)
+TIMESTAMP_AT_DELIVERY: Final = -(2**63)
 """Stands for the present in `to_row`. A message without a timestamp gets one when it arrives."""
 COUNT_TIMEOUT_S: Final = 1.0
 _MILLISECOND: Final = timedelta(milliseconds=1)
 
 
 @dataclass(frozen=True, slots=True)
-class When:
+class DeliveryTime:
     """When a message is due: its delay, and the time of day if one was given."""
 
     delay_ms: int
     at_ms: int | None = None
 
     @classmethod
-    def of(cls, delay: Seconds | None, at: datetime | None) -> When:
+    def of(cls, delay: Seconds | None, at: datetime | None) -> DeliveryTime:
         """Fractions of a millisecond are rounded up. Raises `Misuse`."""
         if at is None:
             when = cls(_delay_ms(delay))
@@ -135,7 +135,7 @@ class _PendingDelayed(Pending):
     __slots__ = ("_session", "_when")
 
     def __init__(
-        self, topic: str, batch: BatchOutcome, index: int, session: Session, when: When
+        self, topic: str, batch: BatchOutcome, index: int, session: Session, when: DeliveryTime
     ) -> None:
         super().__init__(topic, batch, index)
         self._session = session
@@ -154,17 +154,22 @@ def _id_of(topic: str, offset: int, stored_ms: int) -> str:
 
 
 async def send(
-    session: Session, accumulator: Accumulator, topic: str, row: Row, when: When, deadline: float
+    session: Session,
+    accumulator: Accumulator,
+    topic: str,
+    row: Row,
+    when: DeliveryTime,
+    deadline: float,
 ) -> Pending:
     """Add a message to a producer's batches.
 
-    row: made at the time `UNDATED`.
+    row: made at the time `TIMESTAMP_AT_DELIVERY`.
 
     Raises the errors of `Accumulator.send`, and `UnsupportedVersion`.
     """
     cluster = session.cluster
     timestamp_ms, key, value, headers = row
-    dated_ms = None if timestamp_ms == UNDATED else timestamp_ms
+    dated_ms = None if timestamp_ms == TIMESTAMP_AT_DELIVERY else timestamp_ms
     check_row(0, dated_ms or 0, headers)
     info = await checked_topic(accumulator, cluster, topic, row, deadline)
     # A topic's `identity` changes if it is deleted and created again.

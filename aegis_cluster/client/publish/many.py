@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client import tracing
-from aegis_cluster.client.fixed_messages import in_step
+from aegis_cluster.client.fixed_messages import list_in_lockstep
 from aegis_cluster.client.message import BatchReceipt, Message, Receipt, now_ms, to_row
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.errors import AegisError, Misuse, OutcomeUnknown, PartlyPublished
@@ -41,7 +41,7 @@ of the loop, and a small batch costs the nodes nearly as much as a full one."""
 
 
 @dataclass(frozen=True, slots=True)
-class Routed(Message):
+class PartitionedMessage(Message):
     """A message that names its partition."""
 
     partition: int | None = None
@@ -110,7 +110,7 @@ class Outcomes:
         raise _partly(first, receipts, failed, unknown) from first
 
 
-class Publication:
+class PublishManyCall:
     """One call of `publish_many`.
 
     partition: the partition of all messages; None: chosen by their keys.
@@ -180,7 +180,7 @@ class Publication:
             try:
                 if names is not None:
                     message = _with_key(message, names[number - start])
-                named = message.partition if type(message) is Routed else None
+                named = message.partition if type(message) is PartitionedMessage else None
                 partition = self._partition if named is None else partition_in(self._info, named)
                 routed.append((partition, number, row or to_row(message, self._at_ms)))
             except AegisError as error:
@@ -267,8 +267,8 @@ def _chunks(
             yield start, chunk, None
             start += len(chunk)
         return
-    # `in_step` reads both iterables alternately into two lists.
-    values, names = in_step(messages, keys)
+    # `list_in_lockstep` reads both iterables alternately into two lists.
+    values, names = list_in_lockstep(messages, keys)
     if len(values) != len(names):
         raise Misuse(f"{len(values)} messages came with {len(names)} keys; give one for each.")
     for start in range(0, len(values), CHUNK):

@@ -37,7 +37,7 @@ class BatchLocation(Value):
 
 
 @dataclass(slots=True)
-class Lost:
+class UnconfirmedCounter:
     """Counts messages of one producer that may not be stored, and whose sender has got no error.
 
     first: the error of the first of these messages.
@@ -71,7 +71,7 @@ class BatchOutcome:
     lost: counts the messages that are not stored and that no caller waits for.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, lost: Lost) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, lost: UnconfirmedCounter) -> None:
         self._loop = loop
         self._lost = lost
         self._counted_after = 0

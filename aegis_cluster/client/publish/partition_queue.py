@@ -23,7 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.connection.failures import better
+from aegis_cluster.client.connection.failures import more_informative
 from aegis_cluster.errors import (
     AegisError,
     OutcomeUnknown,
@@ -216,8 +216,8 @@ class PartitionQueue:
 
     def note(self, problem: AegisError) -> None:
         """Remember why an attempt has failed."""
-        # `better` picks the more informative error.
-        self.problem = better(self.problem, problem)
+        # `more_informative` picks the more informative error.
+        self.problem = more_informative(self.problem, problem)
 
     def acknowledged(self, batch: PendingBatch, outcome: Outcome) -> None:
         self.problem = None

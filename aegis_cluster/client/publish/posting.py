@@ -55,7 +55,7 @@ def _checked_row(
     return row
 
 
-class Posting:
+class PostMixin:
     """The call `post`, which any thread may use. `_queue_for` opens its queues."""
 
     _queues: Mapping[str, PostQueue] = MappingProxyType({})
@@ -132,7 +132,7 @@ class Posting:
         raise NotImplementedError
 
 
-class LoopPosting(Posting):
+class LoopPostMixin(PostMixin):
     """The call `post` of an object that belongs to an event loop."""
 
     _stalled_s = 0.0

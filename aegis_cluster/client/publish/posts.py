@@ -109,7 +109,7 @@ class Posts:
 
     def _known_topic(self, name: str) -> TopicInfo | None:
         # Refresh old metadata in the background.
-        self._sender.cluster.renew_aside(self.loop.time())
+        self._sender.cluster.refresh_in_background(self.loop.time())
         return self._sender.cluster.metadata.topics.get(name)
 
     def postpone(self, seconds: float) -> None:

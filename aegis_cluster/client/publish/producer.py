@@ -29,16 +29,16 @@ from aegis_cluster.basics.options import (
     size,
     text,
 )
-from aegis_cluster.client.fixed_arguments import fixes_message
+from aegis_cluster.client.fixed_arguments import copies_message
 from aegis_cluster.client.message import BatchReceipt, now_ms, to_row
-from aegis_cluster.client.outputs import note_output
+from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.client.publish.losses import LossLog
-from aegis_cluster.client.publish.many import Publication
+from aegis_cluster.client.publish.many import PublishManyCall
 from aegis_cluster.client.publish.pending import Pending as Pending  # noqa: TC001 - found here too
-from aegis_cluster.client.publish.posting import LoopPosting
-from aegis_cluster.client.session import leaving_s
+from aegis_cluster.client.publish.posting import LoopPostMixin
+from aegis_cluster.client.session import close_timeout_s
 from aegis_cluster.errors import ConfigError, Misuse, OutcomeUnknown
 from aegis_cluster.limits import (
     BATCH_BYTES_MAX,
@@ -172,7 +172,7 @@ class ProducerKeywords(TypedDict, total=False):
     transaction_timeout: Seconds | None
 
 
-class Producer(LoopPosting, LegacyMethods):
+class Producer(LoopPostMixin, LegacyMethods):
     """Sends messages without waiting for each receipt; made by `engine.producer(...)`. An async
     context manager for one event loop.
 
@@ -222,9 +222,9 @@ class Producer(LoopPosting, LegacyMethods):
             kind = type(failure)
             raise
         finally:
-            await self.close(timeout=leaving_s(kind))
+            await self.close(timeout=close_timeout_s(kind))
 
-    @fixes_message
+    @copies_message
     async def send(
         self,
         topic: str,
@@ -247,17 +247,17 @@ class Producer(LoopPosting, LegacyMethods):
         """
         if delay is not None or at is not None:
             # Record for the monitoring that the running consumer publishes to this topic.
-            note_output(topic)
+            record_output_topic(topic)
             if not self._options.idempotent:
                 raise Misuse("delay= and at= need a producer that is idempotent, as by default.")
             from aegis_cluster.client.publish import delayed
 
-            when = delayed.When.of(delay, at)
-            row = to_row(message, delayed.UNDATED, key, headers, timestamp)
+            when = delayed.DeliveryTime.of(delay, at)
+            row = to_row(message, delayed.TIMESTAMP_AT_DELIVERY, key, headers, timestamp)
             batches = self._accumulator_now()
             deadline = self._deadline(timeout)
             return await delayed.send(self._session, batches, topic, row, when, deadline)
-        note_output(topic)
+        record_output_topic(topic)
         if timeout is None:
             pending = self._send_queued(topic, message, key, headers, timestamp)
             if pending is not None:
@@ -273,7 +273,7 @@ class Producer(LoopPosting, LegacyMethods):
 
     async def send_row(self, topic: str, row: Row, deadline: float) -> Pending:
         """Send an encoded message. It is for this package. Raises `TopicNotFound`."""
-        note_output(topic)
+        record_output_topic(topic)
         return await self._accumulator_now().send(topic, row, deadline)
 
     def transaction(self, *subscribers: Subscriber) -> Transaction:
@@ -379,8 +379,8 @@ class Producer(LoopPosting, LegacyMethods):
         """Send all messages and wait for their receipts. Raises `PartlyPublished`."""
         accumulator = self._accumulator_now()
         info = await accumulator.sender.find_topic(topic, deadline)
-        note_output(topic)
-        publication = Publication(accumulator, info, deadline)
+        record_output_topic(topic)
+        publication = PublishManyCall(accumulator, info, deadline)
         await publication.add(messages, keys)
         return await publication.outcomes.receipts()
 

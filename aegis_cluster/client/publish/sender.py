@@ -175,8 +175,12 @@ class Sender:
                     self.producer_id = await self.cluster.new_producer_id(deadline)
         except Unavailable as error:
             if error is late:  # the caller that asks has a later deadline, and knows the reason
-                # `absent` is a sentence that names the unreachable nodes.
-                why = f" {self.cluster.refusal}" if self.cluster.refusal else self.cluster.absent()
+                # `unreachable_hint` is a sentence that names the unreachable nodes.
+                why = (
+                    f" {self.cluster.refusal}"
+                    if self.cluster.refusal
+                    else self.cluster.unreachable_hint()
+                )
                 raise Unavailable(f"{late}{why}") from None
             raise
 
@@ -297,7 +301,7 @@ class Sender:
         for target in list(self.busy.values()):
             if target.open is not None and target.open.deadline <= now:
                 target.close_batch()  # its deadline has passed, so `expire` ends it
-            target.queue.expire(now, self.cluster.absent)
+            target.queue.expire(now, self.cluster.unreachable_hint)
             if target.open is None and not target.queue.waiting:
                 if not target.queue.in_flight:  # those in flight may still expire
                     del self.busy[target.log_id]
@@ -462,7 +466,7 @@ class Sender:
         if isinstance(error, NotLeader):
             self.cluster.metadata.note_leader(target.log_id, error.details.get("leader"))
             why = f"{target.name} has no leader; `aegis explain partition {target.name}` says why."
-            error = NotLeader(why + self.cluster.absent(), **error.details)
+            error = NotLeader(why + self.cluster.unreachable_hint(), **error.details)
         self._retry(target, batch, error, unanswered=isinstance(error, OutcomeUnknown))
         self._follow_leader(target)
 
@@ -580,7 +584,7 @@ class Sender:
                 if target.queue.waiting:
                     self._follow_leader(target)
             else:
-                target.queue.end_waiting(self.cluster.topic_gone(topic))
+                target.queue.end_waiting(self.cluster.topic_gone_error(topic))
         self.wake()
 
 

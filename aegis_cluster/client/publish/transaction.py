@@ -26,17 +26,17 @@ from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.fixed_arguments import (
     as_copy,
     as_message,
-    fixes,
-    fixes_message,
-    fixes_messages,
+    copies_arguments,
+    copies_message,
+    copies_messages,
 )
 from aegis_cluster.client.message import now_ms, to_row
-from aegis_cluster.client.outputs import note_output
+from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.publish import delayed, transaction_calls
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction
-from aegis_cluster.client.publish.many import Publication, partition_in
-from aegis_cluster.client.publish.posting import LoopPosting
+from aegis_cluster.client.publish.many import PublishManyCall, partition_in
+from aegis_cluster.client.publish.posting import LoopPostMixin
 from aegis_cluster.client.publish.producer_identity import ProducerIdentity
 from aegis_cluster.client.read.consumer import begin_transaction, go_back_for
 from aegis_cluster.client.read.subscriber import Subscriber
@@ -106,7 +106,7 @@ class TransactionalProducer(ProducerIdentity):
             await self._open._abandon()
 
 
-class Transaction(LoopPosting, LegacyMethods):
+class Transaction(LoopPostMixin, LegacyMethods):
     """A transaction, made by `producer.transaction()`: an `async with` block that commits at its
     end, and aborts if it ends with an exception. Belongs to one event loop.
 
@@ -179,7 +179,7 @@ class Transaction(LoopPosting, LegacyMethods):
 
     # ---- its messages and positions
 
-    @fixes_message
+    @copies_message
     async def send(
         self,
         topic: str,
@@ -213,8 +213,8 @@ class Transaction(LoopPosting, LegacyMethods):
             if is_plain:
                 self._note_direct_send(topic)
         else:
-            when = delayed.When.of(delay, at)
-            row = to_row(message, delayed.UNDATED, key, headers, timestamp)
+            when = delayed.DeliveryTime.of(delay, at)
+            row = to_row(message, delayed.TIMESTAMP_AT_DELIVERY, key, headers, timestamp)
             pending = await delayed.send(
                 self._owner.session, accumulator, topic, row, when, deadline
             )
@@ -222,7 +222,7 @@ class Transaction(LoopPosting, LegacyMethods):
             await asyncio.sleep(0)  # sends the request of `_before_message`
         return pending
 
-    @fixes_messages
+    @copies_messages
     async def send_many(
         self,
         topic: str,
@@ -244,7 +244,7 @@ class Transaction(LoopPosting, LegacyMethods):
         await publication.add(messages, keys)
         publication.outcomes.check()
 
-    @fixes(message=as_message, headers=as_copy)
+    @copies_arguments(message=as_message, headers=as_copy)
     async def enqueue(
         self,
         topic: str,
@@ -293,12 +293,12 @@ class Transaction(LoopPosting, LegacyMethods):
 
     async def _publication(
         self, topic: str, partition: int | None, timeout: Timeout
-    ) -> Publication:
+    ) -> PublishManyCall:
         accumulator = self._accumulator_now()
         deadline = self._deadline(timeout)
         self._before_message()
         info = await self._owner.cluster.topic(topic, deadline, Operation.WRITE)
-        return Publication(accumulator, info, deadline, partition_in(info, partition))
+        return PublishManyCall(accumulator, info, deadline, partition_in(info, partition))
 
     async def send_offsets(
         self, subscriber: Subscriber, *, unmoved: bool = False, timeout: Timeout = None
@@ -396,7 +396,7 @@ class Transaction(LoopPosting, LegacyMethods):
         for topic in sorted({partition.topic for partition in partitions}):
             if not is_internal_topic(topic):
                 # Record for the monitoring that the running consumer publishes to this topic.
-                note_output(topic)
+                record_output_topic(topic)
         owner = self._owner
         deadline = owner.cluster.deadline(owner.request_timeout)
         await transaction_calls.join(

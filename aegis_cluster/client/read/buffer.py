@@ -16,9 +16,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.client.delivery import Delivery
+from aegis_cluster.client.delivery import DeliveryTracker
 from aegis_cluster.client.message import ReceivedMessage, from_record
-from aegis_cluster.client.read.checkpoint import Point, Span, point_in
+from aegis_cluster.client.read.checkpoint import BatchSpan, Point, point_in
 from aegis_cluster.client.read.message_batch import Block, MessageBatch
 from aegis_cluster.client.read.subscribe_config import DeliveryMode
 from aegis_cluster.errors import Misuse, OutcomeUnknown, RequestTimeout, Unavailable
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.read.membership import Membership
     from aegis_cluster.client.read.subscribe_config import SubscribeConfig
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.client.session import Session
     from aegis_cluster.wire.records import Record
 
@@ -75,7 +75,7 @@ class ReadBuffer:
         session: Session,
         config: SubscribeConfig,
         event_filter: EventFilter | None,
-        typed: Typed | None = None,
+        typed: TypedDecoder | None = None,
     ) -> None:
         self.fetcher: Fetcher | None = None
         """The fetcher; None before the start."""
@@ -89,8 +89,10 @@ class ReadBuffer:
         self.is_waiting = False
         self.asked_by: object = None
         """The task, or `CALLER`, that asked for messages last."""
-        self.delivery: Delivery[ReceivedMessage | MessageBatch | Place] = Delivery(self._halt_run)
-        self.delivery.is_watched = not self.claims  # those are never delivered again
+        self.delivery: DeliveryTracker[ReceivedMessage | MessageBatch | Place] = DeliveryTracker(
+            self._halt_run
+        )
+        self.delivery.tracks_processing = not self.claims  # those are never delivered again
         self._taken: dict[Block, None] = {}
         """The blocks from which the items of `delivery` are."""
         self._run: tuple[MessageRun, Block, int] | None = None
@@ -117,7 +119,7 @@ class ReadBuffer:
         self.filter_failure: tuple[BaseException, TopicPartition, int] | None = None
         """The last error of the filter, with the partition and offset of its message."""
         self.keeps_spans = False
-        self.spans: dict[TopicPartition, list[Span]] = {}
+        self.spans: dict[TopicPartition, list[BatchSpan]] = {}
         """The batches that were fetched last in each partition, and the one before them."""
 
     def reader(self) -> Fetcher:
@@ -149,7 +151,7 @@ class ReadBuffer:
         return position
 
     def unfinished(self) -> dict[TopicPartition, list[int]]:
-        """The offsets of the last read that do not count as handled; see `Delivery`."""
+        """The offsets of the last read that do not count as handled; see `DeliveryTracker`."""
         self.end_run()
         return offsets_of(self.delivery.unfinished())
 
@@ -285,7 +287,7 @@ class ReadBuffer:
         if block is None or block.messages is None or block.is_empty:
             return False
         # Plain: the last read returned one item, whose handling has not failed or been interrupted.
-        if not self.delivery.is_plain:
+        if not self.delivery.is_single_uninterrupted:
             return False
         if self.membership is not None:
             if self.membership.has_failed:
@@ -354,7 +356,7 @@ class ReadBuffer:
 
     def seek_point(self, partition: TopicPartition, point: Point) -> None:
         self.seek(partition, point.offset)
-        self.spans[partition] = [Span.before(point)]
+        self.spans[partition] = [BatchSpan.before(point)]
         if partition not in self.coming:
             self.reader().guard(partition, point.fingerprint)
 
@@ -473,7 +475,7 @@ class ReadBuffer:
         self._blocks.extend(Block(self._filled, columns, self._typed) for columns in batches)
         if self.keeps_spans:
             before = self.spans.get(self._filled, [])[-1:]
-            self.spans[self._filled] = [*before, *map(Span.of, batches)]
+            self.spans[self._filled] = [*before, *map(BatchSpan.of, batches)]
         if self._schemas is None:
             return True
         for columns in batches:

@@ -28,7 +28,7 @@ class Point(NamedTuple):
     fingerprint: int = 0
 
 
-class Span(NamedTuple):
+class BatchSpan(NamedTuple):
     """The offsets of a batch that was read, and its fingerprint."""
 
     first: int
@@ -36,15 +36,15 @@ class Span(NamedTuple):
     fingerprint: int
 
     @classmethod
-    def of(cls, batch: RecordColumns) -> Span:
+    def of(cls, batch: RecordColumns) -> BatchSpan:
         return cls(batch.first_offset, batch.last_offset + 1, batch.fingerprint)
 
     @classmethod
-    def before(cls, point: Point) -> Span:
+    def before(cls, point: Point) -> BatchSpan:
         return cls(point.offset - 1, *point)
 
 
-def point_in(spans: Sequence[Span], offset: int) -> Point:
+def point_in(spans: Sequence[BatchSpan], offset: int) -> Point:
     """The point after the last record below an offset.
 
     spans: consecutive batches.

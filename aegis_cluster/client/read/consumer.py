@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.failures import is_transient
-from aegis_cluster.client.connection.retries import RESTART
+from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.client.delivery import AsyncLoopIterator
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import forgotten
@@ -42,8 +42,8 @@ from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.read.topic_watch import TopicWatch
 from aegis_cluster.client.read.transactional import TransactionalPositions
-from aegis_cluster.client.session import IS_FAILING, caller
-from aegis_cluster.client.user_functions import as_nothing, call
+from aegis_cluster.client.session import IS_HANDLING_EXCEPTION, caller
+from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import AegisError, MemberFenced, Misuse
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.security.acl.model import Operation
@@ -54,11 +54,11 @@ if TYPE_CHECKING:
 
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.message import ReceivedMessage, Redelivery, StartAt
-    from aegis_cluster.client.outputs import Outputs
+    from aegis_cluster.client.outputs import OutputTopics
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.read.message_batch import MessageBatch
     from aegis_cluster.client.read.transactional import Committer
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.client.session import Session
     from aegis_cluster.wire.records import Record
 
@@ -90,7 +90,7 @@ class TopicConsumer:
         *,
         max_poll_records: int,
         event_filter: EventFilter | None = None,
-        typed: Typed | None = None,
+        typed: TypedDecoder | None = None,
         send_dead_letter: SendDeadLetter | None = None,
     ) -> None:
         self.on_assigned: OnPartitions | None = None
@@ -126,7 +126,7 @@ class TopicConsumer:
         group = f" in group {config.group_id}" if config.group_id else ""
         self.failure = FirstError(self.label + group, log, session.failures)
         self._subject = Subject("group", "", config.group_id or "")
-        self.outputs: Outputs | None = None
+        self.outputs: OutputTopics | None = None
         self.has_runs = False
         """Whether messages can be delivered in runs; see `Steps`."""
 
@@ -173,7 +173,7 @@ class TopicConsumer:
             self.session.reporter.error(self._subject, error, is_fatal=True)
 
     async def close(self) -> None:
-        is_well = sys.exception() is None and not IS_FAILING.get()
+        is_well = sys.exception() is None and not IS_HANDLING_EXCEPTION.get()
         self._report(None if self.is_closed else self.failure.error)
         await self._end(has_begun=True, is_well=is_well)
 
@@ -255,7 +255,7 @@ class TopicConsumer:
         if self.membership is None or self.buffer.claims:
             return
         positions = self.membership.positions
-        self.transactional.must_go_back |= self.transactional.is_on
+        self.transactional.must_rewind |= self.transactional.is_on
         for partition, handled in positions.current.items() if positions.commits_itself else ():
             if self.buffer.reader().reads(partition):
                 self.buffer.seek(partition, handled.position)
@@ -462,7 +462,7 @@ class TopicConsumer:
                 self.buffer.asked_by = caller()
                 if self.transactional.is_overdue(self._now()):
                     self._warn_of_missing_transactions()
-                if self.transactional.must_go_back:
+                if self.transactional.must_rewind:
                     await self.transactional.go_back(membership, self._now() + self.timeout)
             if self.acks_by_asking:
                 self.buffer.asked_by = caller()
@@ -474,7 +474,7 @@ class TopicConsumer:
                 raise
             group = self.config.group_id
             self._warning.warn("waits", f"Messages of group {group} wait: {error}")
-            await asyncio.sleep(RESTART.pause_s(0, error))
+            await asyncio.sleep(RESTART_BACKOFF.pause_s(0, error))
             return False
         return True
 
@@ -584,7 +584,7 @@ class TopicConsumer:
                 topics = self.topics.names
                 group = [self.config.group_id]
                 try:
-                    async with advising(
+                    async with with_acl_hint(
                         self.session.cluster, "consumer", topic=topics, group=group
                     ):
                         await self._follow()
@@ -690,7 +690,7 @@ class TopicConsumer:
         self._callback = object()
         before = _CALLBACK.set(self._callback)
         try:
-            await call(as_nothing, callback, list(partitions))
+            await call(discard_result, callback, list(partitions))
         finally:
             self._callback = None
             _CALLBACK.reset(before)

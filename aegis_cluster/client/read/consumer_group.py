@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.admin.status_snapshot import Bounds
+from aegis_cluster.client.admin.status_snapshot import OffsetBounds
 from aegis_cluster.client.connection import coordinators as coordinator
-from aegis_cluster.client.fixed_arguments import fixed_items, fixes
+from aegis_cluster.client.fixed_arguments import copies_arguments, shallow_copy
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.group_description import GroupDescription as GroupDescription
 from aegis_cluster.client.read.group_description import MemberDescription as MemberDescription
@@ -87,14 +87,14 @@ class ConsumerGroup:
         queues = await share_progress(cluster, group, deadline)
         ends = await offsets_of_topics(cluster, group.topics, deadline)
         bounds = {
-            topic: [Bounds(at.log_start, at.high_watermark) for at in rows.values()]
+            topic: [OffsetBounds(at.log_start, at.high_watermark) for at in rows.values()]
             for topic, rows in ends.items()
         }
         lags = group_lag(group, queues, bounds).partitions
         return {p: row.lag for p, row in lags.items() if row.offset >= 0 and row.lag is not None}
 
-    # `fixes` copies the argument at the call, before the coroutine runs.
-    @fixes(topics=fixed_items)
+    # `copies_arguments` copies the argument at the call, before the coroutine runs.
+    @copies_arguments(topics=shallow_copy)
     async def reset(
         self,
         to: StartAt,
@@ -136,7 +136,7 @@ class ConsumerGroup:
         positions: dict[TopicPartition, int] = {}
         for topic in wanted:
             # Update the cached metadata of the topic.
-            await cluster.look_again(topic, deadline)
+            await cluster.refresh_partitions(topic, deadline)
             ends = await offsets_at(cluster, topic, deadline, time_ms=to.time_ms)
             for number, offsets in ends.items():
                 partition = TopicPartition(topic, number)

@@ -544,7 +544,7 @@ class Fetcher:
         try:
             await self._cluster.refresh([topic], loop.time() + 1.0)
             if topic not in self._cluster.metadata.topics:
-                raise self._cluster.topic_gone(topic)
+                raise self._cluster.topic_gone_error(topic)
             fresh = self._cluster.metadata.topic(topic)
             if self.log_id_of(topic) not in (None, fresh.identity):
                 raise TopicNotFound(

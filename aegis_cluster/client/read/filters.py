@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import header_from
-from aegis_cluster.client.user_functions import as_condition, call_plain, is_async
+from aegis_cluster.client.user_functions import call_sync, is_async, result_as_bool
 from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
@@ -56,8 +56,8 @@ class EventFilter:
         """Whether the message meets all conditions. Raises the errors of `where`."""
         if not self._matches_envelope(message):
             return False
-        # `call_plain` calls it synchronously, and refuses a coroutine or generator as the result.
-        return self.where is None or bool(call_plain(as_condition, self.where, message))
+        # `call_sync` calls it synchronously, and refuses a coroutine or generator as the result.
+        return self.where is None or bool(call_sync(result_as_bool, self.where, message))
 
     def _matches_envelope(self, message: ReceivedMessage) -> bool:
         if self.keys is not None and message.key not in self.keys:

@@ -24,7 +24,7 @@ from aegis_cluster.basics.concurrency.tasks import background_tasks, report_fail
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.coordinators import ask_coordinator
-from aegis_cluster.client.connection.failures import better, is_answer, is_transient
+from aegis_cluster.client.connection.failures import is_node_reply, is_transient, more_informative
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.errors import (
     AegisError,
@@ -89,7 +89,7 @@ class Assigned:
     logs: Mapping[str, int] = field(default_factory=dict)
 
 
-News = Assigned | AegisError
+MembershipEvent = Assigned | AegisError
 """A new assignment or an error. After `MemberFenced` the member stops reading and joins again.
 Other errors end the membership."""
 
@@ -107,7 +107,7 @@ class GroupSession:
         self,
         background: BackgroundThread,
         config: MemberConfig,
-        on_news: Callable[[News], None],
+        on_news: Callable[[MembershipEvent], None],
         unacknowledged: Callable[[], int] = lambda: 0,
         may_stay: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -234,13 +234,13 @@ class GroupSession:
         return await ask_coordinator(cluster, beat, deadline, ask_s=beat_s, on_failure=self._failed)
 
     def _failed(self, error: AegisError) -> None:
-        if is_answer(error) and not isinstance(error, NotLeader):
-            # `better` picks the more informative error.
-            self.problem = better(self.problem, error)
+        if is_node_reply(error) and not isinstance(error, NotLeader):
+            # `more_informative` picks the more informative error.
+            self.problem = more_informative(self.problem, error)
         if isinstance(error, Throttled):
             self._warning.warn("limit", f"A member of group {self.config.group} waits: {error}")
 
-    def _report(self, session: str, news: News) -> None:
+    def _report(self, session: str, news: MembershipEvent) -> None:
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._deliver, session, news)
 
@@ -248,7 +248,7 @@ class GroupSession:
         why = OutcomeUnknown(f"The heartbeats broke down: {error!r}.")
         self._deliver(session, caused_by(error, why))
 
-    def _deliver(self, session: str, news: News) -> None:
+    def _deliver(self, session: str, news: MembershipEvent) -> None:
         if session == self._session:  # otherwise the member has joined again since
             self._on_news(news)
 

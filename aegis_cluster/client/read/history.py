@@ -4,7 +4,7 @@ The rule it protects: the result has every message that was acknowledged or comm
 call, within the given count or time. Only an open transaction holds messages back: the end is the
 last stable offset of each partition at the time of the call.
 
-`Typed` decodes payloads as the type that the reader has asked for.
+`TypedDecoder` decodes payloads as the type that the reader has asked for.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.message import ReceivedMessage, from_record
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.message_batch import undecodable
-from aegis_cluster.client.read.offsets import settled_offsets
+from aegis_cluster.client.read.offsets import await_stable_offsets
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import TopicPartition
@@ -27,7 +27,7 @@ from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Record
 
@@ -56,7 +56,11 @@ class History(Messages["ReceivedMessage[ModelT]"], Generic[ModelT]):
 
 
 async def last_messages(
-    cluster: ClusterClient, topic: str, count: int, deadline: float, typed: Typed | None = None
+    cluster: ClusterClient,
+    topic: str,
+    count: int,
+    deadline: float,
+    typed: TypedDecoder | None = None,
 ) -> AsyncIterator[ReceivedMessage]:
     """The newest `count` messages by timestamp among the last `count` messages of each partition,
     oldest first.
@@ -66,10 +70,10 @@ async def last_messages(
     messages), it starts again at an earlier offset.
     """
     # Update the cached metadata of the topic.
-    await cluster.look_again(topic, deadline)
+    await cluster.refresh_partitions(topic, deadline)
     await cluster.topic(topic, deadline, Operation.READ)
-    # `settled_offsets` waits briefly for open transactions to end.
-    offsets = await settled_offsets(cluster, topic, deadline)
+    # `await_stable_offsets` waits briefly for open transactions to end.
+    offsets = await await_stable_offsets(cluster, topic, deadline)
     info = await cluster.topic(topic, deadline)  # the offsets may be of a new topic
     stored: list[tuple[int, Record]] = []
     back = dict.fromkeys(offsets, count)
@@ -97,12 +101,16 @@ async def last_messages(
 
 
 async def messages_after(
-    cluster: ClusterClient, topic: str, time_ms: int, deadline: float, typed: Typed | None = None
+    cluster: ClusterClient,
+    topic: str,
+    time_ms: int,
+    deadline: float,
+    typed: TypedDecoder | None = None,
 ) -> AsyncIterator[ReceivedMessage]:
     """All messages with this timestamp or a later one, in the order in which partitions answer."""
-    await cluster.look_again(topic, deadline)
+    await cluster.refresh_partitions(topic, deadline)
     await cluster.topic(topic, deadline, Operation.READ)
-    offsets = await settled_offsets(cluster, topic, deadline, time_ms=time_ms)
+    offsets = await await_stable_offsets(cluster, topic, deadline, time_ms=time_ms)
     info = await cluster.topic(topic, deadline)  # the offsets may be of a new topic
     ranges = {
         partition: (bounds.at_time, bounds.last_stable_offset)
@@ -115,7 +123,7 @@ async def messages_after(
 
 
 async def _message(
-    topic: str, partition: int, record: Record, typed: Typed | None, deadline: float
+    topic: str, partition: int, record: Record, typed: TypedDecoder | None, deadline: float
 ) -> ReceivedMessage:
     if typed is not None:
         await typed.prepare(topic, [record], deadline)

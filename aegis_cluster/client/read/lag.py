@@ -19,12 +19,12 @@ from aegis_cluster.wire.messages.groups import NO_POSITION
 from aegis_cluster.wire.messages.subscription_admin import DescribeSubscription
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.status_snapshot import Bounds
+    from aegis_cluster.client.admin.status_snapshot import OffsetBounds
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.read.group_description import GroupDescription
     from aegis_cluster.wire.messages.subscription_admin import PartitionProgress
 
-    BoundsByTopic = Mapping[str, Sequence[Bounds | None]]
+    BoundsByTopic = Mapping[str, Sequence[OffsetBounds | None]]
     QueueProgress = dict[TopicPartition, PartitionProgress]
 
 REASONS: Final = {

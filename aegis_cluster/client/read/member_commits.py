@@ -3,7 +3,7 @@
 The rule it protects: a commit never has the position of a partition that the member has lost since,
 even if it has got that partition back.
 
-`Handled` is the progress in one partition, and is replaced when the partition is assigned anew.
+`HandledOffsets` is the progress in one partition, and is replaced when the partition is assigned anew.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.waiting import is_set_within, locked_by_deadline
 from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.client.read.offsets import offsets_of
-from aegis_cluster.client.read.progress import Handled
+from aegis_cluster.client.read.progress import HandledOffsets
 from aegis_cluster.errors import (
     AegisError,
     MemberFenced,
@@ -129,7 +129,7 @@ class MemberCommits:
         an aborted transaction. Raises the errors of `commit`."""
         async with self.alone(deadline):
             await self.send({partition: offset}, deadline)
-            self._positions.current[partition] = Handled(offset)
+            self._positions.current[partition] = HandledOffsets(offset)
             self._positions.committed[partition] = offset
 
     async def confirm(self, partition: TopicPartition, deadline: float) -> None:
@@ -179,7 +179,7 @@ class MemberCommits:
         positions: Mapping[TopicPartition, int],
         deadline: float,
         producer: Sequence[int] = (),
-        held: Mapping[TopicPartition, Handled | None] | None = None,
+        held: Mapping[TopicPartition, HandledOffsets | None] | None = None,
     ) -> None:
         """Commit positions.
 

@@ -2,7 +2,7 @@
 
 The rule it protects: a position never passes a message that was delivered and not handled.
 
-`Handled` tracks one partition. A run is a series of messages that the program iterates over on a
+`HandledOffsets` tracks one partition. A run is a series of messages that the program iterates over on a
 fast path, and that is reported here only when it ends.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.read.progress import Handled
+from aegis_cluster.client.read.progress import HandledOffsets
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, TopicPartition
@@ -50,7 +50,7 @@ class MemberPositions:
         """Set when there may be something to commit."""
         self._end_run = end_run
         self._keeps_positions = are_kept
-        self._partitions: dict[TopicPartition, Handled] = {}
+        self._partitions: dict[TopicPartition, HandledOffsets] = {}
         """The progress in each partition, without the messages of the present run."""
         self._touched: dict[TopicPartition, None] = {}
         """Partitions that may have unhandled messages, or have moved since `in_use` last ran."""
@@ -60,12 +60,12 @@ class MemberPositions:
         """The number of delivered messages, without those in batches."""
 
     @property
-    def current(self) -> dict[TopicPartition, Handled]:
+    def current(self) -> dict[TopicPartition, HandledOffsets]:
         """The progress in each partition."""
         self._end_run()
         return self._partitions
 
-    def in_use(self) -> dict[TopicPartition, Handled]:
+    def in_use(self) -> dict[TopicPartition, HandledOffsets]:
         """The progress in the partitions that have unhandled messages."""
         progress = self.current
         self._unsaved |= self._touched
@@ -224,7 +224,7 @@ class MemberPositions:
         self.dirty.set()
         self.progress.set()
 
-    def uncommitted(self) -> dict[TopicPartition, Handled]:
+    def uncommitted(self) -> dict[TopicPartition, HandledOffsets]:
         """The progress in the partitions whose positions differ from the committed ones."""
         progress = {partition: self._partitions[partition] for partition in self.unsaved()}
         moved = {p: h for p, h in progress.items() if self.committed.get(p) != h.position}
@@ -233,7 +233,7 @@ class MemberPositions:
 
     def add(self, partition: TopicPartition, offset: int) -> None:
         """Begin to follow a newly assigned partition."""
-        self.current[partition] = Handled(offset)
+        self.current[partition] = HandledOffsets(offset)
         self._touched[partition] = None
 
     def remove(self, partitions: Iterable[TopicPartition]) -> None:

@@ -2,7 +2,7 @@
 
 The rule it protects: no transaction commits a message whose partition has moved to another member.
 
-Messages are *in hand* from their delivery until a transaction commits them. `Handled` tracks them
+Messages are *in hand* from their delivery until a transaction commits them. `HandledOffsets` tracks them
 for one partition.
 """
 
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.client.connection.coordinators import positions_of
 from aegis_cluster.client.read.member_commits import MemberCommits, out_of_range
-from aegis_cluster.client.read.progress import Handled
+from aegis_cluster.client.read.progress import HandledOffsets
 from aegis_cluster.errors import (
     MemberFenced,
     Misuse,
@@ -40,7 +40,7 @@ class MemberTransactions:
         self._lost_in_hand: set[TopicPartition] = set()
         """Partitions that were lost to other members while their messages were being handled here.
         No transaction may commit these messages."""
-        self._in_hand: dict[TopicPartition, Handled] = {}
+        self._in_hand: dict[TopicPartition, HandledOffsets] = {}
         """The progress objects from which a transaction has its positions. They must be the same
         ones when the positions are committed."""
 
@@ -114,7 +114,7 @@ class MemberTransactions:
         kept = sorted(self._positions.partitions & partitions)
         back = {p: stored[p].offset for p in kept if stored[p].offset >= 0}
         for partition, offset in back.items():
-            self._positions.current[partition] = Handled(offset)
+            self._positions.current[partition] = HandledOffsets(offset)
             self._positions.committed[partition] = offset
         self._lost_in_hand.clear()
         self._positions.progress.set()

@@ -42,7 +42,7 @@ from aegis_cluster.wire.messages.groups import FROM_BEGINNING
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.background import BackgroundThread
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.client.read.heartbeats import MemberConfig, News
+    from aegis_cluster.client.read.heartbeats import MemberConfig, MembershipEvent
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -152,8 +152,10 @@ class Membership:
             self._tasks.start(self.commits.commit_now_and_then())
         if not await is_set_within(self._joined, deadline - self._cluster.now()):
             problem = self._session.problem or self._problem
-            # `absent` is a sentence that names the unreachable nodes.
-            why = f" {problem}" if problem else f" Nobody answered.{self._cluster.absent()}"
+            # `unreachable_hint` is a sentence that names the unreachable nodes.
+            why = (
+                f" {problem}" if problem else f" Nobody answered.{self._cluster.unreachable_hint()}"
+            )
             raise RequestTimeout(f"Group {self._config.group} could not be joined in time.{why}")
         self.check()
 
@@ -216,7 +218,7 @@ class Membership:
 
     # ---- assignments by the coordinator
 
-    def _on_news(self, news: News) -> None:
+    def _on_news(self, news: MembershipEvent) -> None:
         if isinstance(news, Assigned):
             self.commits.reassign(news)
         elif isinstance(news, MemberFenced):

@@ -21,7 +21,7 @@ from aegis_cluster.wire.records import RecordColumns
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import Redelivery
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.ids import TopicPartition
 
 UNDECODED: Final = frozenset(["\0"])
@@ -99,7 +99,7 @@ class Block:
         self,
         partition: TopicPartition,
         columns: RecordColumns,
-        typed: Typed | None = None,
+        typed: TypedDecoder | None = None,
         given_back: ReceivedMessage | None = None,
     ) -> None:
         self.partition = partition
@@ -242,7 +242,9 @@ def _as_batch(
         return _decoded_batch(partition, columns.part(0, _good(partition, columns)))
 
 
-def _typed_batch(partition: TopicPartition, columns: RecordColumns, typed: Typed) -> MessageBatch:
+def _typed_batch(
+    partition: TopicPartition, columns: RecordColumns, typed: TypedDecoder
+) -> MessageBatch:
     keys: list[str | bytes | None] = []
     values = []
     try:

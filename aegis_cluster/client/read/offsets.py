@@ -15,11 +15,11 @@ from msgspec import UNSET
 
 from aegis_cluster.basics.concurrency.backoff import RetryDelays, requested_delay_s
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
-from aegis_cluster.client.admin.status_snapshot import Bounds
-from aegis_cluster.client.connection.failures import better, is_transient
+from aegis_cluster.client.admin.status_snapshot import OffsetBounds
+from aegis_cluster.client.connection.failures import is_transient, more_informative
 from aegis_cluster.client.connection.leaders import why_no_leader
 from aegis_cluster.client.connection.metadata import no_topic
-from aegis_cluster.client.connection.retries import RETRY
+from aegis_cluster.client.connection.retries import RETRY_BACKOFF
 from aegis_cluster.errors import (
     AegisError,
     NotLeader,
@@ -59,7 +59,7 @@ async def list_offsets(
     return by_topic[topic]
 
 
-async def settled_offsets(
+async def await_stable_offsets(
     cluster: ClusterClient, topic: str, deadline: float, *, time_ms: int | None = None
 ) -> dict[int, FoundOffsets]:
     """Return the offsets for a read that ends at the last stable offsets. Acknowledged messages may
@@ -67,7 +67,7 @@ async def settled_offsets(
     one of them may be the caller's own."""
     first = offsets = await list_offsets(cluster, topic, deadline, time_ms=time_ms)
     until = cluster.now() + min(SETTLE_S, (deadline - cluster.now()) / 4)
-    pauses = RetryDelays(RETRY, until)
+    pauses = RetryDelays(RETRY_BACKOFF, until)
     while cluster.now() < until and any(
         offsets[n].last_stable_offset < first[n].high_watermark for n in first.keys() & offsets
     ):
@@ -98,7 +98,7 @@ async def _of_known_topics(
     offsets: dict[TopicPartition, FoundOffsets] = {}
     failures: dict[TopicPartition, AegisError] = {}
     is_cluster_there = False
-    pauses = RetryDelays(RETRY, deadline)
+    pauses = RetryDelays(RETRY_BACKOFF, deadline)
     while True:
         asks = _by_leader(cluster.metadata, missing).items()
         # `map_concurrently` calls the function for all items concurrently.
@@ -168,7 +168,9 @@ async def lag_of(
 ) -> dict[TopicPartition, int]:
     """The lag at each position, without deleted partitions. Raises `RequestTimeout`."""
     ends = await offsets_of(cluster, sorted(positions), deadline)
-    return {p: Bounds(at.log_start, at.high_watermark).lag(positions[p]) for p, at in ends.items()}
+    return {
+        p: OffsetBounds(at.log_start, at.high_watermark).lag(positions[p]) for p, at in ends.items()
+    }
 
 
 async def _ask(
@@ -185,8 +187,8 @@ async def _ask(
     """
 
     def failed(partition: TopicPartition, error: AegisError) -> None:
-        # `better` picks the more informative error.
-        failures[partition] = better(failures.get(partition), error)
+        # `more_informative` picks the more informative error.
+        failures[partition] = more_informative(failures.get(partition), error)
 
     metadata = cluster.metadata
     left = list(logs.items())

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 
-class Handled:
+class HandledOffsets:
     """The progress in one partition. `position` is the offset that can be committed."""
 
     def __init__(self, position: int) -> None:

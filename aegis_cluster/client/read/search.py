@@ -32,9 +32,9 @@ from aegis_cluster.client.read.comparisons import values_at
 from aegis_cluster.client.read.conditions import Conditions as Conditions
 from aegis_cluster.client.read.conditions import as_json
 from aegis_cluster.client.read.fetcher import Fetcher
-from aegis_cluster.client.read.offsets import settled_offsets
+from aegis_cluster.client.read.offsets import await_stable_offsets
 from aegis_cluster.client.read.scan import scan
-from aegis_cluster.client.user_functions import as_nothing, call
+from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.wire import exact_json
 
@@ -70,8 +70,8 @@ class FoundMessage(ReceivedMessage):
     __slots__ = ("stored",)
 
     def __init__(self, stored: ReceivedMessage, shown: ReceivedMessage) -> None:
-        # `_made_of` returns the arguments that construct an equal message.
-        super().__init__(*shown._made_of())
+        # `_init_arguments` returns the arguments that construct an equal message.
+        super().__init__(*shown._init_arguments())
         self.stored = stored
 
 
@@ -193,9 +193,9 @@ class Searcher:
         search = self._search
         time_ms = search.start.time_ms
         # Update the cached metadata of the topic.
-        await self._cluster.look_again(search.topic, self._deadline())
-        # `settled_offsets` waits briefly for open transactions to end.
-        offsets = await settled_offsets(
+        await self._cluster.refresh_partitions(search.topic, self._deadline())
+        # `await_stable_offsets` waits briefly for open transactions to end.
+        offsets = await await_stable_offsets(
             self._cluster, search.topic, self._deadline(), time_ms=time_ms
         )
         if search.partition is not None:
@@ -253,7 +253,7 @@ class Searcher:
                 self._read += len(offsets)
                 if self._on_progress is not None:
                     # The callback may be async, and its result is ignored.
-                    await call(as_nothing, self._on_progress, self._read, total)
+                    await call(discard_result, self._on_progress, self._read, total)
 
     async def _after_batch(self) -> None:
         """A server lets its other requests run here."""

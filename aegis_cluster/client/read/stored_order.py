@@ -30,7 +30,7 @@ class HeldRecords(Protocol[Item_co]):
     def take_until(self, stamp: int, /) -> Iterable[Item_co]: ...
 
 
-class Merge(Generic[Input, Item]):
+class TimestampMerge(Generic[Input, Item]):
     """Merges inputs by stamp.
 
     stamps: for each input, the lowest stamp that it may still deliver.

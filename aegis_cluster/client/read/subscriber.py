@@ -19,7 +19,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.delivery import AsyncItemIterator
-from aegis_cluster.client.fixed_arguments import fixes
+from aegis_cluster.client.fixed_arguments import copies_arguments
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.consumer import OnPartitions, Steps, TopicConsumer
 from aegis_cluster.client.read.message_batch import (
@@ -33,12 +33,12 @@ from aegis_cluster.wire.copies import copy_value
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.message import ReceivedMessage, StartAt
-    from aegis_cluster.client.outputs import Outputs
+    from aegis_cluster.client.outputs import OutputTopics
     from aegis_cluster.client.read.bad_records import SendDeadLetter
     from aegis_cluster.client.read.checkpoint import Checkpoint
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.read.subscribe_config import SubscribeConfig
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import TopicPartition
 
@@ -70,7 +70,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         *,
         max_poll_records: int,
         event_filter: EventFilter | None = None,
-        typed: Typed | None = None,
+        typed: TypedDecoder | None = None,
         send_dead_letter: SendDeadLetter | None = None,
     ) -> None:
         self.consumer = TopicConsumer(
@@ -101,7 +101,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         await self.consumer.leave(error)
 
     @property
-    def _outputs(self) -> Outputs | None:
+    def _outputs(self) -> OutputTopics | None:
         """For the `with` block of the blocking form."""
         # Records the topics that the handlers publish to, for the monitoring.
         return self.consumer.outputs
@@ -266,8 +266,8 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         """
         await self.consumer.seek(partition, offset, timeout)
 
-    # `fixes` copies the argument at the call, before the coroutine runs.
-    @fixes(checkpoint=copy_value)
+    # `copies_arguments` copies the argument at the call, before the coroutine runs.
+    @copies_arguments(checkpoint=copy_value)
     async def seek_checkpoint(
         self, checkpoint: Checkpoint | str | Mapping[int, int] | None, *, timeout: Timeout = None
     ) -> None:

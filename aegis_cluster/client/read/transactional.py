@@ -39,7 +39,7 @@ class TransactionalPositions:
 
     def __init__(self, buffer: ReadBuffer, config: SubscribeConfig) -> None:
         self.is_on = config.delivery_mode is DeliveryMode.EXACTLY_ONCE
-        self.must_go_back = False
+        self.must_rewind = False
         """Whether to continue at the committed positions, because a transaction was not
         committed."""
         self.limits: dict[int, int] = {}
@@ -58,7 +58,7 @@ class TransactionalPositions:
     def is_unused(self) -> bool:
         """Whether no transaction has named the subscriber yet."""
         # `delivery` tracks the last read, unless the reader keeps track of its work itself.
-        return self._committer is None and self._buffer.delivery.is_watched
+        return self._committer is None and self._buffer.delivery.tracks_processing
 
     def is_overdue(self, now: float) -> bool:
         """Whether delivered messages have waited long for the first transaction."""
@@ -74,7 +74,7 @@ class TransactionalPositions:
         if self.is_on and self._buffer.delivery.is_interrupted:
             self._buffer.delivery.clear()
             if self._buffer.membership and self._buffer.membership.positions.has_in_hand:
-                self.must_go_back = True
+                self.must_rewind = True
                 self._has_partial_results = True
 
     def transaction_begins(self) -> None:
@@ -88,7 +88,7 @@ class TransactionalPositions:
             raise Misuse(
                 "In a transaction, subscribe with delivery_mode=DeliveryMode.EXACTLY_ONCE."
             )
-        self.must_go_back |= owner in self._given_up
+        self.must_rewind |= owner in self._given_up
         self._given_up.clear()
         self._committer = owner
 
@@ -106,7 +106,7 @@ class TransactionalPositions:
                 "The work on the last messages was interrupted, so they are delivered again, and"
                 " this transaction cannot be committed. Catch the interruption outside its block."
             )
-        if self.must_go_back:
+        if self.must_rewind:
             raise Misuse(
                 "The last transaction was not committed, so its messages are delivered again. Read"
                 " them first. If another task reads them, use producer.transaction(subscriber)."
@@ -159,7 +159,7 @@ class TransactionalPositions:
             ):
                 self._given_up.add(owner)
             return
-        self.must_go_back = True
+        self.must_rewind = True
 
     async def go_back(self, membership: Membership, deadline: float) -> None:
         """Continue at the committed positions, once no open transaction can change them."""
@@ -170,7 +170,7 @@ class TransactionalPositions:
             if reader.reads(partition):  # else it is being revoked, or not read yet
                 reader.seek(partition, offset)
                 self._buffer.drop(partition)
-        self.must_go_back = False
+        self.must_rewind = False
         self._given_up.clear()
 
 

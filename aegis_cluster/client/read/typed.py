@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster.basics.text.suggestions import is_series
-from aegis_cluster.client.fixed_messages import fixed_message, in_step
+from aegis_cluster.client.fixed_messages import frozen_message, list_in_lockstep
 from aegis_cluster.client.message import Message, ReceivedMessage, from_record
 from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
 
@@ -41,7 +41,7 @@ class Schemas(Protocol):
         """Decode a value by its schema. Raises `CorruptRecord`."""
 
 
-class Typed:
+class TypedDecoder:
     """A reader's type. Messages that its filter leaves out by key or header need not fit it, so
     that a topic may have several types."""
 
@@ -77,15 +77,15 @@ class Typed:
         if is_series(given.get("messages")):
             messages = map(self._checked, given["messages"])
             if is_series(given.get("keys")) and not isinstance(given["keys"], Collection):
-                # `in_step` reads both iterables alternately into two lists.
-                given["messages"], given["keys"] = in_step(messages, given["keys"])
+                # `list_in_lockstep` reads both iterables alternately into two lists.
+                given["messages"], given["keys"] = list_in_lockstep(messages, given["keys"])
             else:
                 given["messages"] = list(messages)
 
     def _checked(self, message: Any) -> Any:
         self._check(message)
         # Encode it now, so that later changes of the object have no effect.
-        return fixed_message(message)
+        return frozen_message(message)
 
     def _check(self, message: Any) -> None:
         try:

@@ -112,9 +112,9 @@ class SubscriptionCalls:
         return link.hello if link is not None and link.is_ready else None
 
     @property
-    def absent(self) -> str:
+    def unreachable_hint(self) -> str:
         """A sentence that names the unreachable nodes, for errors."""
-        return self.cluster.absent()
+        return self.cluster.unreachable_hint()
 
     def send_one_way(self, request: SubscriptionRequest[Any]) -> None:
         """Send a request that needs no reply, before this returns, if there is a connection."""

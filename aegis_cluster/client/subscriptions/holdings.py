@@ -85,7 +85,7 @@ _NOWHERE: Final = _DeliveredBatch((), 0.0), -1
 """The batch and index of a message that is not in hand."""
 
 
-class Holdings:
+class LockedMessages:
     """The messages of one consumer.
 
     at_most: their largest number.

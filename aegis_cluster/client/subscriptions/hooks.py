@@ -17,7 +17,14 @@ from contextlib import (
 from typing import Any, Final, TypeAlias, TypeVar
 
 from aegis_cluster.client.subscriptions.handlers import check_handler
-from aegis_cluster.client.user_functions import as_is, as_outcome, begin, call, call_plain, is_async
+from aegis_cluster.client.user_functions import (
+    begin,
+    call,
+    call_sync,
+    is_async,
+    keep_finished_result,
+    keep_result,
+)
 from aegis_cluster.errors import Misuse
 
 Hook: TypeAlias = "Callable[[Any], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]"
@@ -60,10 +67,10 @@ def call_in_hooks(handler: Callable[[Any], object], message: object) -> object:
     """Call a plain handler within all hooks."""
     with ExitStack() as stack:
         for hook in tuple(HOOKS):
-            # `call_plain` and `begin` call a function and detect a missing `await`. `as_outcome`
+            # `call_sync` and `begin` call a function and detect a missing `await`. `keep_finished_result`
             # refuses a result whose work never ran, such as a generator.
-            stack.enter_context(_plain_manager(hook, call_plain(as_is, hook, message)))
-        return as_outcome(begin(handler, message), handler)
+            stack.enter_context(_plain_manager(hook, call_sync(keep_result, hook, message)))
+        return keep_finished_result(begin(handler, message), handler)
     return None  # a hook has suppressed the exception
 
 
@@ -71,12 +78,12 @@ async def await_in_hooks(handler: Callable[[Any], Awaitable[object]], message: o
     """Await an async handler within all hooks."""
     async with AsyncExitStack() as stack:
         for hook in tuple(HOOKS):
-            manager = call_plain(as_is, hook, message)
+            manager = call_sync(keep_result, hook, message)
             if isinstance(manager, AbstractAsyncContextManager):
                 await stack.enter_async_context(manager)
             else:
                 stack.enter_context(_plain_manager(hook, manager))
-        return await call(as_outcome, handler, message)
+        return await call(keep_finished_result, handler, message)
     return None  # a hook has suppressed the exception
 
 

@@ -21,7 +21,7 @@ class IsolatedWorker(Protocol):
     async def drain(self) -> None: ...
 
 
-class Isolation:
+class JobIsolation:
     """The running workers of one engine."""
 
     def __init__(self) -> None:

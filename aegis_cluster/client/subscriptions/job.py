@@ -60,7 +60,7 @@ class Job:
         return not hasattr(self, "task")
 
 
-JOB: Final[ContextVar[Job | None]] = ContextVar("job", default=None)
+CURRENT_JOB: Final[ContextVar[Job | None]] = ContextVar("job", default=None)
 
 
 def restart_time_limit(calls: int = 0) -> None:
@@ -68,5 +68,5 @@ def restart_time_limit(calls: int = 0) -> None:
 
     calls: so many calls to the cluster get their timeouts on top of it.
     """
-    if (job := JOB.get()) is not None:
+    if (job := CURRENT_JOB.get()) is not None:
         job.restart_limit(job, calls)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.subscriptions.failures import in_one_line
 from aegis_cluster.client.subscriptions.job_terms import (
-    JobTerms,
+    JobOptions,
     Limits,
     retry_delay_s,
 )
@@ -62,7 +62,7 @@ class JobOutcomes:
     def __init__(
         self,
         engine: Session,
-        terms: Callable[[Job], JobTerms],
+        terms: Callable[[Job], JobOptions],
         forget: Callable[[Iterable[MessageLock]], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:

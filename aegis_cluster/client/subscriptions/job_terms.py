@@ -40,7 +40,7 @@ class Limits(Protocol):
     def dead_letter(self) -> str: ...
 
 
-class JobTerms(NamedTuple):
+class JobOptions(NamedTuple):
     """The options of a worker and its queue that a task may replace, as `Limits`."""
 
     time_limit_s: float
@@ -48,17 +48,19 @@ class JobTerms(NamedTuple):
     max_deliveries: int
     dead_letter: str
 
-    def replaced(self, max_deliveries: int, limit_ms: int | None, delay_ms: int | None) -> JobTerms:
+    def replaced(
+        self, max_deliveries: int, limit_ms: int | None, delay_ms: int | None
+    ) -> JobOptions:
         """Return them with the options of a task, of which 0 or None leaves one as it is."""
         retries = self.retries
         if delay_ms is not None:
             retries = Backoff(delay_ms / 1000, max(delay_ms / 1000, retries.longest_s))
         limit_s = self.time_limit_s if limit_ms is None else limit_ms / 1000
-        return JobTerms(limit_s, retries, max_deliveries or self.max_deliveries, self.dead_letter)
+        return JobOptions(limit_s, retries, max_deliveries or self.max_deliveries, self.dead_letter)
 
 
 def task_options(job: Job) -> tuple[int, int | None, int | None]:
-    """Return the arguments of `JobTerms.replaced` for a job."""
+    """Return the arguments of `JobOptions.replaced` for a job."""
     if job.message.task is None:
         return 0, None, None
     header: TaskHeader = job.message.task.header

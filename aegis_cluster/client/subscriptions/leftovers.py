@@ -13,7 +13,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.client.subscriptions.job import JOB
+from aegis_cluster.client.subscriptions.job import CURRENT_JOB
 from aegis_cluster.host import python_internals, system
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Activity(NamedTuple):
     context: Context | None = None
 
     def is_of(self, job: Job) -> bool:
-        return self.context is not None and self.context.get(JOB) is job
+        return self.context is not None and self.context.get(CURRENT_JOB) is job
 
     def may_be_of(self, job: Job) -> bool:
         if self.context is not None:
@@ -88,7 +88,7 @@ def kill_awaited_programs(frames: Iterable[tuple[FrameType, int]]) -> None:
         kill_with_descendants([pid])
 
 
-class Leftovers:
+class OrphanedWork:
     """Waits for what the jobs of one worker leave behind.
 
     programs: returns those that count whatever their age, since a job may have handed work to an

@@ -4,7 +4,7 @@ Records that the program must not get are settled here: expired and cancelled ta
 cannot be decoded, and records that retention or compaction has removed.
 
 A run is a range of offsets that were delivered together, and a suspect one may have crashed its
-last consumer. `Holdings` keeps the loaded messages, and `Notices` reports problems to the program.
+last consumer. `LockedMessages` keeps the loaded messages, and `ConsumerWarnings` reports problems to the program.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.subscriptions.holdings import (
-    Holdings,
+    LockedMessages,
     MessageLock,
     ReceivedBatch,
 )
@@ -25,7 +25,7 @@ from aegis_cluster.client.subscriptions.record_reader import RecordReader, numbe
 from aegis_cluster.client.subscriptions.replay import meant_for
 from aegis_cluster.client.subscriptions.settling import (
     EXPIRE,
-    FINAL,
+    FATAL_ERRORS,
     RELEASE,
     REPLACED,
     SETTLE_TIMEOUT_S,
@@ -38,9 +38,9 @@ from aegis_cluster.wire.partitioner import key_hash
 from aegis_cluster.wire.task_header import key_digest
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
-    from aegis_cluster.client.subscriptions.notices import Notices
+    from aegis_cluster.client.subscriptions.notices import ConsumerWarnings
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Opened
     from aegis_cluster.wire.records import Record
@@ -79,11 +79,11 @@ class MessageLoader:
         opened: Opened,
         key: ConsumerKey,
         reader: RecordReader,
-        held: Holdings,
-        notices: Notices,
+        held: LockedMessages,
+        notices: ConsumerWarnings,
         *,
         make: Callable[[int, MessageLock, Record], Any],
-        typed: Typed | None,
+        typed: TypedDecoder | None,
         time_at: Callable[[int], int],
         find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None,
         settle_soon: Callable[[SettleDecision, Sequence[MessageLock]], None],
@@ -130,7 +130,7 @@ class MessageLoader:
             if self._find_cancelled is not None and not has_tasks:
                 cancelled = await self._find_cancelled(run.log, records)
         # Errors that end the consumer, such as a deleted topic.
-        except FINAL:
+        except FATAL_ERRORS:
             raise
         except AegisError as error:
             self._notices.failed(error)
@@ -248,7 +248,7 @@ class MessageLoader:
             lock = letter.lock
             try:
                 records = await self.reader.read(lock.log, lock.offset, lock.offset + 1, deadline)
-            except FINAL:
+            except FATAL_ERRORS:
                 raise
             except AegisError as error:
                 self._notices.failed(error)

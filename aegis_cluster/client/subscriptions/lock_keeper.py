@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
 
-TIMES_IN_A_LOCK: Final = 4
+RENEWALS_PER_TIMEOUT: Final = 4
 LOOK_S: Final = 1.0
 """The longest time until a change of `ack_timeout` is noticed."""
 EVERY_S_MAX: Final = 7.5
@@ -73,7 +73,9 @@ async def keep_locks(
     extended_at = loop.time()
     extended_in_epoch = ""
     while True:
-        every_s = min(consumer.opened.rules.ack_timeout_ms / 1000 / TIMES_IN_A_LOCK, EVERY_S_MAX)
+        every_s = min(
+            consumer.opened.rules.ack_timeout_ms / 1000 / RENEWALS_PER_TIMEOUT, EVERY_S_MAX
+        )
         await asyncio.sleep(min(LOOK_S, extended_at + every_s - loop.time()))
         now = loop.time()
         # The epoch changes with the coordinator, which then needs the locks at once.

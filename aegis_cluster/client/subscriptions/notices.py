@@ -76,7 +76,7 @@ def limit_in_words(name: str) -> tuple[str, str]:
     return LIMITS.get(name, (f"Its limit {name!r} is reached.", ""))
 
 
-class Notices:
+class ConsumerWarnings:
     """The notices of one consumer.
 
     wake: called when there is an error for the program.

@@ -20,11 +20,11 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
 from aegis_cluster.basics.options import check_names, parse_options, refusal, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
-from aegis_cluster.client.connection.acl_advice import advising
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.coordinators import deletion
-from aegis_cluster.client.delivery import AsyncItemIterator, Delivery
-from aegis_cluster.client.fixed_arguments import fixed_items, fixes
-from aegis_cluster.client.fixed_messages import fixed_payload
+from aegis_cluster.client.delivery import AsyncItemIterator, DeliveryTracker
+from aegis_cluster.client.fixed_arguments import copies_arguments, shallow_copy
+from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.health import Health, health_of
 from aegis_cluster.client.message import Offset, ReceivedMessage, from_record, offset_in
 from aegis_cluster.client.read.consumer_group import resolved
@@ -94,8 +94,8 @@ from aegis_cluster.wire.messages.tasks import NoteProgress
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.message import StartAt
-    from aegis_cluster.client.outputs import Outputs
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.outputs import OutputTopics
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.task_runs import TaskRun
@@ -136,7 +136,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
     def __init__(
         self, record: ReceivedMessage, lease: MessageLock, subscription: PersistentSubscription
     ) -> None:
-        super().__init__(*record._made_of())
+        super().__init__(*record._init_arguments())
         self.lock = lease  # the argument has its name from release 0.1.0
         """The lock that this consumer holds. It is for this package."""
         self.subscription = subscription
@@ -173,7 +173,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         most = (self.task and self.task.header.max_deliveries) or most
         return bool(most) and (self.tries or self.delivery_count) % most == 0
 
-    @fixes(result=fixed_payload)
+    @copies_arguments(result=frozen_payload)
     async def ack(self, *, result: object = None, timeout: Timeout = None) -> None:
         """Mark the message as handled, so that it is never delivered again.
 
@@ -214,7 +214,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         """Extend the lock, so that it ends one `ack_timeout` from now."""
         await self.subscription.extend(self, timeout=timeout)
 
-    @fixes(value=fixed_payload)
+    @copies_arguments(value=frozen_payload)
     async def progress(self, value: object, *, timeout: Timeout = None) -> None:
         """Store how far a task has come, as any payload of up to 256 KiB. For another message, this
         does nothing. Raises `LockLost`, `UnsupportedPayload`, `MessageTooLarge`."""
@@ -259,7 +259,7 @@ class PersistentSubscription(Generic[ModelT]):
         topic: str,
         name: str,
         config: PersistentConfig | None,
-        typed: Typed | None = None,
+        typed: TypedDecoder | None = None,
         named: Iterable[str] = (),
     ) -> None:
         kind = text(GROUP_NAME_CHARS_MAX)
@@ -289,8 +289,8 @@ class PersistentSubscription(Generic[ModelT]):
         """Why the last `run` has ended."""
         self.failure = FirstError(f"Worker {name} of {topic}", log, engine.failures)
         self._subject = Subject("queue", topic, name)
-        self._outputs: Outputs | None = None
-        self.delivery: Delivery[LeasedMessage] = Delivery()
+        self._outputs: OutputTopics | None = None
+        self.delivery: DeliveryTracker[LeasedMessage] = DeliveryTracker()
         """The messages of the last read. It is for this package."""
 
     def __repr__(self) -> str:
@@ -415,7 +415,7 @@ class PersistentSubscription(Generic[ModelT]):
 
     async def _begin(self, deadline: float) -> SubscriptionSession:
         dead = [(self._config or self.default_config).dead_letter]
-        async with advising(
+        async with with_acl_hint(
             self._session.cluster,
             "consumer",
             topic=[self.topic],
@@ -602,14 +602,14 @@ class PersistentSubscription(Generic[ModelT]):
 
     # ---- settling
 
-    @fixes(messages=fixed_items)
+    @copies_arguments(messages=shallow_copy)
     async def ack(self, messages: Several, *, timeout: Timeout = None) -> None:
         """Mark messages as handled, so that they are never delivered again. Many messages together
         cost little more than one. Raises `LockLost` if the lock of any message has ended; the
         others are acknowledged."""
         await self._settle(ACK, messages, timeout)
 
-    @fixes(messages=fixed_items)
+    @copies_arguments(messages=shallow_copy)
     async def nack(
         self,
         messages: Several,
@@ -631,7 +631,7 @@ class PersistentSubscription(Generic[ModelT]):
             timeout,
         )
 
-    @fixes(messages=fixed_items)
+    @copies_arguments(messages=shallow_copy)
     async def postpone(self, messages: Several, delay: Seconds, *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.postpone`."""
         decision = SettleDecision("release", delay_ms_of(delay), POSTPONED)
@@ -650,13 +650,13 @@ class PersistentSubscription(Generic[ModelT]):
             )
         await self._settle(decision, messages, timeout)
 
-    @fixes(messages=fixed_items)
+    @copies_arguments(messages=shallow_copy)
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.park`. Raises `Throttled` when too many are parked."""
         self._report(reason)
         await self._settle(SettleDecision("park", reason=texts_of(reason)[0]), messages, timeout)
 
-    @fixes(messages=fixed_items)
+    @copies_arguments(messages=shallow_copy)
     async def extend(self, messages: Several, *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.extend`."""
         await self._settle(EXTEND, messages, timeout)
@@ -740,7 +740,7 @@ class PersistentSubscription(Generic[ModelT]):
         deadline = self._session.deadline(timeout)
         return [message async for message in each_parked(self.calls, count, lambda: deadline)]
 
-    @fixes(messages=fixed_items)
+    @copies_arguments(messages=shallow_copy)
     async def replay_parked(
         self, messages: Sequence[ParkedMessage] | None = None, *, timeout: Timeout = None
     ) -> int:
@@ -753,7 +753,7 @@ class PersistentSubscription(Generic[ModelT]):
         rows = None if messages is None else [(message.log, message.offset) for message in messages]
         return await self.calls.replay(rows, self._session.deadline(timeout))
 
-    @fixes(messages=fixed_items)
+    @copies_arguments(messages=shallow_copy)
     async def dismiss_parked(
         self, messages: Sequence[ParkedMessage] | None = None, *, timeout: Timeout = None
     ) -> int:
@@ -889,7 +889,7 @@ class PersistentSubscription(Generic[ModelT]):
         cluster = self._session.cluster
         deadline = self._session.deadline(timeout)
         # Update the cached metadata of the topic.
-        await cluster.look_again(self.topic, deadline)
+        await cluster.refresh_partitions(self.topic, deadline)
         ends = await offsets_at(cluster, self.topic, deadline, time_ms=to.time_ms)
         info = await cluster.topic(self.topic, deadline)  # the offsets may be of a new topic
         positions = {

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
 
 
-async def provide_queue(queue: PersistentSubscription, timeout: float | None = None) -> None:
+async def ensure_queue(queue: PersistentSubscription, timeout: float | None = None) -> None:
     """Create the queue of a new topic, so that it keeps the tasks before the first worker."""
     if versions.may_write(versions.QUEUE_CONTROLS, queue.calls.cluster.metadata.release):
         with suppress(Forbidden):  # a sender need not be allowed to read; a worker creates it

@@ -45,7 +45,7 @@ async def purge(
     """See `PersistentSubscription.purge`."""
     cluster = calls.cluster
     # Update the cached metadata of the topic.
-    await cluster.look_again(calls.topic, deadline_of())
+    await cluster.refresh_partitions(calls.topic, deadline_of())
     await calls.open("look", deadline_of())
     topic_calls = TaskClient(cluster, await cluster.topic(calls.topic, deadline_of()))
     count = 0

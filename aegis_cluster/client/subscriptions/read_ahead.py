@@ -21,7 +21,7 @@ from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.calls import pack_digests, pack_keys
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS
-from aegis_cluster.client.subscriptions.task_runs import Binding, headers_in
+from aegis_cluster.client.subscriptions.task_runs import TaskTableBinder, headers_in
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import SUBSCRIPTION_REPORT_OFFSETS_MAX, TASKS_AT_ONCE_MAX
@@ -30,7 +30,7 @@ from aegis_cluster.wire.messages.subscriptions import ReportMessages
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
-    from aegis_cluster.client.subscriptions.notices import Notices
+    from aegis_cluster.client.subscriptions.notices import ConsumerWarnings
     from aegis_cluster.client.subscriptions.record_reader import RecordReader
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -60,7 +60,7 @@ class AheadReader:
         calls: SubscriptionCalls,
         reader: RecordReader,
         key: ConsumerKey,
-        notices: Notices,
+        notices: ConsumerWarnings,
         *,
         keyed: bool,
     ) -> None:
@@ -75,7 +75,7 @@ class AheadReader:
         self._needs_digests = False
         self._has_tasks = False
         """Whether the queue keeps the states of the topic's tasks."""
-        self._binding = Binding(calls)  # makes this queue the one that keeps task states
+        self._binding = TaskTableBinder(calls)  # makes this queue the one that keeps task states
         self._notices = notices
         self._loop = asyncio.get_running_loop()
         self._fetcher: Fetcher
@@ -220,7 +220,7 @@ class AheadReader:
         if self._is_loss_check_due:
             return
         self._loss_check_at = now + LOOK_BACK_S
-        self._calls.cluster.renew_aside(now)  # `nack` needs the present retention
+        self._calls.cluster.refresh_in_background(now)  # `nack` needs the present retention
         starts = {read.partition: at for read, at in self._fetcher.take_log_starts().items()}
         if moved := {
             number: at for number, at in starts.items() if at != self._starts.get(number, 0)

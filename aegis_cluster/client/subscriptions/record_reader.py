@@ -176,7 +176,7 @@ class RecordReader:
         if partition is None:  # the logs of a later topic have higher numbers
             # A topic's `identity` is the id of its first log.
             if log < info.identity:
-                raise cluster.topic_gone(topic)
+                raise cluster.topic_gone_error(topic)
             raise RequestTimeout(f"A new partition of {topic} is not known here yet.")
 
         async def ask(
@@ -184,7 +184,7 @@ class RecordReader:
         ) -> tuple[list[CachedBatch], int]:
             item = FetchItem(log, RecordOffset(offset), self.fetch_bytes)
             if now != log:
-                raise cluster.topic_gone(topic)
+                raise cluster.topic_gone_error(topic)
             try:
                 _, frames = await fetch_once(cluster, leader, item, until)
             except OffsetOutOfRange as error:

@@ -24,7 +24,7 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.settling_transaction import transact
-from aegis_cluster.client.user_functions import as_condition, call
+from aegis_cluster.client.user_functions import call, result_as_bool
 from aegis_cluster.errors import Forbidden, RequestTimeout
 from aegis_cluster.ids import LogId, TopicPartition
 from aegis_cluster.limits import MIB, SUBSCRIPTION_DEAD_LETTERS_MAX
@@ -304,7 +304,7 @@ class DeadLetters:
                 chosen = [
                     stored
                     for stored in await self._fresh(page)
-                    if where is None or await call(as_condition, where, stored.letter)
+                    if where is None or await call(result_as_bool, where, stored.letter)
                 ]
                 if chosen:
                     yield page._replace(letters=chosen)
@@ -368,8 +368,8 @@ class DeadLetters:
                 fetched = await fetcher.next_existing(self._deadline_of())
                 if fetched is None:
                     why = f"The dead letters in {info.name} could not be read in time."
-                    # `absent` is a sentence that names the unreachable nodes.
-                    raise RequestTimeout(why + self._cluster.absent())
+                    # `unreachable_hint` is a sentence that names the unreachable nodes.
+                    raise RequestTimeout(why + self._cluster.unreachable_hint())
                 for batch in fetched[1]:
                     for record in (
                         stored for stored in batch.records() if first <= stored.offset < end

@@ -30,20 +30,26 @@ from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions.handlers import ThreadCall, Threads
 from aegis_cluster.client.subscriptions.hooks import HOOKS, await_in_hooks, call_in_hooks
-from aegis_cluster.client.subscriptions.isolation import Isolation
-from aegis_cluster.client.subscriptions.job import JOB, Job
+from aegis_cluster.client.subscriptions.isolation import JobIsolation
+from aegis_cluster.client.subscriptions.job import CURRENT_JOB, Job
 from aegis_cluster.client.subscriptions.job_outcomes import JobOutcomes
 from aegis_cluster.client.subscriptions.job_terms import (
-    JobTerms,
+    JobOptions,
     RunConfig,
     task_options,
 )
-from aegis_cluster.client.subscriptions.leftovers import Leftovers
+from aegis_cluster.client.subscriptions.leftovers import OrphanedWork
 from aegis_cluster.client.subscriptions.lock_keeper import Wakeup, keep_locks
 from aegis_cluster.client.subscriptions.postponing import Postpone
 from aegis_cluster.client.subscriptions.settling import EXPIRE, EXTEND
 from aegis_cluster.client.subscriptions.time_limits import TimeLimits, interrupt, interrupt_thread
-from aegis_cluster.client.user_functions import as_is, as_outcome, begin, call, is_async
+from aegis_cluster.client.user_functions import (
+    begin,
+    call,
+    is_async,
+    keep_finished_result,
+    keep_result,
+)
 from aegis_cluster.errors import AegisError, LockLost, Unavailable
 from aegis_cluster.wire.copies import copy_value
 
@@ -137,9 +143,9 @@ class Runner:
         self.retries = Backoff(first_s, max(first_s, longest_s))
         self._watcher = WATCHER.get()
         self._loop = asyncio.get_running_loop()
-        self._leftovers = Leftovers(None if self._watcher is None else self._watcher.programs)
-        engine.isolation = engine.isolation or Isolation()
-        self._isolation: Isolation = engine.isolation
+        self._leftovers = OrphanedWork(None if self._watcher is None else self._watcher.programs)
+        engine.isolation = engine.isolation or JobIsolation()
+        self._isolation: JobIsolation = engine.isolation
         self._consumer: SubscriptionSession
         self._held: dict[MessageLock, Job] = {}
         """The jobs that are not settled yet, without stuck ones."""
@@ -372,14 +378,14 @@ class Runner:
                 limit_s = (
                     limit_s if task.header.terms.time_limit_ms is None else self._terms(job)[0]
                 )
-            JOB.set(job)
+            CURRENT_JOB.set(job)
             self._time_limits.start(job, limit_s)
             if self._threads is not None:
                 error = await self._in_thread(job, self._threads)
             elif HOOKS:
-                job.result = await call(as_is, await_in_hooks, self._handler, job.message)
+                job.result = await call(keep_result, await_in_hooks, self._handler, job.message)
             else:
-                job.result = await call(as_outcome, self._handler, job.message)
+                job.result = await call(keep_finished_result, self._handler, job.message)
         except KeyboardInterrupt:
             raise
         except BaseException as raised:
@@ -431,12 +437,12 @@ class Runner:
         """Call the handler in its thread. The event loop encodes the result some time later."""
         handler = self._handler
         result = begin(call_in_hooks, handler, message) if HOOKS else begin(handler, message)
-        as_outcome(result, handler)
+        keep_finished_result(result, handler)
         return copy_value(result) if keeps_result else result
 
-    def _terms(self, job: Job) -> JobTerms:
+    def _terms(self, job: Job) -> JobOptions:
         rules = self.opened.rules
-        usual = JobTerms(self.time_limit_s, self.retries, rules.max_deliveries, rules.dead_letter)
+        usual = JobOptions(self.time_limit_s, self.retries, rules.max_deliveries, rules.dead_letter)
         return usual.replaced(*task_options(job))
 
     def _leave_out(self, job: Job) -> None:

@@ -1,14 +1,14 @@
 """One consumer of a persistent subscription: it polls, and delivers messages to its program.
 
 Several tasks run at the same time. One polls the coordinator for messages (`Poller`), and reads
-them (`MessageLoader`). One renews locks (`Holdings` decides which). One sends acknowledgements
-(`Settling`). One reads some partitions ahead for all consumers, if the coordinator assigns them to
+them (`MessageLoader`). One renews locks (`LockedMessages` decides which). One sends acknowledgements
+(`SettlementSender`). One reads some partitions ahead for all consumers, if the coordinator assigns them to
 it (`AheadReader`). All share one event loop.
 
 The rules it protects: a message that the program never received does not count as a delivery. Each
 poll has the number of messages that the program waits for. When the program gets other messages,
 the coordinator is informed before. And only the end of the subscription or of its topic ends a
-consumer: after any other failure its tasks go on, and `Notices` informs the program.
+consumer: after any other failure its tasks go on, and `ConsumerWarnings` informs the program.
 
 A run is a range of offsets that were delivered together. Messages are *in hand* once the program
 has them, and `moment_s` is the interval at which their locks are renewed.
@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.in_flight import stop_counting
-from aegis_cluster.client.connection.retries import RESTART
+from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.client.subscriptions.holdings import (
     MOMENT_S,
-    Holdings,
+    LockedMessages,
     MessageLock,
 )
 from aegis_cluster.client.subscriptions.letter_release import release_letters
@@ -38,7 +38,7 @@ from aegis_cluster.client.subscriptions.loader import (
     PendingLetter,
     locks_of,
 )
-from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
+from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, ConsumerWarnings
 from aegis_cluster.client.subscriptions.polls import (
     SILENCE_S,
     Poller,
@@ -47,15 +47,15 @@ from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.settling import (
     EXTEND,
-    FINAL,
+    FATAL_ERRORS,
     RELEASE,
     SETTLE_TIMEOUT_S,
     SKIP,
     STOPPING,
     SettleDecision,
-    Settling,
+    SettlementSender,
     marks,
-    settle_as_nobody,
+    settle_without_consumer,
 )
 from aegis_cluster.errors import AegisError, LockLost, OutcomeUnknown
 from aegis_cluster.host import task_process
@@ -67,7 +67,7 @@ from aegis_cluster.wire.messages.subscriptions import (
 from aegis_cluster.wire.protocol import NUMBER_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.read.typed import Typed
+    from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
     from aegis_cluster.client.subscriptions.settling import PendingSettlement
     from aegis_cluster.ids import LogId
@@ -109,7 +109,7 @@ class SubscriptionSession:
         write_dead_letters: Callable[
             [SubscriptionSession, list[PendingLetter]], Coroutine[Any, Any, None]
         ],
-        typed: Typed | None = None,
+        typed: TypedDecoder | None = None,
         time_at: Callable[[int], int] = lambda real_ms: real_ms,
         find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None = None,
     ) -> None:
@@ -119,11 +119,13 @@ class SubscriptionSession:
         reader = RecordReader(calls.cluster, calls.topic)
         self._write_dead_letters = write_dead_letters
         self._loop = asyncio.get_running_loop()
-        self._held = Holdings(max_in_flight, opened.rules.ack_timeout_ms / 1000)
-        self.settling = Settling(calls, self.key, on_settled=self._settled, coming=self._coming)
+        self._held = LockedMessages(max_in_flight, opened.rules.ack_timeout_ms / 1000)
+        self.settling = SettlementSender(
+            calls, self.key, on_settled=self._settled, coming=self._coming
+        )
         self._news = asyncio.Event()
         """Set when there are messages or an error for the program."""
-        self.notices = Notices(*calls.key, skip_lost=skip_lost, wake=self._news.set)
+        self.notices = ConsumerWarnings(*calls.key, skip_lost=skip_lost, wake=self._news.set)
         self._ahead_reader = AheadReader(
             calls, reader, self.key, self.notices, keyed=opened.rules.keyed
         )
@@ -290,7 +292,7 @@ class SubscriptionSession:
         """Leave messages locked for one more `ack_timeout`, also after `close`."""
         self._held.lost(locks)
         with contextlib.suppress(AegisError):
-            await settle_as_nobody(self.calls, self.opened.token, EXTEND, locks, LEAVE_S)
+            await settle_without_consumer(self.calls, self.opened.token, EXTEND, locks, LEAVE_S)
 
     def put_back(self, messages: Iterable[tuple[MessageLock, Any]]) -> None:
         """Take back messages that the program did not get, and deliver them first next time."""
@@ -345,7 +347,7 @@ class SubscriptionSession:
         self.calls.cluster.queue_consumers -= 1
         self._news.set()
         try:
-            if not isinstance(self._failure, FINAL):
+            if not isinstance(self._failure, FATAL_ERRORS):
                 await self._leave_queue(
                     self._poller.answered_at + FAILOVER_S if awaits_failover else 0
                 )
@@ -560,11 +562,11 @@ class SubscriptionSession:
         while True:
             try:
                 await work()
-            except FINAL:
+            except FATAL_ERRORS:
                 raise
             except AegisError as error:
                 self.notices.failed(error)
-                await asyncio.sleep(RESTART.pause_s(0, error))
+                await asyncio.sleep(RESTART_BACKOFF.pause_s(0, error))
 
     def _broke_down(self, error: BaseException) -> None:
         """Report the error of a failed task. Otherwise the program would wait for ever."""

@@ -100,7 +100,7 @@ REPLACED: Final = SettleDecision("ack", reason=GONE)
 EXPIRE: Final = SettleDecision("ack", reason=TOO_LATE)
 STOPPING: Final = SettleDecision("extend", reason=HEARD)
 
-FINAL: Final = (SubscriptionNotFound, TopicNotFound, Forbidden)
+FATAL_ERRORS: Final = (SubscriptionNotFound, TopicNotFound, Forbidden)
 """The errors that end a consumer."""
 
 
@@ -120,7 +120,7 @@ class PendingSettlement:
     results: Sequence[Result] = ()
 
 
-class Settling:
+class SettlementSender:
     """Collects and sends the decisions of one consumer. `run` has to run in a task of the same
     event loop.
 
@@ -249,7 +249,7 @@ class Settling:
                 self._on_settled(wanted, set())
                 if not wanted.future.done():
                     wanted.future.set_exception(error)
-            if isinstance(error, FINAL):
+            if isinstance(error, FATAL_ERRORS):
                 raise
             return
         refused = _messages_in(reply.refused)
@@ -306,12 +306,12 @@ class Settling:
         """End the messages whose deadline has passed as unknown."""
         for wanted in self.pending:
             if wanted.deadline <= now:
-                why = f"The subscription's coordinator did not answer in time.{self._calls.absent}"
+                why = f"The subscription's coordinator did not answer in time.{self._calls.unreachable_hint}"
                 wanted.future.set_exception(OutcomeUnknown(why))
         self._alarm.fire_by(min((wanted.deadline for wanted in self.pending), default=math.inf))
 
 
-async def settle_as_nobody(
+async def settle_without_consumer(
     calls: SubscriptionCalls,
     token: str,
     decision: SettleDecision,

@@ -109,7 +109,7 @@ async def succeed_if_renamed(calls: SubscriptionCalls, deadline: float) -> None:
         await tasks.bind(calls.name, deadline, creates=False, handler=calls.handler, is_new=True)
 
 
-class Binding:
+class TaskTableBinder:
     """Asks for the task table of a topic, for a queue that does not have it."""
 
     def __init__(self, calls: SubscriptionCalls) -> None:

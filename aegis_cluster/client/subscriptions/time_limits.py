@@ -9,13 +9,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.tasks import DeadlineTimer
-from aegis_cluster.client.subscriptions.job import JOB, Job
+from aegis_cluster.client.subscriptions.job import CURRENT_JOB, Job
 from aegis_cluster.client.subscriptions.leftovers import frames_of, kill_awaited_programs
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.job_terms import (
-        JobTerms,
+        JobOptions,
     )
 
 
@@ -35,7 +35,7 @@ class TimeLimits:
         running: Collection[Job],
         grace_s: float,
         *,
-        terms: Callable[[Job], JobTerms],
+        terms: Callable[[Job], JobOptions],
         on_stuck: Callable[[Job], None],
         on_restart: Callable[[Job, float], None] | None,
     ) -> None:
@@ -80,7 +80,7 @@ class TimeLimits:
             self._on_restart(job, limit_s)
 
     def _enforce_limits(self, now: float) -> None:
-        JOB.set(None)  # the alarm has a copy of the context of the job that set it
+        CURRENT_JOB.set(None)  # the alarm has a copy of the context of the job that set it
         for job in [job for job in self._running if job.due <= now]:
             if job.is_late:
                 self._on_stuck(job)

@@ -17,7 +17,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.backoff import RetryDelays
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection import coordinators
-from aegis_cluster.client.connection.retries import RETRY
+from aegis_cluster.client.connection.retries import RETRY_BACKOFF
 from aegis_cluster.client.tasks.batcher import Batcher
 from aegis_cluster.client.tasks.watcher import TaskWatcher
 from aegis_cluster.errors import (
@@ -148,7 +148,7 @@ class TaskClient:
     async def until_sent(self, deadline: float) -> None:
         """Wait until all tasks that were enqueued before are delayed messages, or in the topic.
         Those with a name pass through their coordinator's outbox. Raises `RequestTimeout`."""
-        pauses = RetryDelays(RETRY, deadline)
+        pauses = RetryDelays(RETRY_BACKOFF, deadline)
         unsent = set((await self.ask(AskTasks, (), deadline=deadline)).unsent)
         while unsent:
             await pauses.wait()
@@ -202,7 +202,7 @@ async def task_calls(session: Session, topic: str, deadline: float) -> TaskClien
     calls: TaskClient | None = session.task_calls.get(topic)
     if calls is None or calls.log != info.identity:
         if calls is not None:
-            calls.watcher.end(cluster.topic_gone(topic))
+            calls.watcher.end(cluster.topic_gone_error(topic))
         calls = session.task_calls[topic] = TaskClient(cluster, info)
     return calls
 

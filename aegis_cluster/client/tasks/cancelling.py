@@ -18,7 +18,7 @@ from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.tasks import delayed
 from aegis_cluster.client.tasks.calls import task_client_for_reading
-from aegis_cluster.client.tasks.status import place_of
+from aegis_cluster.client.tasks.status import forwarding_key
 from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.errors import Misuse, OutcomeUnknown
 from aegis_cluster.ids import DELAYED_TOPIC
@@ -53,7 +53,7 @@ async def cancel(calls: TaskClient, key: str, what: str, deadline: float) -> str
     while True:
         ended = await calls.ask(EndTask, key, State.CANCELLED.value, deadline=deadline)
         if ended.view.state == State.PLACED:
-            key = place_of(ended.view)
+            key = forwarding_key(ended.view)
         elif ended.view.state != State.CANCELLED:
             return None
         elif (
@@ -77,7 +77,7 @@ async def cancel_by_key(
     if encoded is None:
         raise Misuse("key is None; give the key of the tasks to cancel, or purge their queue.")
     # Update the cached metadata of the topic.
-    await session.cluster.look_again(topic, deadline_of())
+    await session.cluster.refresh_partitions(topic, deadline_of())
     await session.cluster.topic(topic, deadline_of())
     if (calls := await task_client_for_reading(session, topic, deadline_of())) is None:
         return 0

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import parse_options, refusal, text
-from aegis_cluster.client.fixed_messages import in_step
+from aegis_cluster.client.fixed_messages import list_in_lockstep
 from aegis_cluster.client.message import now_ms, to_ms, to_row
-from aegis_cluster.client.outputs import note_output
+from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.publish.columns import check_message, row_bytes
-from aegis_cluster.client.publish.delayed import UNDATED, When
+from aegis_cluster.client.publish.delayed import TIMESTAMP_AT_DELIVERY, DeliveryTime
 from aegis_cluster.client.publish.many import all_or_partly
 from aegis_cluster.client.tasks.calls import task_calls, task_client_for_writing
 from aegis_cluster.client.tasks.ids import id_at, id_named, is_position
@@ -70,7 +70,7 @@ class Naming(NamedTuple):
     name of a duplicate refers to the earlier task.
     """
 
-    when: When
+    when: DeliveryTime
     name: str | None = None
     unique: str | None = None
     is_sole: bool = False
@@ -92,7 +92,7 @@ class Naming(NamedTuple):
                 raise refusal(option, value, NAME.allowed) from error
         if name is not None and is_position(name):
             raise refusal("id", name, "text that does not look like the position of a task")
-        return cls(When.of(delay, at) if is_delayed else When(0), name, unique)
+        return cls(DeliveryTime.of(delay, at) if is_delayed else DeliveryTime(0), name, unique)
 
 
 def paired(messages: Iterable[Any], keys: Iterable[Key] | None) -> list[tuple[Any, Key]]:
@@ -100,8 +100,8 @@ def paired(messages: Iterable[Any], keys: Iterable[Key] | None) -> list[tuple[An
     messages = arguments.iterable(messages, "messages", "give a list; enqueue() takes one")
     if keys is None:
         return [(message, None) for message in messages]
-    # `in_step` reads both iterables alternately into two lists.
-    messages, keys = in_step(messages, arguments.iterable(keys, "keys", "give a list"))
+    # `list_in_lockstep` reads both iterables alternately into two lists.
+    messages, keys = list_in_lockstep(messages, arguments.iterable(keys, "keys", "give a list"))
     if len(keys) != len(messages):
         raise Misuse(f"There are {len(messages)} messages and {len(keys)} keys; give one for each.")
     return list(zip(messages, keys, strict=True))
@@ -129,7 +129,7 @@ async def enqueue(
         else USUAL
     )
     if naming is not None:
-        row = to_row(tasks[0][0], UNDATED, tasks[0][1], headers)
+        row = to_row(tasks[0][0], TIMESTAMP_AT_DELIVERY, tasks[0][1], headers)
         return [await send_named(session, topic, row, header, naming, deadline)]
     added = (TASK_HEADER, header.encode())
     rows = [_with(to_row(message, time_ms, key, headers), added) for message, key in tasks]
@@ -184,10 +184,10 @@ async def send_named(
 ) -> Task:
     """Store a task at its coordinator.
 
-    row: the encoded record, whose timestamp is `UNDATED` unless the program has set one.
+    row: the encoded record, whose timestamp is `TIMESTAMP_AT_DELIVERY` unless the program has set one.
     """
     # Record for the monitoring that the running consumer publishes to this topic.
-    note_output(topic)
+    record_output_topic(topic)
     name = naming.name or uuid.uuid4().hex[:24]
     header = header._replace(terms=replace(header.terms, name=name))
     row = _with(row, (TASK_HEADER, header.encode()))
@@ -215,7 +215,7 @@ def named_task(
     when = naming.when
     info = session.cluster.metadata.topic(topic)
     timestamp_ms, key, value, headers = row
-    dated_ms = None if timestamp_ms == UNDATED else timestamp_ms
+    dated_ms = None if timestamp_ms == TIMESTAMP_AT_DELIVERY else timestamp_ms
     check_row(0, dated_ms or 0, headers)
     check_message(info, row_bytes(row), has_key=key is not None)
     times = when.delay_ms, when.at_ms, dated_ms

@@ -9,7 +9,7 @@ The list has three sections:
 The rule it protects: a task's place in this order does not depend on its state, or on other tasks.
 So a page goes on behind a task that has left the list meanwhile.
 
-`sight` looks a task up. A task with a name first waits as a delayed message, and has up to three
+`look_up_task` looks a task up. A task with a name first waits as a delayed message, and has up to three
 records of its way: the submission when it is enqueued, the departure when the delay ends or is
 cancelled, and the placement with its position in the topic.
 """
@@ -31,7 +31,7 @@ from aegis_cluster.client.tasks.status import (
     DELAYED,
     TaskState,
     TaskStatus,
-    sight,
+    look_up_task,
     status_of,
     with_expiry,
 )
@@ -83,7 +83,7 @@ async def list_tasks(
     if state is not None and state not in STATES:
         raise refusal("state", state, one_of(*STATES).allowed)
     # Update the cached metadata of the topic.
-    await session.cluster.look_again(topic, deadline)
+    await session.cluster.refresh_partitions(topic, deadline)
     await session.cluster.topic(topic, deadline)
     calls = await task_client_for_reading(session, topic, deadline)
     # `DELAYED_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
@@ -137,7 +137,7 @@ class Listing:
         task = parse_id(candidate.id)
         if task is None:
             return TaskStatus(candidate.id, "unknown")
-        lookup = await sight(self._calls, task, self._deadline, candidate.record)
+        lookup = await look_up_task(self._calls, task, self._deadline, candidate.record)
         lookup = await with_expiry(self._session, self._calls, lookup, self._deadline)
         return status_of(candidate.id, lookup, self._now_ms())
 

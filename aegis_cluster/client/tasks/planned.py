@@ -15,7 +15,7 @@ from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.options import parse_options
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.message import now_ms, to_row
-from aegis_cluster.client.publish.delayed import UNDATED, When
+from aegis_cluster.client.publish.delayed import TIMESTAMP_AT_DELIVERY, DeliveryTime
 from aegis_cluster.client.tasks.enqueueing import Naming, send_named
 from aegis_cluster.client.tasks.ids import id_named
 from aegis_cluster.client.tasks.options import TaskConfig
@@ -98,8 +98,10 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         header = config.header(0)
         # A task header's `terms` are its name, expiry, time limit and retry delay.
         is_duration = header.terms.expires_ms != config.header(1).terms.expires_ms
-        # `UNDATED` stands for a timestamp that is set when the task reaches its topic.
-        timestamp_ms, encoded_key, value, encoded = to_row(message, UNDATED, key, headers)
+        # `TIMESTAMP_AT_DELIVERY` stands for a timestamp that is set when the task reaches its topic.
+        timestamp_ms, encoded_key, value, encoded = to_row(
+            message, TIMESTAMP_AT_DELIVERY, key, headers
+        )
         check_topic_name(arguments.name(topic))
         if len(value or b"") > TASK_VALUE_BYTES_MAX:
             raise MessageTooLarge(
@@ -113,7 +115,7 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
             headers=[*encoded, (TASK_HEADER, header.encode())],
             key=encoded_key,
             value=value,
-            timestamp_ms=None if timestamp_ms == UNDATED else timestamp_ms,
+            timestamp_ms=None if timestamp_ms == TIMESTAMP_AT_DELIVERY else timestamp_ms,
             unique=unique,
             delay_ms=naming.when.delay_ms,
             at_ms=naming.when.at_ms,
@@ -155,8 +157,8 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
             terms = msgspec.structs.replace(terms, expires_ms=expires_ms)
         header = header._replace(terms=terms)
         headers = [*self.headers[:-1], (TASK_HEADER, header.encode())]
-        timestamp_ms = UNDATED if self.timestamp_ms is None else self.timestamp_ms
-        when = When(max(0, self.delay_ms - max(0, now_ms() - self.planned_ms)), self.at_ms)
+        timestamp_ms = TIMESTAMP_AT_DELIVERY if self.timestamp_ms is None else self.timestamp_ms
+        when = DeliveryTime(max(0, self.delay_ms - max(0, now_ms() - self.planned_ms)), self.at_ms)
         # With `keeps_alias`, the ID of a duplicate refers to the earlier task.
         naming = Naming(when, self.name, self.unique, keeps_alias=True)
         return (timestamp_ms, self.key, self.value, headers), header, naming

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
-from aegis_cluster.client.outputs import note_output
+from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.publish import delayed
 from aegis_cluster.client.session import caller
 from aegis_cluster.client.tasks.calls import task_client_for_writing
@@ -52,7 +52,7 @@ class StagedTasks:
         """Add a task to the transaction's batches. Raises the errors of `engine.enqueue`."""
         session = self._session
         # Record for the monitoring that the running consumer publishes to this topic.
-        note_output(task.topic)
+        record_output_topic(task.topic)
         await require_planned_tasks(session.cluster, deadline)
         row, header, naming = task.prepare(session)
         await delayed.checked_topic(accumulator, session.cluster, task.topic, row, deadline)

@@ -133,12 +133,12 @@ class TaskLookup(NamedTuple):
         return None if self.submission is None else due_ms_of(self.submission)
 
 
-def place_of(view: TaskView) -> str:
+def forwarding_key(view: TaskView) -> str:
     """Return the key under which a task with the state `PLACED` goes on."""
     return TaskRecords.decode(view.rows).target
 
 
-async def sight(
+async def look_up_task(
     calls: TaskClient, task: TaskId, deadline: float, record: Record | None = None
 ) -> TaskLookup:
     """Find out all about a task.
@@ -151,8 +151,8 @@ async def sight(
     is_forgotten = view.state == State.UNKNOWN and task.stamp is None
     if is_forgotten and (overdue := await find_overdue(calls, task.key, deadline)):
         view = await calls.view(overdue, deadline)
-    if view.state == State.PLACED and position_in(place_of(view)) is None:  # an alias
-        view = await calls.view(place_of(view), deadline)
+    if view.state == State.PLACED and position_in(forwarding_key(view)) is None:  # an alias
+        view = await calls.view(forwarding_key(view), deadline)
     submission = TaskRecords.decode(view.rows).submission
     if submission is not None and record is None:
         stored: Schedule = SCHEDULE.decode(submission.schedule or b"")
@@ -160,7 +160,7 @@ async def sight(
     else:
         named = None
     if view.state == State.PLACED:
-        view = await calls.view(place_of(view), deadline)
+        view = await calls.view(forwarding_key(view), deadline)
     position = position_in(view.key)
     if position is None or record is not None or (named and view.state != State.WAITING):
         return TaskLookup(view, record or named, submission)
@@ -208,7 +208,7 @@ async def with_expiry(
             ended = (
                 await calls.ask(EndTask, view.key, State.EXPIRED.value, deadline=deadline)
             ).view
-            key = place_of(ended) if ended.state == State.PLACED else view.key
+            key = forwarding_key(ended) if ended.state == State.PLACED else view.key
             if key != view.key:
                 await calls.ask(EndTask, key, State.EXPIRED.value, deadline=deadline)
             return sighting._replace(view=await calls.view(key, deadline))

@@ -1,6 +1,6 @@
 """The handle of a task.
 
-`sight` looks a task up, and a `TaskView` is its state at the coordinator. The state `PLACED`
+`look_up_task` looks a task up, and a `TaskView` is its state at the coordinator. The state `PLACED`
 redirects from a task's name to another key, usually its position in the topic.
 """
 
@@ -20,8 +20,8 @@ from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.client.tasks.status import (
     TaskLookup,
     TaskStatus,
-    place_of,
-    sight,
+    forwarding_key,
+    look_up_task,
     status_of,
     why_expired,
     with_expiry,
@@ -169,7 +169,7 @@ class Task:
             if task is None or calls is None:
                 break
             with suppress(TopicNotFound):
-                lookup = await sight(calls, task, deadline)
+                lookup = await look_up_task(calls, task, deadline)
                 return calls, await with_expiry(self._session, calls, lookup, deadline)
         return None, unknown
 
@@ -218,7 +218,7 @@ class Task:
                 continue
             if view.state != State.PLACED:
                 return view
-            key = place_of(view)
+            key = forwarding_key(view)
 
     def _error_of(self, view: TaskView) -> AegisError:
         if view.state == State.FAILED:

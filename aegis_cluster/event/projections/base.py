@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from aegis_cluster.client.user_functions import as_is, as_value, call_plain
+from aegis_cluster.client.user_functions import call_sync, copy_result, keep_result
 from aegis_cluster.errors import (
     Misuse,
 )
@@ -104,14 +104,14 @@ class StateProjection(Projection):
         db.execute(f"DROP TABLE IF EXISTS {self.table}")
 
     def apply(self, event: Event, db: Any) -> None:
-        # `call_plain` calls a synchronous function. `as_value` copies its result, and `as_is` does
+        # `call_sync` calls a synchronous function. `copy_result` copies its result, and `keep_result` does
         # not.
-        key = call_plain(as_is, self.key, event)
+        key = call_sync(keep_result, self.key, event)
         if key is None:
             return
         row = db.execute(self._sql(GET_STATE, db), (key,)).fetchone()
-        begin = call_plain(as_value if row is None else as_is, self.begin)
-        state = call_plain(as_is, self.fold, begin if row is None else unpacked(row[0]), event)
+        begin = call_sync(copy_result if row is None else keep_result, self.begin)
+        state = call_sync(keep_result, self.fold, begin if row is None else unpacked(row[0]), event)
         if state is None and begin is not None:
             raise Misuse(
                 f"{type(self).__name__}.fold returned None for {event!r}; return the new state. (If"

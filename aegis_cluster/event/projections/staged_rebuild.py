@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.connection.retries import RESTART
+from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.errors import (
     SourceUnavailable,
 )
@@ -83,7 +83,7 @@ class StagedRebuild:
             with suppress(SourceUnavailable):  # the lock ends with its connection
                 await self._calls.once(partial(self._target.hold, name, False))
         if self._target.is_rebuilding:
-            await asyncio.sleep(RESTART.pause_s(0))
+            await asyncio.sleep(RESTART_BACKOFF.pause_s(0))
 
     def _try_switch(self) -> str:
         """Return why the switch has to wait, if it has to."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from aegis_cluster.client.connection.retries import RESTART
+from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.databases.catalog import Lost
 from aegis_cluster.databases.errors import (
     ErrorCategory,
@@ -97,4 +97,4 @@ class TargetCalls:
             else:
                 self.outage = ""
                 return result
-            await asyncio.sleep(RESTART.pause_s(0))
+            await asyncio.sleep(RESTART_BACKOFF.pause_s(0))

@@ -14,7 +14,7 @@ from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.read.checkpoint import Checkpoint
-from aegis_cluster.client.user_functions import as_nothing, call_plain
+from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.databases.errors import (
     ErrorCategory,
     classify,
@@ -152,11 +152,11 @@ class ProjectionWriter:
 
     def _apply_one(self, event: Event, db: Any) -> None:
         """`apply` gets a copy, because a transaction that fails is repeated with its events."""
-        # `call_plain` calls a synchronous function, and `as_nothing` discards its result.
-        call_plain(as_nothing, self.projection.apply, copy_event(event), db)
+        # `call_sync` calls a synchronous function, and `discard_result` discards its result.
+        call_sync(discard_result, self.projection.apply, copy_event(event), db)
 
     def drop(self, db: Any) -> None:
-        call_plain(as_nothing, self.projection.drop, db)
+        call_sync(discard_result, self.projection.drop, db)
 
     def _apply_alone(self, event: Event, db: Any) -> None:
         """Apply an event so that its failure undoes no other, if the target has savepoints."""
@@ -285,7 +285,7 @@ class ProjectionWriter:
             if self._builtin is None:
                 if stored is not None:
                     self.drop(db)
-                call_plain(as_nothing, projection.create, db)
+                call_sync(discard_result, projection.create, db)
             else:
                 self._builtin.begin(projection, db, None if stored is None else stored[0])
                 self._builtin.write_note("decoding", name, revision, str(self.decoding))

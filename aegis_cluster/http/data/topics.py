@@ -83,7 +83,7 @@ async def _messages(
             known = await cluster.topic(name, call.engine.deadline(None))
             # A topic's identity changes when it is deleted and created again.
             if known.identity != info.identity:
-                raise cluster.topic_gone(name)
+                raise cluster.topic_gone_error(name)
             if len(points) < len(wanted := chosen or range(len(known.partitions))):
                 following.check_width(len(wanted))
                 new = await following.checked(call, known, Checkpoint(), {*wanted} - points.keys())

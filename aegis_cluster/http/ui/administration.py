@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import asdict
 
 from aegis_cluster.basics.topic_roles import PROCESSOR
-from aegis_cluster.client.admin.status_snapshot import Bounds
+from aegis_cluster.client.admin.status_snapshot import OffsetBounds
 from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.consumer_group import resolved
@@ -93,7 +93,7 @@ async def preview_reset(watch: Watch, call: HttpCall) -> shapes.ResetPreview:
         if number in (None, partition.partition):
             offset = group.positions.get(partition)
             target = resolved(to, partition, ends)
-            bounds = Bounds(ends.log_start, ends.high_watermark)
+            bounds = OffsetBounds(ends.log_start, ends.high_watermark)
             lags = None if offset is None else bounds.lag(offset), bounds.lag(target)
             moves.append(shapes.OffsetMove(*partition, log, offset, target, *lags))
     if not moves:

@@ -342,7 +342,7 @@ async def tail(watch: Watch, call: HttpCall) -> following.Items:
     async def bounds() -> Ranges:
         ends = await list_offsets(cluster, info.name, call.engine.deadline(None))
         if cluster.metadata.topic(info.name).identity != info.identity:
-            raise cluster.topic_gone(info.name)
+            raise cluster.topic_gone_error(info.name)
         chosen = (number for number in ends if asked.partition in (None, number))
         return {n: range(ends[n].log_start, ends[n].last_stable_offset) for n in chosen}
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.tasks import background_tasks, map_concurrently
 from aegis_cluster.client.message import from_ms, now_ms, to_ms
-from aegis_cluster.client.subscriptions.providing import provide_queue
+from aegis_cluster.client.subscriptions.providing import ensure_queue
 from aegis_cluster.errors import (
     Forbidden,
     MessageTooLarge,
@@ -85,7 +85,7 @@ class TopicQueue:
     async def create(self, timeout: float | None = None) -> None:
         size = MESSAGE_BYTES_MAX
         if await provide_topic(self._engine, self.topic, timeout, max_message_size=size):
-            await provide_queue(self.subscription(self._ack_timeout), timeout)
+            await ensure_queue(self.subscription(self._ack_timeout), timeout)
 
     async def delete(self) -> None:
         with suppress(TopicNotFound):
@@ -204,7 +204,7 @@ class TopicQueue:
             on_mismatch="update",
             **options,
         )
-        subscription.delivery.is_watched = False  # Celery keeps its messages across reads
+        subscription.delivery.tracks_processing = False  # Celery keeps its messages across reads
         return subscription
 
     async def size(self) -> int:

@@ -23,7 +23,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import retry_transient
-from aegis_cluster.client.subscriptions.lock_keeper import EVERY_S_MAX, TIMES_IN_A_LOCK
+from aegis_cluster.client.subscriptions.lock_keeper import EVERY_S_MAX, RENEWALS_PER_TIMEOUT
 from aegis_cluster.client.subscriptions.persistent import give_back, session_of
 from aegis_cluster.client.subscriptions.session import FAILOVER_S
 from aegis_cluster.errors import AegisError, LockLost
@@ -239,7 +239,7 @@ class QueueConsumer:
             # `rules` are the queue's settings. Locks are renewed several times within their
             # timeout.
             lock_s = consumer.opened.rules.ack_timeout_ms / 1000
-            await asyncio.sleep(min(lock_s / TIMES_IN_A_LOCK, EVERY_S_MAX))
+            await asyncio.sleep(min(lock_s / RENEWALS_PER_TIMEOUT, EVERY_S_MAX))
             await self._reporting(self.subscription.extend(list(self._held.values())))
 
     def _catch_up_soon(self) -> None:

@@ -38,9 +38,9 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import check_names, duration, refusal
 from aegis_cluster.client.portal import result_of
-from aegis_cluster.client.session import OBSERVERS
+from aegis_cluster.client.session import ACTIVE_SANDBOXES
 from aegis_cluster.client.subscriptions.descriptions import RULE_OF
-from aegis_cluster.client.subscriptions.providing import provide_queue
+from aegis_cluster.client.subscriptions.providing import ensure_queue
 from aegis_cluster.client.tasks.calls import has_tasks
 from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
@@ -99,7 +99,7 @@ class TaskBackend(BaseTaskBackend):
 
     @property
     def bootstrap(self) -> str | None:
-        if OBSERVERS:  # a test's sandbox replaces the cluster, as Django does the database
+        if ACTIVE_SANDBOXES:  # a test's sandbox replaces the cluster, as Django does the database
             return None
         given = self.options.get("bootstrap")
         if isinstance(given, list | tuple):
@@ -368,7 +368,7 @@ class TaskBackend(BaseTaskBackend):
             # `RULE_OF` names the options that the cluster stores with a queue.
             stored = {name: options[name] for name in options.keys() & {*RULE_OF, "on_mismatch"}}
             subscription = engine.persistent_subscription(topic, QUEUE, **stored)
-            portal.run(provide_queue(subscription, timeout))
+            portal.run(ensure_queue(subscription, timeout))
 
     def queue_options(self, queue: str) -> dict[str, Any]:
         """Return all options of a queue's worker, with the topic for its dead letters."""

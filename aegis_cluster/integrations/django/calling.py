@@ -1,6 +1,6 @@
 """Calls the function of a task, in the thread of a job.
 
-A job is a worker's handling of one message; the context variable `JOB` has the current one.
+A job is a worker's handling of one message; the context variable `CURRENT_JOB` has the current one.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from django import db
 from django.tasks import TaskContext, TaskResult
 
 from aegis_cluster.basics.concurrency.tasks import background_tasks
-from aegis_cluster.client.subscriptions.job import JOB, restart_time_limit
-from aegis_cluster.client.user_functions import as_outcome, resolve
+from aegis_cluster.client.subscriptions.job import CURRENT_JOB, restart_time_limit
+from aegis_cluster.client.user_functions import keep_finished_result, resolve
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import MessageTooLarge, UnsupportedPayload
 
@@ -51,9 +51,9 @@ def _call(result: TaskResult) -> object:
     args = [TaskContext(task_result=result), *result.args] if task.takes_context else result.args
     value = task.func(*args, **result.kwargs)
     if not isawaitable(value):
-        # `as_outcome` refuses a lazy result, such as a generator, whose work has not been done.
-        return as_outcome(value, task.func)
-    job = JOB.get()
+        # `keep_finished_result` refuses a lazy result, such as a generator, whose work has not been done.
+        return keep_finished_result(value, task.func)
+    job = CURRENT_JOB.get()
 
     async def interrupt(limit: asyncio.Timeout) -> None:
         """The worker cannot interrupt this thread while it waits for the event loop."""
@@ -63,14 +63,14 @@ def _call(result: TaskResult) -> object:
 
     async def awaited() -> object:
         async with asyncio.timeout(None) as limit, background_tasks(interrupt(limit)):
-            return as_outcome(await resolve(value), task.func)
+            return keep_finished_result(await resolve(value), task.func)
 
     return async_to_sync(awaited)()  # the ORM then uses this thread, and so its connections
 
 
 def is_late() -> bool:
     """Whether the worker has interrupted this job, at its time limit or for a cancellation."""
-    job = JOB.get()
+    job = CURRENT_JOB.get()
     return job is not None and job.is_late
 
 

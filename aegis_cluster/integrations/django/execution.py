@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.background.worker import Worker
 from aegis_cluster.client import tracing
-from aegis_cluster.client.session import OBSERVERS
+from aegis_cluster.client.session import ACTIVE_SANDBOXES
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.failures import class_of, texts_of
 from aegis_cluster.client.subscriptions.handlers import Interrupted
@@ -77,7 +77,9 @@ class Executor:
         has_tasks = backend.can_store_tasks()
         if not has_tasks:
             self._without_ttl = {*topics}
-        outbox = None if OBSERVERS else backend.outbox  # in a sandbox, every commit sends its tasks
+        outbox = (
+            None if ACTIVE_SANDBOXES else backend.outbox
+        )  # in a sandbox, every commit sends its tasks
         return [
             *(
                 Worker(topic, QUEUE, self.run, type=TaskRecord, **backend.queue_options(queue))

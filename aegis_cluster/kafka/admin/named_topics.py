@@ -110,7 +110,9 @@ class NamedTopics:
         self, name: str, partitions: int, replicas: int | None, settings: TopicSettings
     ) -> None:
         fields = settings_to_fields(settings)
-        index = await self._cluster.have_created(name, partitions, replicas, fields, self.deadline)
+        index = await self._cluster.request_creation(
+            name, partitions, replicas, fields, self.deadline
+        )
         self._note(name, index, has_grown=True)
 
     async def alter(
@@ -122,7 +124,7 @@ class NamedTopics:
         self._note(name, done.index, has_grown=partitions is not None)
 
     async def delete(self, name: str) -> None:
-        self._note(name, await self._cluster.have_deleted(name, self.deadline), has_grown=False)
+        self._note(name, await self._cluster.request_deletion(name, self.deadline), has_grown=False)
 
     def _note(self, name: str, index: int, *, has_grown: bool) -> None:
         self._index = max(self._index, index)
@@ -136,9 +138,11 @@ class NamedTopics:
         if not self._changed:
             return
         cluster = self._cluster
-        await cluster.know(self._changed, max(self.deadline, cluster.now() + ANSWER_S), self._index)
+        await cluster.await_metadata(
+            self._changed, max(self.deadline, cluster.now() + ANSWER_S), self._index
+        )
         until = self.deadline - ANSWER_S
-        await cluster.await_everybody(
+        await cluster.await_propagation(
             cluster.metadata.index, max(until, cluster.now() + ANSWER_S / 4)
         )
         if self._grown:

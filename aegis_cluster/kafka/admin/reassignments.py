@@ -90,7 +90,7 @@ async def alter(
                 else:
                     access.record(Kind.CLUSTER, detail=f"{assigned}")
             # Waits until the nodes have applied the metadata log up to this change.
-            await cluster.await_everybody(done.index, deadline)
+            await cluster.await_propagation(done.index, deadline)
     except AegisError as error:
         response.error_code, response.error_message = refusal_of(error)
         return response

@@ -62,7 +62,7 @@ from aegis_cluster.monitoring.explain.transactions import explain_transaction
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.status_snapshot import Bounds
+    from aegis_cluster.client.admin.status_snapshot import OffsetBounds
     from aegis_cluster.client.read.consumer_group import GroupDescription
     from aegis_cluster.engine import StreamingEngine
 
@@ -206,8 +206,8 @@ async def _groups_of(
     return readers
 
 
-def _bounds(partitions: Partitions) -> dict[str, list[Bounds | None]]:
-    bounds: dict[str, list[Bounds | None]] = {}
+def _bounds(partitions: Partitions) -> dict[str, list[OffsetBounds | None]]:
+    bounds: dict[str, list[OffsetBounds | None]] = {}
     for partition, observed in partitions.items():
         bounds.setdefault(partition.topic, []).append(observed.bounds)
     return bounds

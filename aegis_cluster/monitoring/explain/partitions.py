@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from aegis_cluster.basics.topic_roles import is_internal_topic
-from aegis_cluster.client.admin.status_snapshot import Bounds
+from aegis_cluster.client.admin.status_snapshot import OffsetBounds
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX, STREAMS_PER_PARTITION_MAX
 from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted, listed
 
@@ -64,10 +64,10 @@ class ObservedPartition:
     records_end: int | None = None
 
     @property
-    def bounds(self) -> Bounds | None:
+    def bounds(self) -> OffsetBounds | None:
         start = self.log_start
         end = self.high_watermark
-        return None if start is None or end is None else Bounds(start, end, self.records_end)
+        return None if start is None or end is None else OffsetBounds(start, end, self.records_end)
 
     @property
     def majority(self) -> int:

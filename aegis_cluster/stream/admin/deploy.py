@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from aegis_cluster import versions
-from aegis_cluster.client.connection.acl_advice import advising, report
+from aegis_cluster.client.connection.acl_advice import report, with_acl_hint
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.continuity import Continuity
@@ -113,7 +113,7 @@ async def deployed(
     ]
     await report(engine.cluster, needs)  # an audit may end before the first failure or result
     # A permission error in this block gets advice on the ACL preset for processors.
-    async with advising(
+    async with with_acl_hint(
         engine.cluster, "processor", name, topic=sources, output=sinks, dead_letter=dead
     ):
         layout = await _deployed(engine, topology, settings)

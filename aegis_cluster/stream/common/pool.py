@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.text.user_traceback import copy_code_location
-from aegis_cluster.client.user_functions import as_value, begin, call
+from aegis_cluster.client.user_functions import begin, call, copy_result
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import children, python_internals, system
 
@@ -139,11 +139,11 @@ def _each(function: Callable[[Any], Any], values: Sequence[Any]) -> list[Outcome
 
 
 def _result_of(function: Callable[[Any], Any], value: Any) -> Any:
-    # `begin` calls the function without awaiting it, and `as_value` copies a result.
+    # `begin` calls the function without awaiting it, and `copy_result` copies a result.
     result = begin(function, value)
     if isawaitable(result):
-        return asyncio.run(call(as_value, lambda: result))
-    return as_value(result, function)
+        return asyncio.run(call(copy_result, lambda: result))
+    return copy_result(result, function)
 
 
 def _sendable(error: Exception) -> Exception:

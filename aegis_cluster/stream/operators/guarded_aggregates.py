@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from aegis_cluster.client.user_functions import as_is, as_value, call_plain
+from aegis_cluster.client.user_functions import call_sync, copy_result, keep_result
 from aegis_cluster.stream.aggregates import Aggregator, Avg, Count, Max, Min, Sum, Together
 from aegis_cluster.wire.copies import copy_changes, copy_value
 
@@ -29,16 +29,16 @@ class _Guarded(Aggregator):
         self._aggregate = aggregate
 
     def initial(self) -> Any:
-        # `call_plain` calls a synchronous function. `as_value` copies its result, and `as_is` does
+        # `call_sync` calls a synchronous function. `copy_result` copies its result, and `keep_result` does
         # not.
-        return call_plain(as_value, self._aggregate.initial)
+        return call_sync(copy_result, self._aggregate.initial)
 
     def add(self, state: Any, value: Any) -> Any:
         value = copy_value(value)  # the state may keep it, and other aggregates get it too
-        return copy_changes(call_plain(as_is, self._aggregate.add, state, value), state)
+        return copy_changes(call_sync(keep_result, self._aggregate.add, state, value), state)
 
     def remove(self, state: Any, value: Any) -> Any:
-        return copy_changes(call_plain(as_is, self._aggregate.remove, state, value), state)
+        return copy_changes(call_sync(keep_result, self._aggregate.remove, state, value), state)
 
     def result(self, state: Any) -> Any:
-        return call_plain(as_value, self._aggregate.result, state)
+        return call_sync(copy_result, self._aggregate.result, state)

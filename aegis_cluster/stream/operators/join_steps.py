@@ -13,7 +13,7 @@ from __future__ import annotations
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.client.user_functions import as_value, call
+from aegis_cluster.client.user_functions import call, copy_result
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.operators.guarded_aggregates import guarded
@@ -298,7 +298,7 @@ class _PairingStep(GatheringStep):
         self._out.add(batch.keys[index], result, time, mark, origin, *self.metadata(batch, index))
 
     async def _paired(self, left: Any, right: Any) -> Any:
-        return await call(as_value, self.node.spec.function, left, right)
+        return await call(copy_result, self.node.spec.function, left, right)
 
 
 class TableLookupStep(_PairingStep):

@@ -14,15 +14,15 @@ from itertools import compress, groupby
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.client.user_functions import (
-    Use,
-    as_condition,
-    as_is,
-    as_nothing,
-    as_value,
-    as_values,
+    ResultHandler,
     call,
     call_each,
     collect,
+    copy_result,
+    copy_results,
+    discard_result,
+    keep_result,
+    result_as_bool,
 )
 from aegis_cluster.databases.errors import described
 from aegis_cluster.errors import AegisError, Misuse, SourceError
@@ -132,11 +132,16 @@ class Caller:
     """Calls a user's function, plain or async, for each record, and handles its errors."""
 
     def __init__(
-        self, step: Step, function: Callable[..., Any], use: Use, *, with_key: bool = False
+        self,
+        step: Step,
+        function: Callable[..., Any],
+        use: ResultHandler,
+        *,
+        with_key: bool = False,
     ) -> None:
         self._step = step
         self._function = function
-        # A `Use` checks and converts the function's result: to a copied value, to a condition, and
+        # A `ResultHandler` checks and converts the function's result: to a copied value, to a condition, and
         # so on.
         self._use = use
         self._with_key = with_key
@@ -166,14 +171,14 @@ class Caller:
         return batch.chosen(good), list(compress(results, good))
 
 
-def _use_in(spec: Any) -> Use:
+def _use_in(spec: Any) -> ResultHandler:
     """Return what a step does with the results of its function."""
     if isinstance(spec, FlatMap):
-        return as_values
+        return copy_results
     if spec.apply is Columns.chosen:
-        return as_condition
+        return result_as_bool
     replacing = Columns.with_values, Columns.with_keys, Columns.with_whole_keys
-    return as_value if spec.apply in replacing else as_nothing
+    return copy_result if spec.apply in replacing else discard_result
 
 
 class CallStep(Step):
@@ -211,7 +216,7 @@ class MapBatchesStep(Step):
         """Process records of input `index`. They succeed or fail together."""
         spec = self.node.spec
         try:
-            result = await call(as_is, spec.function, as_columns(batch.values, spec.columns))
+            result = await call(keep_result, spec.function, as_columns(batch.values, spec.columns))
             values = await collect(from_columns(result, spec.columns))
             if len(values) != len(batch):
                 raise Misuse(f"map_batches() got {len(values)} values for {len(batch)} records.")
@@ -228,7 +233,7 @@ class WriteRowsStep(Step):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         self._caller = Caller(
-            self, node.spec.target.row, as_value, with_key=not node.spec.with_record
+            self, node.spec.target.row, copy_result, with_key=not node.spec.with_record
         )
 
     async def process(self, batch: Columns, index: int) -> None:
@@ -271,7 +276,7 @@ class BranchStep(Step):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         self._callers = [
-            Caller(self, condition, as_condition) for condition in node.spec.conditions
+            Caller(self, condition, result_as_bool) for condition in node.spec.conditions
         ]
 
     async def process(self, batch: Columns, index: int) -> None:

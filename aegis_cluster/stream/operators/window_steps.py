@@ -22,7 +22,7 @@ from inspect import isawaitable
 from math import gcd
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.client.user_functions import abandon, as_value, begin, call
+from aegis_cluster.client.user_functions import abandon, begin, call, copy_result
 from aegis_cluster.limits import STREAM_BATCH_TERMS_MAX, STREAM_TERMS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.common.columns import Columns
@@ -154,7 +154,7 @@ class WindowingStep(Step):
     async def _early_result(self, contents: Any) -> Any:
         if isinstance(self._aggregate, Aggregator):
             return contents
-        return await call(as_value, self._aggregate, contents)
+        return await call(copy_result, self._aggregate, contents)
 
     def _queried_result(self, contents: Any) -> Any:
         """A query cannot wait, so it gets the number of values if the function is async."""
@@ -203,7 +203,7 @@ class WindowingStep(Step):
             if isinstance(aggregate, Aggregator):
                 result = aggregate._over(values)
             else:
-                result = await call(as_value, aggregate, Window(values, key, start, end))
+                result = await call(copy_result, aggregate, Window(values, key, start, end))
         except Exception as error:  # noqa: BLE001 - whatever the user's function raises
             self.context.failed(self.node, origin, error, (key, start, end))
             return

@@ -313,7 +313,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
     def next_fill(self, subscriber: Subscriber) -> FillTask | None:
         """End the fills that are committed, and return the one that is furthest behind."""
         # If the subscriber has to go back, the next poll does that first.
-        if not self.layout.deployment.fill.topics or subscriber.consumer.transactional.must_go_back:
+        if not self.layout.deployment.fill.topics or subscriber.consumer.transactional.must_rewind:
             return None
         fills = []
         # `coming` partitions are still being assigned.

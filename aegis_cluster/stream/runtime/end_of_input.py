@@ -63,7 +63,7 @@ class EndOfInput:
     async def advance(self, subscriber: Subscriber, now_ms: int) -> bool:
         """Close the tasks that are at their end. Returns whether all tasks have finished."""
         # After an aborted transaction, the consumer first has to rewind to its committed offsets.
-        if subscriber.consumer.transactional.must_go_back:
+        if subscriber.consumer.transactional.must_rewind:
             return False
         await self._find_ends()
         for source, position in subscriber.consumer.buffer.positions().items():

@@ -39,8 +39,8 @@ class KeyMoves:
 
     async def maintain(self, subscriber: Subscriber) -> None:
         now = self._tasks.engine.cluster.now()
-        # `must_go_back`: the consumer has yet to rewind after an aborted transaction.
-        if now < self._ask_at or subscriber.consumer.transactional.must_go_back:
+        # `must_rewind`: the consumer has yet to rewind after an aborted transaction.
+        if now < self._ask_at or subscriber.consumer.transactional.must_rewind:
             return
         self._ask_at = now + ASK_EVERY_S
         for task in self._tasks.values():

@@ -148,7 +148,7 @@ class Membership:
         )  # `run` handles it
         subscriber.consumer.buffer.fields = needed_fields(topology)
         # The worker tracks unfinished records by itself.
-        subscriber.consumer.delivery.is_watched = False
+        subscriber.consumer.delivery.tracks_processing = False
         subscriber.consumer.may_stay = self._may_stay
         subscriber.on_assigned = self._assigned
         subscriber.on_revoked = self._revoked

@@ -84,7 +84,7 @@ class Rebuilds:
         if self._is_guarded and not active and self._engine.cluster.now() >= self._guard_at:
             await self.lift_guard()
         # If the subscriber has to go back, the next poll does that first.
-        if not active or subscriber.consumer.transactional.must_go_back:
+        if not active or subscriber.consumer.transactional.must_rewind:
             return False
         is_busy = False
         buffer = subscriber.consumer.buffer

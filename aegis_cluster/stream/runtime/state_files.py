@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.names import bounded_name
-from aegis_cluster.client.user_functions import as_nothing, call
+from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX, STREAM_VIEW_BEHIND_BYTES
@@ -82,7 +82,7 @@ class StateFiles:
         async def report(progress: Progress) -> None:
             self.restoring[name] = progress
             if self.on_restore is not None:
-                await call(as_nothing, self.on_restore, name, progress)
+                await call(discard_result, self.on_restore, name, progress)
 
         try:
             # `adopt` upgrades a file of a release up to 0.3, if it is current.

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.client.read.stored_order import Merge
+from aegis_cluster.client.read.stored_order import TimestampMerge
 from aegis_cluster.stream.stores.state import (
     NEVER,
     TIME_BYTES,
@@ -68,8 +68,8 @@ class HeldRuns:
         self._newest, saved = unpack(state.get(RANKS) or pack([0, {}]))
         self._ranks: dict[str, int] = {writer: saved.get(writer, 0) for writer in writers}
         """For each writer, the earliest rank that it may still send."""
-        # `Merge` releases the records whose rank every writer has passed.
-        self._merge = Merge(self._records, self._ranks)
+        # `TimestampMerge` releases the records whose rank every writer has passed.
+        self._merge = TimestampMerge(self._records, self._ranks)
         self._topics = {writer.rpartition("/")[0] for writer in self._ranks}
         self.taken: dict[int, tuple[bytes, int]] = {}
         """The records of the last `take`, with their stamps, by offset."""

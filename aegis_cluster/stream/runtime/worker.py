@@ -25,7 +25,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.running_code import running_code
-from aegis_cluster.client.session import Work
+from aegis_cluster.client.session import BackgroundActivity
 from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange, ProcessingFailed
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.common.reading import read_some
@@ -89,7 +89,7 @@ class WorkerStats:
     watermarks: dict[str, int]
 
 
-class StreamWorker(Work):
+class StreamWorker(BackgroundActivity):
     """A member of the application's consumer group. It belongs to one event loop."""
 
     def __init__(
@@ -368,12 +368,12 @@ class StreamWorker(Work):
                 if member.broken is not None:
                     raise member.broken
                 await self._tasks.look_for_lost_rows()
-                # `must_go_back`: the consumer has yet to rewind after an aborted transaction.
-                if not (self._paused or subscriber.consumer.transactional.must_go_back):
+                # `must_rewind`: the consumer has yet to rewind after an aborted transaction.
+                if not (self._paused or subscriber.consumer.transactional.must_rewind):
                     await self._tasks.follow_catalogs()
                 is_paused = not await self._write_tables() or self._paused
                 await self._shown.note(subscriber)
-                if not (is_paused or subscriber.consumer.transactional.must_go_back):
+                if not (is_paused or subscriber.consumer.transactional.must_rewind):
                     await self._tasks.maintain_views()
                 is_joining = bool(self._tasks.layout.ordered) and not is_paused
                 await (asyncio.sleep(POLL_S) if is_paused else self._process(subscriber))

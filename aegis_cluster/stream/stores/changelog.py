@@ -26,7 +26,7 @@ from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.client.user_functions import as_nothing, call
+from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import StateDamaged
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.limits import STREAM_RESTORE_ROWS
@@ -100,7 +100,7 @@ async def restore(
         fetcher.add(info, {changelog.partition: begin})
         # The reader stops at open transactions, so this waits until they have ended.
         while (at := fetcher.positions[changelog]) < end:
-            await call(as_nothing, on_progress, Progress(at - begin, end - begin))
+            await call(discard_result, on_progress, Progress(at - begin, end - begin))
             batches = await fetcher.next_batches(cluster.now() + WAIT_S)
             if batches is not None:
                 for columns in batches[1]:
@@ -116,7 +116,7 @@ async def restore(
         await fetcher.close()
     await loading
     await in_thread_to_end(partial(store.load, rows, last.offset, now, last.fingerprint))
-    await call(as_nothing, on_progress, Progress(end - begin, end - begin))
+    await call(discard_result, on_progress, Progress(end - begin, end - begin))
 
 
 async def adopt(engine: StreamingEngine, changelog: TopicPartition, store: SqliteStore) -> None:

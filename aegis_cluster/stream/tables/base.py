@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.client.user_functions import as_condition, as_value, call
+from aegis_cluster.client.user_functions import call, copy_result, result_as_bool
 from aegis_cluster.errors import StorageFailed, UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.columns import Columns
@@ -146,8 +146,8 @@ class LiveStep(Step):
         for function, is_filter, with_key in self._inputs[side].transforms:
             arguments = (key, row) if with_key else (row,)
             if not is_filter:
-                row = await call(as_value, function, *arguments)
-            elif not await call(as_condition, function, *arguments):
+                row = await call(copy_result, function, *arguments)
+            elif not await call(result_as_bool, function, *arguments):
                 row = None
             if row is None:
                 break

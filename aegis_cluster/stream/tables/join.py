@@ -10,7 +10,7 @@ import logging
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.client.user_functions import as_value, call
+from aegis_cluster.client.user_functions import call, copy_result
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.ordering import has_null
 from aegis_cluster.stream.stores.state import after, key_bytes, split_key
@@ -90,7 +90,9 @@ class JoinStep(LiveStep):
             self._compare(split_key(partner)[0])
         if right is None and (how == "inner" or not left):
             return None
-        return await call(as_value, self.node.spec.function, unpack(left) if left else None, right)
+        return await call(
+            copy_result, self.node.spec.function, unpack(left) if left else None, right
+        )
 
     def _compare(self, foreign_key: Any) -> None:
         """Warn if the first key that finds no row has another form than the other table's keys."""

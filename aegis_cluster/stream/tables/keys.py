@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.client.user_functions import as_is, call_plain, is_async
+from aegis_cluster.client.user_functions import call_sync, is_async, keep_result
 from aegis_cluster.stream.common.message_keys import message_key
 from aegis_cluster.stream.common.ordering import canonical, has_null
 from aegis_cluster.wire.models.kinds import field_getter
@@ -63,10 +63,10 @@ def route_reader(
 def _reader(by: By, key_names: Sequence[str], with_key: bool) -> Callable[[Any, Any], Any]:
     if not isinstance(by, str):
         if with_key:
-            # `call_plain` calls a user's synchronous function, and `as_is` takes its result
+            # `call_sync` calls a user's synchronous function, and `keep_result` takes its result
             # uncopied.
-            return lambda key, row: call_plain(as_is, by, key, row)
-        return lambda _, row: call_plain(as_is, by, row)
+            return lambda key, row: call_sync(keep_result, by, key, row)
+        return lambda _, row: call_sync(keep_result, by, row)
     get = field_getter(by)
 
     def read(key: Any, row: Any) -> Any:

@@ -3,7 +3,7 @@
 A fault begins only when the cluster has recovered from the one before. So a single fault leaves
 every partition with three or more replicas its majority.
 
-`ScratchWorkload` writes and reads a temporary topic meanwhile. `SHARD_S` is the timeout of one
+`ScratchWorkload` writes and reads a temporary topic meanwhile. `SHARD_TIMEOUT_S` is the timeout of one
 status request.
 """
 
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.admin.readiness import not_ready
-from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
+from aegis_cluster.client.admin.status import SHARD_TIMEOUT_S, take_status_snapshot
 from aegis_cluster.errors import AegisError, NotReady, Unavailable
 from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.testing.local_chaos.workload import (
@@ -214,11 +214,11 @@ class ChaosRun:
         cluster = self._engine.cluster
         if not down:
             try:
-                await cluster.refresh(None, cluster.deadline(SHARD_S))
+                await cluster.refresh(None, cluster.deadline(SHARD_TIMEOUT_S))
             except AegisError as error:
                 return [str(error)]
         status = await take_status_snapshot(
-            cluster, cluster.deadline(SHARD_S), is_down=lambda node, _: node.name in down
+            cluster, cluster.deadline(SHARD_TIMEOUT_S), is_down=lambda node, _: node.name in down
         )
         users = {
             f"{topic}/{number}": row

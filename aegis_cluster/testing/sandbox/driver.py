@@ -3,7 +3,7 @@
 The idea: all work begins with a record. So the application is idle if two polls (rounds) find all
 its background work idle, and no topic has grown from before the first to after the second.
 
-The `Observer` knows the application's client sessions, each with its `home` event loop, and its
+The `SandboxState` knows the application's client sessions, each with its `home` event loop, and its
 failed jobs. A `Ticker` runs a schedule.
 """
 
@@ -24,7 +24,7 @@ from aegis_cluster.errors import AegisError, Misuse, RequestTimeout
 from aegis_cluster.testing.sandbox import engine_state, node_state
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.session import Observer, Session
+    from aegis_cluster.client.session import SandboxState, Session
     from aegis_cluster.node.in_process import InProcessNode
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ class Driver:
     """
 
     node: InProcessNode
-    observer: Observer
+    observer: SandboxState
     timeout_s: float
     allows_failures: bool
     failures: list[BaseException] = field(default_factory=list)

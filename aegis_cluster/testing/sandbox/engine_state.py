@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.client.read.consumer import TopicConsumer
 from aegis_cluster.client.read.idle import is_caught_up
-from aegis_cluster.client.session import Work
+from aegis_cluster.client.session import BackgroundActivity
 from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ async def state_of(session: Session, ends: Mapping[TopicPartition, int]) -> Engi
                 state.busy.append(function)
             due_s = min(user.buffer.delayed.values(), default=math.inf)
             state.due_ms = min(state.due_ms, 1000 * (due_s - session.cluster.now()))
-        elif function and isinstance(user, Work) and not await user.is_idle(ends):
+        elif function and isinstance(user, BackgroundActivity) and not await user.is_idle(ends):
             state.busy.append(function)
     return state
 

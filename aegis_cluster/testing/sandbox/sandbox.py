@@ -1,6 +1,6 @@
 """The pytest fixture `aegis`: a broker in the test's process, which can skip time.
 
-A part is a unit of background work, such as a worker. The `Observer` tracks the application's
+A part is a unit of background work, such as a worker. The `SandboxState` tracks the application's
 clients, and the `Driver` waits until they are idle. A portal runs a blocking client's calls on its
 event loop.
 """
@@ -22,8 +22,8 @@ from aegis_cluster.background.parts import flatten_runnables
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.location import BOOTSTRAP_VARIABLE, set_default_location
 from aegis_cluster.client.portal import Blocking, portal_of
-from aegis_cluster.client.publish.delayed import When
-from aegis_cluster.client.session import BY_ENVIRONMENT, OBSERVERS, Observer
+from aegis_cluster.client.publish.delayed import DeliveryTime
+from aegis_cluster.client.session import ACTIVE_SANDBOXES, DEFAULT_ADDRESS_SESSIONS, SandboxState
 from aegis_cluster.config import KafkaSettings
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import Misuse
@@ -67,16 +67,16 @@ class Sandbox:
             stack.enter_context(patch("asyncio.BaseEventLoop.time", lambda _: system.monotonic()))
             self._start_node(stack)
             # `call` runs a function on the thread of the node's broker (its shard).
-            self._observer = Observer(
+            self._observer = SandboxState(
                 self._node.call(lambda shard: shard.context.cluster_id).result()
             )
-            OBSERVERS.append(self._observer)
-            stack.callback(OBSERVERS.remove, self._observer)
+            ACTIVE_SANDBOXES.append(self._observer)
+            stack.callback(ACTIVE_SANDBOXES.remove, self._observer)
             stack.callback(_point_to, os.environ.get(BOOTSTRAP_VARIABLE))
             _point_to(self.bootstrap)
             # Clients (engines) that `connect()` has opened without an address, before the sandbox.
             self._opened_before = [
-                open_engine for open_engine in list(BY_ENVIRONMENT) if open_engine.is_open
+                open_engine for open_engine in list(DEFAULT_ADDRESS_SESSIONS) if open_engine.is_open
             ]
             self.engine = stack.enter_context(sync.StreamingEngine.connect(self.bootstrap))
             self._stack = stack.pop_all()
@@ -186,9 +186,9 @@ class Sandbox:
                 " real data, and the sandbox sees none of its work. Start it afterwards: let its"
                 " fixture take `aegis` as an argument, or use a LazyEngine."
             )
-        arguments.seconds(time, "time")  # `When` would call it a delay
+        arguments.seconds(time, "time")  # `DeliveryTime` would call it a delay
         driver = Driver(self._node, self._observer, arguments.seconds(timeout), allow_failures)
-        return partial(driver.advance, When.of(time, None).delay_ms, jumps=jump)
+        return partial(driver.advance, DeliveryTime.of(time, None).delay_ms, jumps=jump)
 
 
 def _point_to(bootstrap: str | None) -> None:

@@ -84,7 +84,7 @@ def test_a_worker_goes_on_without_a_thread_that_does_not_end(engine, monkeypatch
 
 
 def test_locks_are_extended_while_a_handler_blocks_the_event_loop(tmp_path, monkeypatch):
-    monkeypatch.setattr(lock_keeper, "TIMES_IN_A_LOCK", 10_000)
+    monkeypatch.setattr(lock_keeper, "RENEWALS_PER_TIMEOUT", 10_000)
     extended, extend = [], Dispatcher.extend
     monkeypatch.setattr(Dispatcher, "extend", lambda *given: extended.append(extend(*given)))
 

@@ -16,7 +16,7 @@ from aegis_cluster.broker.transactions import coordinator
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.subscriptions import persistent
-from aegis_cluster.client.subscriptions.notices import Notices
+from aegis_cluster.client.subscriptions.notices import ConsumerWarnings
 from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK
@@ -60,7 +60,12 @@ def the_pause_of_a_reader_overflows(patch):
 
 
 def a_queue_skips_lost_jobs_unasked(patch):
-    _after(patch, Notices, "__init__", lambda self, *_, **__: setattr(self, "skips_lost", True))
+    _after(
+        patch,
+        ConsumerWarnings,
+        "__init__",
+        lambda self, *_, **__: setattr(self, "skips_lost", True),
+    )
 
 
 async def _nothing(*_):

@@ -18,7 +18,7 @@ from django.test import SimpleTestCase, override_settings
 from django.utils import timezone
 
 from aegis_cluster import ConfigError
-from aegis_cluster.client.subscriptions.job import JOB
+from aegis_cluster.client.subscriptions.job import CURRENT_JOB
 from aegis_cluster.client.subscriptions.letter_headers import TASK
 from aegis_cluster.integrations.django import task_options, workers
 from aegis_cluster.integrations.django.backend import as_json
@@ -175,7 +175,7 @@ class Contract(SimpleTestCase):
 
     def test_the_time_limit_does_not_count_the_storing_of_an_outcome(self):
         def slowly(value):
-            job = JOB.get()
+            job = CURRENT_JOB.get()
             until = time.monotonic() + 1.5  # beyond the limit
             wait_until(lambda: job.is_late or time.monotonic() > until, "for the limit to pass")
             return as_json(value)

@@ -6,7 +6,7 @@ from itertools import pairwise, permutations
 
 import pytest
 
-from aegis_cluster.client.admin.readiness import FaultOrigin, Shortfall
+from aegis_cluster.client.admin.readiness import FaultOrigin, ReadinessProblem
 from aegis_cluster.cluster.disk_marks import RUNS_KEPT, Marks
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.http.readiness import LASTING_S, KeepingUp
@@ -46,10 +46,10 @@ def test_no_shard_runs_when_the_disk_becomes_a_new_member():
 
 
 def test_a_node_that_was_ready_fails_only_by_its_own_lasting_fault():
-    own, unclear = Shortfall("own"), Shortfall("unclear", blame=FaultOrigin.UNCLEAR)
+    own, unclear = ReadinessProblem("own"), ReadinessProblem("unclear", blame=FaultOrigin.UNCLEAR)
     node = KeepingUp()
     assert node.judge([own, unclear], 0) == [own, unclear]
-    assert node.judge([Shortfall("another's", blame=FaultOrigin.OTHERS)], 1) == []
+    assert node.judge([ReadinessProblem("another's", blame=FaultOrigin.OTHERS)], 1) == []
     assert node.judge([own, unclear], 2) == []
     assert node.judge([own, unclear], 2 + LASTING_S) == [own]
 
