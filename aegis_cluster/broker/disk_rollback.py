@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import to_builtins
 
 from aegis_cluster import versions
-from aegis_cluster.cluster.disk_marks import Mark, Marks
+from aegis_cluster.cluster.disk_marks import DiskMark, DiskMarks
 from aegis_cluster.errors import AegisError, CorruptLog
 from aegis_cluster.storage.files.checked_file import read_typed, write_checked
 from aegis_cluster.wire.messages.peers import AnnounceMark
@@ -55,25 +55,25 @@ class RollbackDetector:
             peer_handlers={AnnounceMark: self._on_mark}, jobs=[(LOOK_MS, self._look)]
         )
 
-    def _read(self) -> Marks:
+    def _read(self) -> DiskMarks:
         """A shard that has lost its marks cannot prove its age, and counts as a copy."""
         disk = self._env.store.disk
         version = versions.DISK_MARKS.since
         try:
-            return read_typed(disk, self._path, kind=MARKS_NAME, version=version, shape=Marks)
+            return read_typed(disk, self._path, kind=MARKS_NAME, version=version, shape=DiskMarks)
         except (FileNotFoundError, CorruptLog):
-            return Marks()
+            return DiskMarks()
 
     # ---- greetings
 
-    def show(self, node: int, shard: int) -> list[Mark]:
+    def show(self, node: int, shard: int) -> list[DiskMark]:
         """Return what is known of a shard, for the greeting."""
         return self._marks.of(node, shard)
 
     def check(self, node: int, shown: Sequence[Any]) -> None:
         """Raise `DiskRolledBack` if a node has seen more of this disk than it has."""
         context = self._env.context
-        if self._stored.lacks(context.me, convert(list[Mark], shown)):
+        if self._stored.lacks(context.me, convert(list[DiskMark], shown)):
             raise DiskRolledBack(
                 f"The disk of {context.name} has gone back in time: node {node} has seen it in a"
                 " later state. It is a copy or a snapshot, and may have forgotten votes and"
@@ -92,7 +92,7 @@ class RollbackDetector:
         assert hello is not None, "a peer has greeted"
         if all(mark.run != hello.boot_id for mark in self.show(hello.node, hello.shard)):
             self._due_ms = self._env.now_ms
-        mark = Mark(hello.incarnation, hello.boot_id, request.number)
+        mark = DiskMark(hello.incarnation, hello.boot_id, request.number)
         self._marks = self._marks.having_seen(hello.node, hello.shard, mark)
         exchange.reply([])
 
@@ -134,7 +134,7 @@ class RollbackDetector:
         # `read_later` runs blocking work in a helper thread.
         env.transport.read_later(lambda: self._write(marks), done)
 
-    def _write(self, marks: Marks) -> bool:
+    def _write(self, marks: DiskMarks) -> bool:
         disk, version = self._env.store.disk, versions.DISK_MARKS.since
         try:
             write_checked(

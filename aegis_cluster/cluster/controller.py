@@ -79,7 +79,7 @@ def register_node(
     Raises `WrongCluster` for a node that was removed.
     """
     if info.node in table.removed:
-        raise was_removed(table.removed[info.node])
+        raise removed_node_error(table.removed[info.node])
     if not versions.may_write(versions.RACKS, max(table.release, noted)):
         info = replace(info, rack="")
     if not versions.may_write(versions.ACLS, max(table.release, noted)):
@@ -95,7 +95,7 @@ def register_node(
     return RegisterNode(info)
 
 
-def was_removed(info: NodeInfo) -> WrongCluster:
+def removed_node_error(info: NodeInfo) -> WrongCluster:
     """The refusal of a node that has left for good."""
     return WrongCluster(
         f"{info.name} was removed from its cluster: decommissioned, or given up by `aegis cluster"
@@ -397,7 +397,7 @@ def finalize(
     return Finalize(release)
 
 
-def raised_to(table: MetadataTable, release: int) -> Finalize | None:
+def missing_finalize_command(table: MetadataTable, release: int) -> Finalize | None:
     """Return the command that the log lacks if a node's data shows that it was finalized."""
     return Finalize(release) if table.release < release else None
 

@@ -22,7 +22,7 @@ INCARNATIONS_KEPT: Final = 4
 """The disks of one node that are remembered, since a copy of an earlier one may come back."""
 
 
-class Mark(NamedTuple):
+class DiskMark(NamedTuple):
     """A moment in the life of a shard's files."""
 
     incarnation: str
@@ -35,10 +35,10 @@ class SeenMark(NamedTuple):
 
     node: int
     shard: int
-    mark: Mark
+    mark: DiskMark
 
 
-class Marks(msgspec.Struct, frozen=True):
+class DiskMarks(msgspec.Struct, frozen=True):
     """The marks that one shard stores.
 
     own: its last mark of each run, the oldest first.
@@ -46,19 +46,19 @@ class Marks(msgspec.Struct, frozen=True):
     seen: the oldest first.
     """
 
-    own: tuple[Mark, ...] = ()
+    own: tuple[DiskMark, ...] = ()
     forgotten: int = 0
     seen: tuple[SeenMark, ...] = ()
 
     def advanced(self, me: Member, run: str) -> "Marks":
         """Return these with a new mark of this run."""
-        mark = Mark(me.incarnation, run, self.own[-1].number + 1 if self.own else 1)
+        mark = DiskMark(me.incarnation, run, self.own[-1].number + 1 if self.own else 1)
         own_marks = (*(earlier for earlier in self.own if earlier.run != run), mark)
         if len(own_marks) > RUNS_KEPT:
             return replace(self, own=own_marks[1:], forgotten=own_marks[0].number)
         return replace(self, own=own_marks)
 
-    def lacks(self, me: Member, shown: Iterable[Mark]) -> bool:
+    def lacks(self, me: Member, shown: Iterable[DiskMark]) -> bool:
         """Whether this member has announced one of these marks, and its disk does not know of
         it."""
         return any(
@@ -70,11 +70,11 @@ class Marks(msgspec.Struct, frozen=True):
             for mark in shown
         )
 
-    def of(self, node: int, shard: int) -> list[Mark]:
+    def of(self, node: int, shard: int) -> list[DiskMark]:
         """Return the marks that were seen of a shard, one for each incarnation."""
         return [seen.mark for seen in self.seen if (seen.node, seen.shard) == (node, shard)]
 
-    def having_seen(self, node: int, shard: int, mark: Mark) -> "Marks":
+    def having_seen(self, node: int, shard: int, mark: DiskMark) -> "Marks":
         """Return these with a mark of another shard, unless a later one is known."""
         known = self.of(node, shard)
         if any(

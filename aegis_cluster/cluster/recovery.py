@@ -134,7 +134,9 @@ def new_start(
     return table
 
 
-def regrow(table: MetadataTable, name: str, down: Container[NodeId]) -> AlterTopic | None:
+def restore_replication(
+    table: MetadataTable, name: str, down: Container[NodeId]
+) -> AlterTopic | None:
     """Give a topic the replicas back that it had before a recovery, once there are nodes for it."""
     factor = table.factors.get(name)
     # Holders are the nodes that may have replicas.

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from aegis_cluster.broker.disk_rollback import RollbackDetector
 from aegis_cluster.client.admin import readiness
-from aegis_cluster.cluster.disk_marks import Marks
+from aegis_cluster.cluster.disk_marks import DiskMarks
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError
 from aegis_cluster.node.bootstrap import initializing
@@ -65,7 +65,7 @@ def an_old_disk_is_trusted(patch):
 def a_witness_forgets_at_its_restart(patch):
     """The marks of others are only in memory."""
     read = RollbackDetector._read
-    patch.setattr(RollbackDetector, "_read", lambda self: Marks(read(self).own))
+    patch.setattr(RollbackDetector, "_read", lambda self: DiskMarks(read(self).own))
 
 
 def ready_means_only_that_a_node_answers(patch):

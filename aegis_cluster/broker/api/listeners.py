@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.network.clients import Client
 from aegis_cluster.broker.network.exchange import Exchange, OwnExchange
 from aegis_cluster.broker.network.transport import Listener
-from aegis_cluster.cluster.controller import was_removed
+from aegis_cluster.cluster.controller import removed_node_error
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, StorageFailed, WrongCluster
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.limits import KIB
@@ -217,7 +217,7 @@ class PeerListener(_Listeners):
                 " Check the peers in the configuration files.",
             )
         if (removed := self._env.table.removed.get(NodeId(hello.node))) is not None:
-            raise was_removed(removed)
+            raise removed_node_error(removed)
         client.hello = hello
         client.greeted = True
         client.member = Member(NodeId(hello.node), hello.incarnation)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
-from aegis_cluster.cluster.controller import raised_to
+from aegis_cluster.cluster.controller import missing_finalize_command
 from aegis_cluster.cluster.metadata import CODEC
 from aegis_cluster.errors import AegisError, NotLeader, Refused
 from aegis_cluster.ids import METADATA_LOG, LogIndex
@@ -60,7 +60,7 @@ class Controller:
         try:
             # A new cluster's log begins with its finalized release (like Kafka's metadata version),
             # which decisions depend on. `ahead` is the metadata with all uncommitted commands.
-            if raised := raised_to(state_machine.ahead, self._env.context.finalized):
+            if raised := missing_finalize_command(state_machine.ahead, self._env.context.finalized):
                 _append(partition, raised)
             result = decide(state_machine.ahead)
             if result is not None:

@@ -74,7 +74,9 @@ class UpgradeFinalizer:
             self._persist(decided)
         else:
             wanted = self.release
-            self._controller.submit(lambda table: controller.raised_to(table, wanted), _ignore)
+            self._controller.submit(
+                lambda table: controller.missing_finalize_command(table, wanted), _ignore
+            )
 
     def _persist(self, release: int) -> None:
         if self._env.context.shard != 0:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cluster.controller import was_removed
+from aegis_cluster.cluster.controller import removed_node_error
 from aegis_cluster.errors import WrongCluster
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class NodeRemovalWatch:
             # Fresh metadata has caught up with the controller since this process started.
             self._has_served = self._metadata.is_fresh
         elif not self._why:
-            self._why = str(was_removed(info))
+            self._why = str(removed_node_error(info))
             self._end_ms = env.now_ms + FAREWELL_MS if self._has_served else 0
         if self._why and env.now_ms >= self._end_ms:
             raise NodeRemoved(self._why, has_served=self._has_served)

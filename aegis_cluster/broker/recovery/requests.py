@@ -22,7 +22,7 @@ from aegis_cluster.broker.recovery.inventory import is_incomplete, is_intact, wh
 from aegis_cluster.broker.replica.snapshots import ReceivedSnapshot, SnapshotTransferHeader
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.cluster import recovery
-from aegis_cluster.cluster.controller import raised_to
+from aegis_cluster.cluster.controller import missing_finalize_command
 from aegis_cluster.errors import DiskFull, NotReady, Refused
 from aegis_cluster.ids import METADATA_LOG, METADATA_TOPIC, RecordOffset, TopicPartition, is_leap
 from aegis_cluster.raft.voters import Membership
@@ -80,7 +80,7 @@ class RecoveryRequests:
                 if partition is not None and not partition.replica.lacks_leader:
                     raise Refused(f"{partition.name} has a leader again. {_AGAIN}")
         if command is not None:  # finalizing ends downgrades; the operator has agreed to this, too
-            finalize = partial(raised_to, release=versions.RECOVERIES.since)
+            finalize = partial(missing_finalize_command, release=versions.RECOVERIES.since)
             self._controller.submit(finalize, lambda *_: None)
         # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
@@ -95,7 +95,7 @@ class RecoveryRequests:
             # Unfit nodes are unreachable, or have a full disk.
             down = env.unreachable_or_full_nodes()
             for name in list(env.table.factors):
-                decide = partial(recovery.regrow, name=name, down=down)
+                decide = partial(recovery.restore_replication, name=name, down=down)
                 self._controller.submit(decide, lambda *_: None)
 
     # ---- without a controller

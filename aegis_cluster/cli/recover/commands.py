@@ -138,7 +138,7 @@ def _mark_given_up(plan: RecoveryPlan, cluster_id: str) -> None:
     """Keep the removed nodes of this directory from starting, even while no survivor runs to refuse
     them.
     """
-    from aegis_cluster.cluster.controller import was_removed
+    from aegis_cluster.cluster.controller import removed_node_error
     from aegis_cluster.node.directory.identity import cluster_id_in
     from aegis_cluster.node.directory.removal import note_removed
     from aegis_cluster.node.local_cluster.node_files import load_nodes
@@ -149,7 +149,7 @@ def _mark_given_up(plan: RecoveryPlan, cluster_id: str) -> None:
             for _, config in load_nodes(Path.cwd(), with_removed=True):
                 for info in given_up:
                     if info.name == config.name and cluster_id_in(config.data) == cluster_id:
-                        note_removed(config.data, str(was_removed(info)))
+                        note_removed(config.data, str(removed_node_error(info)))
 
 
 def _alive(targets: Sequence[Target] | None) -> str:

@@ -59,8 +59,8 @@ def test_the_new_table_has_only_survivors_and_passes_an_earlier_new_one(old):
 def test_a_topic_gets_its_replicas_back_once(old):
     table = start(old)
     register(table, 4, 5)
-    assert recovery.regrow(table, "t", down={5}) is None
-    apply(table, recovery.regrow(table, "t", down=()))
+    assert recovery.restore_replication(table, "t", down={5}) is None
+    apply(table, recovery.restore_replication(table, "t", down=()))
     assert table.topics["t"].replication_factor == 3
     assert "t" not in table.factors
 

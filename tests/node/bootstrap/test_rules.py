@@ -7,7 +7,7 @@ from itertools import pairwise, permutations
 import pytest
 
 from aegis_cluster.client.admin.readiness import FaultOrigin, ReadinessProblem
-from aegis_cluster.cluster.disk_marks import RUNS_KEPT, Marks
+from aegis_cluster.cluster.disk_marks import RUNS_KEPT, DiskMarks
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.http.readiness import LASTING_S, KeepingUp
 from aegis_cluster.ids import Member
@@ -19,7 +19,7 @@ ME = Member(1, "disk")
 
 
 def test_a_copy_is_known_however_far_it_counts_on():
-    copy = Marks().advanced(ME, "first")
+    copy = DiskMarks().advanced(ME, "first")
     reported = copy.advanced(ME, "first")
     for run in range(5):
         copy = copy.advanced(ME, f"copy-{run}")
@@ -28,7 +28,7 @@ def test_a_copy_is_known_however_far_it_counts_on():
 
 
 def test_a_witness_that_was_away_for_many_restarts_accuses_nobody():
-    marks = reported = Marks().advanced(ME, "first")
+    marks = reported = DiskMarks().advanced(ME, "first")
     for run in range(RUNS_KEPT + 1):
         marks = marks.advanced(ME, str(run))
         assert not marks.lacks(ME, reported.own)
