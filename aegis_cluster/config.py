@@ -138,7 +138,7 @@ def _from_home(path: str) -> str:
     return expanded
 
 
-class Hidden(str):
+class SecretText(str):
     """A text that no `repr` shows."""
 
     __slots__ = ()
@@ -147,7 +147,7 @@ class Hidden(str):
         return "<hidden>"
 
 
-HIDDEN: Final = OptionKind("text, in quotes", Hidden)
+HIDDEN: Final = OptionKind("text, in quotes", SecretText)
 """Takes any value, because a refusal would show it. `security.secret` checks it."""
 PATH: Final = OptionKind('a path, in quotes; "~" is the home directory', _path)
 
@@ -213,12 +213,12 @@ def load_streaming_config(
 
     Raises `ConfigError`.
     """
-    layers: dict[str, Written] = {}
+    layers: dict[str, RawSetting] = {}
     if file is not None or os.path.exists(DEFAULT_FILE):  # also where sudo forbids a look
         layers |= _with_paths_of(file or DEFAULT_FILE, written_in_file(file or DEFAULT_FILE))
     environ = os.environ if environ is None else environ
     given = {
-        key: Written(value, "arguments", key)
+        key: RawSetting(value, "arguments", key)
         for key, value in (arguments or {}).items()
         if value is not None
     }
@@ -249,15 +249,15 @@ _CREDENTIALS: Final = {"streaming.security.credential", "streaming.security.cred
 _KEY_FILES: Final = {"streaming.security.key", "streaming.security.servers"}
 
 
-def _short_variables(environ: Mapping[str, str]) -> dict[str, Written]:
+def _short_variables(environ: Mapping[str, str]) -> dict[str, RawSetting]:
     return {
-        key: Written(environ[name], ENVIRONMENT, name)
+        key: RawSetting(environ[name], ENVIRONMENT, name)
         for key, name in _AUTH_SETTINGS.items()
         if environ.get(name)
     }
 
 
-def _with_paths_of(file: Path, written: dict[str, Written]) -> dict[str, Written]:
+def _with_paths_of(file: Path, written: dict[str, RawSetting]) -> dict[str, RawSetting]:
     """Resolve the paths in a file relative to that file."""
     kinds = kinds_of(StreamingConfig, "streaming")
     return {
@@ -375,7 +375,7 @@ def is_wildcard(host: str) -> bool:
     return address is not None and address.is_unspecified
 
 
-def from_here(address: HostPort) -> HostPort:
+def locally_reachable(address: HostPort) -> HostPort:
     """The address at which programs of this machine reach what listens at `address`."""
     return address._replace(host="127.0.0.1") if is_wildcard(address.host) else address
 
@@ -390,7 +390,7 @@ def host_of(endpoint: str) -> str | None:
 # Layers
 
 
-class Written(NamedTuple):
+class RawSetting(NamedTuple):
     """A value as it was written, with its source."""
 
     value: object
@@ -400,7 +400,7 @@ class Written(NamedTuple):
     """The key as it is written there."""
 
 
-def written_in_file(file: Path) -> dict[str, Written]:
+def written_in_file(file: Path) -> dict[str, RawSetting]:
     import tomllib  # most applications have no file
 
     try:
@@ -410,7 +410,7 @@ def written_in_file(file: Path) -> dict[str, Written]:
         raise ConfigError(f"{file}: cannot be read: {error.strerror}", file=str(file)) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ConfigError(f"{file}: is not a TOML file: {error}", file=str(file)) from error
-    return {key: Written(value, str(file), key) for key, value in flatten(content, "")}
+    return {key: RawSetting(value, str(file), key) for key, value in flatten(content, "")}
 
 
 def flatten(content: Mapping[str, object], prefix: str) -> Iterator[tuple[str, object]]:
@@ -421,7 +421,7 @@ def flatten(content: Mapping[str, object], prefix: str) -> Iterator[tuple[str, o
             yield f"{prefix}{key}", value
 
 
-def _written_in_environment(environ: Mapping[str, str]) -> dict[str, Written]:
+def _written_in_environment(environ: Mapping[str, str]) -> dict[str, RawSetting]:
     """`AEGIS_STREAMING__CONSUMER__MAX_POLL_RECORDS` is `streaming.consumer.max_poll_records`."""
     kinds = kinds_of(StreamingConfig, "streaming")
     written = {}
@@ -429,7 +429,7 @@ def _written_in_environment(environ: Mapping[str, str]) -> dict[str, Written]:
         if name.startswith(ENVIRONMENT_PREFIX):
             key = name.removeprefix("AEGIS_").replace("__", ".").lower()
             value = kinds[key].from_text(text) if key in kinds else text
-            written[key] = Written(value, ENVIRONMENT, name)
+            written[key] = RawSetting(value, ENVIRONMENT, name)
     return written
 
 
@@ -448,7 +448,7 @@ def kinds_of(of: type[Any], prefix: str) -> dict[str, OptionKind]:
     return kinds
 
 
-def build_table(of: type[Table], prefix: str, written: Mapping[str, Written]) -> Table:
+def build_table(of: type[Table], prefix: str, written: Mapping[str, RawSetting]) -> Table:
     kinds = kinds_of(of, prefix)
     for key, given in written.items():
         if key not in kinds:
@@ -456,7 +456,7 @@ def build_table(of: type[Table], prefix: str, written: Mapping[str, Written]) ->
     return _fill(of, prefix, written)
 
 
-def _fill(of: type[Table], prefix: str, written: Mapping[str, Written]) -> Table:
+def _fill(of: type[Table], prefix: str, written: Mapping[str, RawSetting]) -> Table:
     assert is_dataclass(of)
     values: dict[str, Any] = {}
     for item in fields(of):
@@ -476,7 +476,7 @@ def _fill(of: type[Table], prefix: str, written: Mapping[str, Written]) -> Table
     return of(**values)
 
 
-def checked_value(written: Written, kind: OptionKind) -> Any:
+def checked_value(written: RawSetting, kind: OptionKind) -> Any:
     try:
         return kind.parse(written.value)
     except AmbiguousValue as error:
@@ -485,7 +485,7 @@ def checked_value(written: Written, kind: OptionKind) -> Any:
         raise refusal_of(written, kind.allowed) from error
 
 
-def refusal_of(written: Written, allowed: str) -> ConfigError:
+def refusal_of(written: RawSetting, allowed: str) -> ConfigError:
     return ConfigError(
         f"{written.source}: `{written.key}` is {format_value(written.value)}; allowed: {allowed}",
         file=written.source,
@@ -495,7 +495,7 @@ def refusal_of(written: Written, allowed: str) -> ConfigError:
     )
 
 
-def _unknown(written: Written, key: str, kinds: Mapping[str, OptionKind]) -> ConfigError:
+def _unknown(written: RawSetting, key: str, kinds: Mapping[str, OptionKind]) -> ConfigError:
     import difflib
 
     close = difflib.get_close_matches(key, kinds, n=1)

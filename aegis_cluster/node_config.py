@@ -36,17 +36,17 @@ from aegis_cluster.config import (
     HostPort,
     KafkaListener,
     NodeAddress,
+    RawSetting,
     Table,
-    Written,
     build_table,
     checked_value,
     control_endpoint,
     flatten,
-    from_here,
     ip_of,
     is_loopback,
     is_wildcard,
     kinds_of,
+    locally_reachable,
     port_span,
     refusal_of,
     variable_of,
@@ -236,7 +236,7 @@ class NodeConfig:
     def _default_advertised(self, address: HostPort) -> HostPort:
         """The address that clients get for a listener that advertises nothing else."""
         if (address.host, self.host) == ("0.0.0.0", "::1"):  # it listens at no address of IPv6
-            return from_here(address)
+            return locally_reachable(address)
         return address._replace(host=self.host) if is_wildcard(address.host) else address
 
     @property
@@ -320,7 +320,7 @@ def peers_in(environ: Mapping[str, str]) -> tuple[NodeAddress, ...]:
     if not environ.get(name):
         return ()
     peers: tuple[NodeAddress, ...] = checked_value(
-        Written(PEERS.from_text(environ[name]), ENVIRONMENT, name), PEERS
+        RawSetting(PEERS.from_text(environ[name]), ENVIRONMENT, name), PEERS
     )
     return peers
 
@@ -342,7 +342,7 @@ def _meant_key(name: str) -> str | None:
     return keys[close[0]] if close else None
 
 
-def _node_variables(environ: Mapping[str, str]) -> dict[str, Written]:
+def _node_variables(environ: Mapping[str, str]) -> dict[str, RawSetting]:
     """An empty variable counts as not set, since templates cannot leave one out."""
     kinds = kinds_of(NodeConfig, "node")
     written = {}
@@ -355,7 +355,7 @@ def _node_variables(environ: Mapping[str, str]) -> dict[str, Written]:
                 file=ENVIRONMENT,
                 key=name,
             )
-        given = Written(kinds[key].from_text(text), ENVIRONMENT, name)
+        given = RawSetting(kinds[key].from_text(text), ENVIRONMENT, name)
         if kinds[key] is PATH:
             given = given._replace(value=os.path.abspath(checked_value(given, PATH)))
         written[key] = given
@@ -368,10 +368,10 @@ def node_config_of(text: str, file: Path) -> NodeConfig:
     import tomllib
 
     pairs = flatten(tomllib.loads(text), "")
-    return _node_config({key: Written(value, str(file), key) for key, value in pairs}, file)
+    return _node_config({key: RawSetting(value, str(file), key) for key, value in pairs}, file)
 
 
-def _node_config(written: dict[str, Written], file: Path | None) -> NodeConfig:
+def _node_config(written: dict[str, RawSetting], file: Path | None) -> NodeConfig:
     if not written:
         raise ConfigError(f"{file}: there are no settings in it; a node needs `[node]`.")
     config = build_table(NodeConfig, "node", written | _inferred_defaults(written, file))
@@ -395,7 +395,7 @@ def _node_config(written: dict[str, Written], file: Path | None) -> NodeConfig:
     return replace(config, data=data, security=security, tls=tls, secret_file=secret_file)
 
 
-def _inferred_defaults(written: dict[str, Written], file: Path | None) -> dict[str, Written]:
+def _inferred_defaults(written: dict[str, RawSetting], file: Path | None) -> dict[str, RawSetting]:
     """Return the defaults that let all nodes have the same settings. Raises `ConfigError`."""
     kinds = kinds_of(NodeConfig, "node")
     source = next(iter(written.values())).source
@@ -432,7 +432,7 @@ def _inferred_defaults(written: dict[str, Written], file: Path | None) -> dict[s
     port = port or (fitting[0].base_port if fitting else BASE_PORT_DEFAULT)
     found |= {"host": host, "base_port": port, "name": default_name(host, port)}
     found["log_to_stderr"] = file is None
-    defaults = {f"node.{name}": Written(value, source, name) for name, value in found.items()}
+    defaults = {f"node.{name}": RawSetting(value, source, name) for name, value in found.items()}
     return {key: value for key, value in defaults.items() if key not in written}
 
 
@@ -496,11 +496,11 @@ def _check_security(config: NodeConfig, file: str) -> None:
     )
     if not is_loopback(config.listens_at):
         key = "node.host" if config.bind is None else "node.bind"
-        raise refusal_of(Written(config.listens_at, str(file), key), allowed)
+        raise refusal_of(RawSetting(config.listens_at, str(file), key), allowed)
     for peer in config.others:
         if not is_loopback(peer.host):
             key = "node.join" if peer in config.join else "node.peers"
-            raise refusal_of(Written(str(peer), str(file), key), allowed)
+            raise refusal_of(RawSetting(str(peer), str(file), key), allowed)
 
 
 def _check_gateways(config: NodeConfig, file: str) -> None:
@@ -539,7 +539,7 @@ def _check_gateways(config: NodeConfig, file: str) -> None:
             )
             if name == "http":
                 allowed += ". `http_metrics` offers only metrics and health to the network"
-            raise refusal_of(Written(str(served_at), str(file), f"node.{name}"), allowed)
+            raise refusal_of(RawSetting(str(served_at), str(file), f"node.{name}"), allowed)
 
 
 def _check_ports(config: NodeConfig, file: str) -> None:
@@ -555,14 +555,14 @@ def _check_ports(config: NodeConfig, file: str) -> None:
     may_be_new = config.has_secret or config.insecure
     if config.address not in config.peers and not config.join and not may_be_new:
         raise refusal_of(
-            Written([str(peer) for peer in config.peers], str(file), "node.peers"),
+            RawSetting([str(peer) for peer in config.peers], str(file), "node.peers"),
             f"a list with this node's own address in it, {config.address}. A node that is added to"
             " a cluster has `node.join` instead",
         )
     if config.base_port + span - 1 > PORT_MAX:
         allowed = f"at most {PORT_MAX - span + 1}: {config.shards} shards take {span} ports"
-        raise refusal_of(Written(config.base_port, str(file), "node.base_port"), allowed)
+        raise refusal_of(RawSetting(config.base_port, str(file), "node.base_port"), allowed)
     for peer in config.others:
         if peer.host == config.host and 0 < abs(peer.base_port - config.base_port) < span:
             allowed = f"at least {span} away from {peer}: {config.shards} shards take {span} ports"
-            raise refusal_of(Written(config.base_port, str(file), "node.base_port"), allowed)
+            raise refusal_of(RawSetting(config.base_port, str(file), "node.base_port"), allowed)

@@ -6,7 +6,7 @@ import socket
 import struct
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.config import from_here
+from aegis_cluster.config import locally_reachable
 
 if TYPE_CHECKING:
     from aegis_cluster.config import HostPort
@@ -26,8 +26,8 @@ _ANSWER: Final = struct.Struct(">iii")
 def brokers_at(address: HostPort, timeout_s: float) -> int:
     """Return the number of brokers that the gateway at this address knows. Raises `OSError` if it
     does not answer in time."""
-    # `from_here` replaces a wildcard address with loopback.
-    with socket.create_connection(from_here(address), timeout_s) as connection:
+    # `locally_reachable` replaces a wildcard address with loopback.
+    with socket.create_connection(locally_reachable(address), timeout_s) as connection:
         connection.sendall(struct.pack(">i", len(_REQUEST)) + _REQUEST)
         with connection.makefile("rb") as incoming:
             answer = incoming.read(_ANSWER.size)
@@ -42,7 +42,7 @@ def is_served(address: HostPort, timeout_s: float) -> bool:
     The node accepts connections before its gateway runs, but only the gateway closes them in order.
     """
     try:
-        with socket.create_connection(from_here(address), timeout_s) as connection:
+        with socket.create_connection(locally_reachable(address), timeout_s) as connection:
             connection.shutdown(socket.SHUT_WR)
             connection.recv(1)
     except OSError:
