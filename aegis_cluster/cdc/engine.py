@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.report import VerifyProgress, VerifyReport
-    from aegis_cluster.databases.address import Place
+    from aegis_cluster.databases.address import DatabaseLocation
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
 
@@ -242,7 +242,10 @@ class CDCEngine(ScopedTask):
         tables: str | Sequence[str] | None = None,
         config: VerifyConfig | None = None,
         *,
-        mirrors: Place | Target | Mirror | Sequence[Place | Target | Mirror] = (),
+        mirrors: DatabaseLocation
+        | Target
+        | Mirror
+        | Sequence[DatabaseLocation | Target | Mirror] = (),
         on_progress: Callable[[VerifyProgress], object] = lambda _: None,
         **options: Any,
     ) -> VerifyReport:
@@ -342,7 +345,7 @@ class CDCEngine(ScopedTask):
 
     def apply_to(
         self,
-        target: Place | Target,
+        target: DatabaseLocation | Target,
         tables: str | Sequence[str] = "*",
         *,
         skip: str | Sequence[str] = (),

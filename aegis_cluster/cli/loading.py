@@ -13,7 +13,7 @@ import click
 
 from aegis_cluster.basics.text.user_traceback import user_code_location
 from aegis_cluster.cli.app import DEBUG_VARIABLE, CommandFailed
-from aegis_cluster.databases.errors import is_drivers
+from aegis_cluster.databases.errors import is_driver_error
 from aegis_cluster.errors import AegisError
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def users_code(name: str) -> Iterator[None]:
     try:
         yield
     except (AegisError, click.ClickException) as error:
-        if is_drivers(error):  # its SQL has failed, which is no wrong usage of the command
+        if is_driver_error(error):  # its SQL has failed, which is no wrong usage of the command
             raise CommandFailed(str(error)) from error
         raise
     except Exception as error:

@@ -18,7 +18,7 @@ SEARCH_PATH: Final[str] = _Unchosen("public")
 """The default of `schema=`. It is `public`, unless the connection has another `search_path`."""
 
 
-def chosen(schema: str) -> str | None:
+def explicit_schema(schema: str) -> str | None:
     """Return the schema that a program has named; None if it follows the search path."""
     return None if isinstance(schema, _Unchosen) else schema
 
@@ -37,7 +37,7 @@ class Address(NamedTuple):
     @classmethod
     def of(cls, given: object) -> Address | None:
         """Return the address of a URL, a path or a target; None for anything else."""
-        if isinstance(given, Addressed):
+        if isinstance(given, HasAddress):
             return given._address
         if not isinstance(given, str | os.PathLike):
             return None
@@ -47,13 +47,13 @@ class Address(NamedTuple):
         return None if not path or "://" in path else cls(path, False)
 
 
-class Addressed:
+class HasAddress:
     """The base of target database objects, which are accepted wherever an address is."""
 
     _address: Address
 
 
-Place: TypeAlias = str | os.PathLike[str] | Addressed
+DatabaseLocation: TypeAlias = str | os.PathLike[str] | HasAddress
 
 
 def quoted(name: str) -> str:

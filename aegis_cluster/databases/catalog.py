@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import IntEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from aegis_cluster.databases.errors import described, is_drivers, is_unavailable
+from aegis_cluster.databases.errors import error_line, is_driver_error, is_unavailable
 
 Execute: TypeAlias = Callable[..., Any]
 """Runs a statement with its parameters in the open transaction, and returns its cursor."""
@@ -57,7 +57,7 @@ class DefinitionPart(NamedTuple):
     made_by: str | None
 
 
-class Lost(Exception):
+class CannotPreserve(Exception):
     """A part cannot be kept. The text names it, and says why."""
 
 
@@ -343,7 +343,7 @@ class Catalog:
 
         checks_rows: also check foreign keys.
 
-        Raises `Lost`.
+        Raises `CannotPreserve`.
         """
         names = {name for name, _ in wanted}
         if not checks_rows:
@@ -369,7 +369,7 @@ class Catalog:
         for key, part in (*wanted.items(), *now.items()):
             is_unchecked = not checks_rows and part.step == CreationOrder.FOREIGN_KEY
             if not (is_unchecked or (_is_in(key, part, now) and _is_in(key, part, wanted))):
-                raise Lost(f"{label(key)} would not stay as it is")
+                raise CannotPreserve(f"{label(key)} would not stay as it is")
 
     def _parts_of(self, names: Collection[str]) -> dict[Key, DefinitionPart]:
         there = self.named(self.objects())
@@ -380,9 +380,9 @@ class Catalog:
             if statement is not None:
                 self.execute(statement)
         except Exception as error:
-            if is_unavailable(error) or not is_drivers(error):
+            if is_unavailable(error) or not is_driver_error(error):
                 raise
-            raise Lost(f"{label(key)} cannot be kept: {described(error)}") from error
+            raise CannotPreserve(f"{label(key)} cannot be kept: {error_line(error)}") from error
 
     def _plain(self, text: str) -> str:
         return self._prefix.sub("", text)

@@ -1,6 +1,6 @@
 """Connections and transactions with any driver of PEP 249, for SQL that a program has written.
 
-A `Watch` ends a PostgreSQL connection that has died silently.
+A `ConnectionWatchdog` ends a PostgreSQL connection that has died silently.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from aegis_cluster.client.user_functions import call_sync, keep_result
 from aegis_cluster.databases import postgres, watch
-from aegis_cluster.databases.address import Address, Place
+from aegis_cluster.databases.address import Address, DatabaseLocation
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.databases.values import converted, for_psycopg2, for_sqlite
 from aegis_cluster.host import owners, system
@@ -32,7 +32,7 @@ class Connector:
     """Opens one connection at a time, by a program's function or for an address. Its transactions
     are real ones, also in autocommit mode."""
 
-    def __init__(self, given: Callable[[], Any] | Place) -> None:
+    def __init__(self, given: Callable[[], Any] | DatabaseLocation) -> None:
         self._connect: Any = partial(call_sync, keep_result, given) if callable(given) else None
         self._settings = dict(postgres.IDLE_LIMIT)
         if (address := Address.of(given)) is not None and address.is_postgres:
@@ -41,7 +41,7 @@ class Connector:
             self._settings = database.settings
         elif address is not None:
             self._connect = partial(_connect_to_file, address.place)
-        self._watch = watch.Watch(self._connect)
+        self._watch = watch.ConnectionWatchdog(self._connect)
         self.is_postgres = self._by_sql = False
         self.is_file = False
         """Whether the last connection was to SQLite."""
@@ -51,7 +51,7 @@ class Connector:
     def connected(self) -> Iterator[None]:
         """A program's function may have no timeout. Other drivers' connections may be bound to the
         thread that has opened them."""
-        connect_with_timeout = partial(watch.within, watch.QUIET_S, self._connect)
+        connect_with_timeout = partial(watch.call_with_timeout, watch.QUIET_S, self._connect)
         with closing(
             connect_with_timeout() if self.is_postgres else self._connect()
         ) as self.connection:
@@ -104,7 +104,9 @@ class Connector:
         if self._by_sql:
             self.execute("BEGIN")
         if self.is_postgres:
-            self._watch.began(self.execute(postgres.beginning(self._settings))[0][0], connection)
+            self._watch.began(
+                self.execute(postgres.set_local_sql(self._settings))[0][0], connection
+            )
 
     def commit(self) -> None:
         if self._by_sql:

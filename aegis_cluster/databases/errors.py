@@ -57,7 +57,7 @@ def sqlstate_of(error: BaseException) -> str:
     return getattr(error, "pgcode", None) or getattr(error, "sqlstate", None) or ""
 
 
-def is_drivers(error: BaseException) -> bool:
+def is_driver_error(error: BaseException) -> bool:
     """Whether an error has one of the classes that PEP 249 gives to every driver."""
     return bool(_classes_of(error) & {"DatabaseError", "InterfaceError"})
 
@@ -74,7 +74,7 @@ def classify(error: BaseException) -> ErrorCategory:
         is_row = code in _POSTGRES_ROWS or not code.startswith(_POSTGRES_SETUP)
     else:
         is_value = any(words in str(error) for words in _VALUES)
-        is_row = is_value or _is_about_data(error) or not is_drivers(error)
+        is_row = is_value or _is_about_data(error) or not is_driver_error(error)
     return ErrorCategory.ROW if is_row else ErrorCategory.CONFIGURATION
 
 
@@ -95,7 +95,7 @@ def is_unavailable(error: BaseException) -> bool:
     return is_lost or isinstance(error, SourceUnavailable)
 
 
-def described(error: BaseException) -> str:
+def error_line(error: BaseException) -> str:
     """Return an error as one line without a full stop, with PostgreSQL's detail and hint."""
     diagnostics = getattr(error, "diag", None)
     parts = [
@@ -106,17 +106,17 @@ def described(error: BaseException) -> str:
     return ". ".join(" ".join(part.split()).rstrip(".") for part in parts if part)
 
 
-def explained(error: BaseException, database: str) -> SourceError | SourceUnavailable:
+def translate_error(error: BaseException, database: str) -> SourceError | SourceUnavailable:
     """Return the error to raise for a driver's.
 
     database: its name, without a password.
     """
     match classify(error):
         case ErrorCategory.OUTAGE:
-            return SourceUnavailable(f"{database} is not available: {described(error)}.")
+            return SourceUnavailable(f"{database} is not available: {error_line(error)}.")
         case ErrorCategory.ROW:
-            return SourceError(f"{database} rejected a change: {described(error)}.")
-    return SourceError(f"{database} cannot be used: {described(error)}.")
+            return SourceError(f"{database} rejected a change: {error_line(error)}.")
+    return SourceError(f"{database} cannot be used: {error_line(error)}.")
 
 
 def lacks_schema(search_path: str) -> str:
@@ -129,10 +129,10 @@ def lacks_schema(search_path: str) -> str:
     )
 
 
-def also_as(cause: BaseException | None, error: Own) -> Own:
+def with_driver_class(cause: BaseException | None, error: Own) -> Own:
     """Return an error that also has the class and the codes of the driver's error behind it.
     Programs catch that class where earlier releases have let it through."""
-    if cause is None or not is_drivers(cause):
+    if cause is None or not is_driver_error(cause):
         return error
     kinds: tuple[type, type] = type(error), type(cause)
     both: Own = _joined(*kinds)(error.message, **error.details)

@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.databases.address import Address
-from aegis_cluster.databases.postgres import library
+from aegis_cluster.databases.postgres import import_driver
 
 _POSTGRES = "postgresql://"
 
@@ -31,7 +31,7 @@ def short(name: str) -> str:
 @lru_cache(maxsize=64)
 def _url_of(dsn: str) -> str:
     with suppress(Exception):  # whoever connects says what is wrong
-        parts = library().extensions.parse_dsn(dsn)
+        parts = import_driver().extensions.parse_dsn(dsn)
         server = ":".join(parts[part] for part in ("host", "port") if part in parts)
         place = f"{server}/{parts.get('dbname', '')}"
         if "@" not in place:  # or it has a part of a password that was not escaped

@@ -24,7 +24,7 @@ LOOK_S = 5.0
 RECENT_BYTES = 16 * MIB
 
 
-class Recent(Generic[T]):
+class RecentWrites(Generic[T]):
     """The last writes of a worker's sinks, each with the positions before and after it."""
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
 """Connections to PostgreSQL, whose driver is optional.
 
-A `Watch` ends a connection that has died silently, by asking the server about slow statements.
+A `ConnectionWatchdog` ends a connection that has died silently, by asking the server about slow statements.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.databases.address import Address, quoted
-from aegis_cluster.databases.errors import described, explained, is_unavailable
+from aegis_cluster.databases.errors import error_line, is_unavailable, translate_error
 from aegis_cluster.databases.values import converted, for_psycopg2
-from aegis_cluster.databases.watch import Watch
+from aegis_cluster.databases.watch import ConnectionWatchdog
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 TIMEOUTS: Final = {
@@ -36,7 +36,7 @@ _LEFT_READ_ONLY: Final = (
 _SEARCH_PATH: Final = re.compile(r"(?:-c\s*|--)search[_-]path=((?:\\.|\S)*)")
 
 
-def library() -> Any:
+def import_driver() -> Any:
     """Return the module psycopg2. Raises `SourceError` if it is not installed."""
     try:
         import psycopg2
@@ -50,16 +50,16 @@ def library() -> Any:
 
 def connect(dsn: str, **options: Any) -> Any:
     """Open a connection of psycopg2."""
-    given = library().extensions.parse_dsn(dsn)
+    given = import_driver().extensions.parse_dsn(dsn)
     timeouts = {name: value for name, value in TIMEOUTS.items() if name not in given}
-    return library().connect(dsn, **timeouts, **options)
+    return import_driver().connect(dsn, **timeouts, **options)
 
 
 def literal(text: str) -> str:
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def beginning(settings: Mapping[str, str]) -> str:
+def set_local_sql(settings: Mapping[str, str]) -> str:
     """Return the query that changes settings for the open transaction. Its columns `pid` and
     `read_only` show where that runs."""
     local = (f", set_config('{name}', {literal(value)}, true)" for name, value in settings.items())
@@ -75,7 +75,7 @@ def watched(base: type) -> type:
     wait."""
 
     class Cursor(base):  # type: ignore[misc]
-        watch: Watch
+        watch: ConnectionWatchdog
 
         def execute(self, query: Any, vars: Any = None) -> None:
             self.watch.since = monotonic()
@@ -109,11 +109,11 @@ class Postgres:
         self.connection: Any = None
         self._dsn = address.place
         self._options = {"fallback_application_name": application}
-        self._watch = Watch(self.connect)
+        self._watch = ConnectionWatchdog(self.connect)
         self._opened = ExitStack()
         parts: dict[str, str] = {}
         with suppress(Exception):  # `connect` says what is wrong
-            parts = library().extensions.parse_dsn(self._dsn)
+            parts = import_driver().extensions.parse_dsn(self._dsn)
         server = ":".join(parts[part] for part in ("host", "port") if part in parts)
         self.name = f"{server}/{parts.get('dbname', '')}"
         # A pooler refuses or drops the options of a login.
@@ -127,7 +127,7 @@ class Postgres:
         """Open another connection, on which SQL begins and ends transactions."""
         try:
             connection = connect(self._dsn, client_encoding="UTF8", **self._options)
-        except library().ProgrammingError:  # its text may have the password
+        except import_driver().ProgrammingError:  # its text may have the password
             raise SourceError("PostgreSQL cannot be used: invalid address.") from None
         connection.autocommit = True
         return connection
@@ -154,7 +154,7 @@ class Postgres:
         """
         if self.connection is None:
             self.connection = self.connect()
-            self._plain = library().extensions.cursor
+            self._plain = import_driver().extensions.cursor
             self._opened.callback(self.connection.close)
             self._opened.enter_context(self._watch.over(self.connection))
         if self._start(f"{_BEGIN}; {first}") and writes:
@@ -165,7 +165,7 @@ class Postgres:
     def _start(self, begin: str) -> bool:
         """Run the statements that begin a transaction. Returns whether it is read-only."""
         self._watch.pid = 0
-        pid, is_read_only, *_ = self.execute(f"{begin}; {beginning(self.settings)}").fetchone()
+        pid, is_read_only, *_ = self.execute(f"{begin}; {set_local_sql(self.settings)}").fetchone()
         self._watch.began(pid, self)
         return bool(is_read_only)
 
@@ -184,7 +184,7 @@ class Postgres:
         try:
             yield
         except BaseException as error:
-            if isinstance(error, library().Error):
+            if isinstance(error, import_driver().Error):
                 is_outage = is_unavailable(error)
             else:  # a projection may have raised its own error for the driver's
                 is_outage = isinstance(error, Exception) and self._is_lost
@@ -193,10 +193,10 @@ class Postgres:
             elif self.connection is not None and self.connection.get_transaction_status():
                 try:
                     self.execute(undo)
-                except library().Error:
+                except import_driver().Error:
                     self.close()
             if is_outage:
-                text = f"PostgreSQL {self.name} is not available: {described(error)}."
+                text = f"PostgreSQL {self.name} is not available: {error_line(error)}."
                 raise SourceUnavailable(text) from error
             raise
 
@@ -205,9 +205,9 @@ class Postgres:
         return self.connection is not None and self.connection.closed != 0
 
     @contextmanager
-    def explaining(self) -> Iterator[None]:
+    def translating_errors(self) -> Iterator[None]:
         """Raise the driver's errors as `SourceError` and `SourceUnavailable`."""
         try:
             yield
-        except (library().Error, ValueError, OverflowError) as error:
-            raise explained(error, f"PostgreSQL {self.name}") from error
+        except (import_driver().Error, ValueError, OverflowError) as error:
+            raise translate_error(error, f"PostgreSQL {self.name}") from error

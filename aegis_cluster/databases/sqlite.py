@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from aegis_cluster.databases.errors import explained
+from aegis_cluster.databases.errors import translate_error
 from aegis_cluster.errors import SourceUnavailable
 from aegis_cluster.host import owners
 
@@ -69,9 +69,9 @@ class SQLite:
             raise
 
     @contextmanager
-    def explaining(self) -> Iterator[None]:
+    def translating_errors(self) -> Iterator[None]:
         """Raise the driver's errors as `SourceError` and `SourceUnavailable`."""
         try:
             yield
         except (sqlite3.Error, ValueError, OverflowError) as error:
-            raise explained(error, f"SQLite {self.name}") from error
+            raise translate_error(error, f"SQLite {self.name}") from error

@@ -23,7 +23,7 @@ ANSWER_S = 15.0
 """The time in which the server has to accept a connection and answer that question."""
 
 
-class Watch:
+class ConnectionWatchdog:
     """Watches the connections that `connect` opens, one at a time.
 
     since: when the running statement was sent; None while there is none.
@@ -67,7 +67,7 @@ class Watch:
             if since is None or monotonic() - since < QUIET_S * self._timeout_factor:
                 continue
             with suppress(Exception):
-                if self.pid and within(ANSWER_S, self._ask):
+                if self.pid and call_with_timeout(ANSWER_S, self._ask):
                     ended.wait(QUIET_S)
                     continue
             with self._lock, suppress(Exception):
@@ -100,7 +100,7 @@ def _shut_down(descriptor: int) -> None:
         borrowed.detach()
 
 
-def within(seconds: float, work: Callable[[], T]) -> T:
+def call_with_timeout(seconds: float, work: Callable[[], T]) -> T:
     """Call a function that may never return. Raises `TimeoutError`, and leaves its thread."""
     done: Future[T] = Future()
 

@@ -7,7 +7,7 @@ The rules it protects: tables and position change in one transaction, which a pr
 And a rebuild writes nothing outside its schema, or events would be applied twice there.
 
 *Notes* are extra rows in the table of positions. The note "layout" describes the tables as the
-projection has created them, and "decoding" the upcasters and keys in use. `Lost` is raised if a
+projection has created them, and "decoding" the upcasters and keys in use. `CannotPreserve` is raised if a
 rebuild would destroy something that others have added to the tables.
 """
 
@@ -22,9 +22,9 @@ from typing import Any, Final, Literal, Self
 
 from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.databases.address import Address
-from aegis_cluster.databases.catalog import Catalog, Lost
-from aegis_cluster.databases.errors import described, lacks_schema, sqlstate_of
-from aegis_cluster.databases.postgres import Postgres, library
+from aegis_cluster.databases.catalog import CannotPreserve, Catalog
+from aegis_cluster.databases.errors import error_line, lacks_schema, sqlstate_of
+from aegis_cluster.databases.postgres import Postgres, import_driver
 from aegis_cluster.errors import ConfigError, Misuse, SourceError, SourceUnavailable
 from aegis_cluster.event.projections.postgres_rebuild import (
     WRITTEN,
@@ -92,7 +92,7 @@ class PostgresConnection:
 
     def __init__(self, database: Postgres) -> None:
         self._database = database
-        self._plain = _guarded(library().extensions.cursor)
+        self._plain = _guarded(import_driver().extensions.cursor)
 
     def cursor(self, name: str | None = None, cursor_factory: Any = None, **options: Any) -> Any:
         kind = self._plain if cursor_factory is None else _guarded(cursor_factory)
@@ -105,7 +105,7 @@ class PostgresConnection:
         return cursor
 
     def executemany(self, sql: Any, rows: Iterable[Any]) -> None:
-        library().extras.execute_batch(self.cursor(), sql, rows)
+        import_driver().extras.execute_batch(self.cursor(), sql, rows)
 
     def executescript(self, sql: str) -> Any:
         return self.execute(sql)
@@ -160,8 +160,8 @@ class PostgresTarget(BuiltinTarget):
         try:
             with self._database.transaction():
                 self._prepare()
-        except (library().Error, SourceError) as error:
-            raise ConfigError(f"PostgreSQL cannot hold projections: {described(error)}.") from None
+        except (import_driver().Error, SourceError) as error:
+            raise ConfigError(f"PostgreSQL cannot hold projections: {error_line(error)}.") from None
 
     def _prepare(self) -> None:
         schema, self._search_path = self._execute(
@@ -219,12 +219,12 @@ class PostgresTarget(BuiltinTarget):
             with self._session(_BEGIN):
                 yield PostgresConnection(self._database)
                 self._check_writes()
-        except library().Error as error:
+        except import_driver().Error as error:
             state = sqlstate_of(error)
             if _GUARD in str(error) or state in ("25P01", "34000"):
                 raise Misuse(ENDS_TRANSACTION) from error
             if self._others and state == _DUPLICATE_TABLE:
-                raise _outside(described(error)) from error
+                raise _outside(error_line(error)) from error
             raise
 
     def progress(self, name: str) -> tuple[int, str] | None:
@@ -257,7 +257,7 @@ class PostgresTarget(BuiltinTarget):
         try:
             with undone(self._database.execute):
                 self._execute("SET CONSTRAINTS ALL IMMEDIATE")
-        except Lost:
+        except CannotPreserve:
             return True
         return False
 
@@ -304,7 +304,7 @@ class PostgresTarget(BuiltinTarget):
         table = self._table.replace("%", "%%")
         try:
             rows = self._execute(f"{lock}SELECT * FROM {table} WHERE name = ANY (%s)", names)
-        except library().errors.UndefinedTable as error:
+        except import_driver().errors.UndefinedTable as error:
             raise SourceUnavailable(f"PostgreSQL has lost the table {self._table}.") from error
         self._read |= dict.fromkeys(names) | {row[0]: (row[1], row[2]) for row in rows}
 
@@ -363,7 +363,7 @@ class PostgresTarget(BuiltinTarget):
         return True
 
     def rehearse(self, name: str, revision: int, drop: Callable[[Any], None]) -> None:
-        """Try the switch, and undo it. If it fails, give the rebuild up, and raise `Lost`."""
+        """Try the switch, and undo it. If it fails, give the rebuild up, and raise `CannotPreserve`."""
         lost = None
         with self.transaction() as db:
             if self.progress(name) is None or not self._staged:
@@ -372,7 +372,7 @@ class PostgresTarget(BuiltinTarget):
             try:
                 with undone(self._database.execute):
                     self._rebuild(name, revision, partial(drop, db)).switch(is_rehearsal=True)
-            except Lost as error:
+            except CannotPreserve as error:
                 lost = error
                 self._execute(f"DROP SCHEMA {self._staged} CASCADE")
                 self._delete_rows(self._staged)
@@ -390,7 +390,7 @@ class PostgresTarget(BuiltinTarget):
 
     def switch(self, name: str, revision: int, drop: Callable[[Any], None], at: str) -> None:
         """Put the staged tables in place, unless another runner has moved them away from the
-        position `at`. Raises `Lost`."""
+        position `at`. Raises `CannotPreserve`."""
         with as_lost(), self.transaction() as db:
             if self.progress(name) != (revision, at) or not self._staged:
                 return

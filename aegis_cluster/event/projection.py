@@ -42,9 +42,9 @@ from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.session import BackgroundActivity
 from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.databases import positions
-from aegis_cluster.databases.address import ALLOWED, Address, Place
+from aegis_cluster.databases.address import ALLOWED, Address, DatabaseLocation
 from aegis_cluster.databases.errors import (
-    also_as,
+    with_driver_class,
 )
 from aegis_cluster.databases.names import name_of, short
 from aegis_cluster.errors import (
@@ -136,7 +136,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         self,
         store: EventStore,
         projection: Projection,
-        target: Place | Target,
+        target: DatabaseLocation | Target,
         *,
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,
@@ -251,8 +251,8 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         try:
             return self._target.query(sql, parameters)
         except SourceUnavailable as error:
-            # `also_as` adds the class of the driver's error, which programs may catch.
-            raise also_as(error.__cause__, error) from error.__cause__
+            # `with_driver_class` adds the class of the driver's error, which programs may catch.
+            raise with_driver_class(error.__cause__, error) from error.__cause__
 
     def live(self, sql: str, parameters: Any = ()) -> AsyncGenerator[list[tuple[Any, ...]]]:
         """Return the rows of a query now, and again whenever a commit of any runner changes them.

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, Final, Literal, Protocol, Self
 
 from aegis_cluster.client.user_functions import call_sync, discard_result
-from aegis_cluster.databases.address import Address, Addressed
-from aegis_cluster.databases.errors import explained, is_unavailable
+from aegis_cluster.databases.address import Address, HasAddress
+from aegis_cluster.databases.errors import is_unavailable, translate_error
 from aegis_cluster.databases.sqlite import SQLite
 from aegis_cluster.databases.values import converted, for_sqlite
 from aegis_cluster.errors import Misuse, SourceError, SourceUnavailable
@@ -64,7 +64,7 @@ ENDS_TRANSACTION: Final = (
 )
 
 
-class BuiltinTarget(Addressed):
+class BuiltinTarget(HasAddress):
     """The methods that SQLite and PostgreSQL have beyond those of `Target`. *Notes* about a
     projection are further rows in the table of positions, which releases up to 0.4 pass over."""
 
@@ -350,4 +350,4 @@ class SQLiteTarget(BuiltinTarget):
                 raise SourceUnavailable(f"{self._database.name} has lost its positions.") from error
             if not is_unavailable(error):
                 raise
-            raise explained(error, f"SQLite {self._database.name}") from error
+            raise translate_error(error, f"SQLite {self._database.name}") from error

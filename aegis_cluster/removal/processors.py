@@ -17,7 +17,7 @@ from urllib.parse import unquote
 
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.drivers import Connector
-from aegis_cluster.databases.errors import explained, is_drivers, is_unavailable
+from aegis_cluster.databases.errors import is_driver_error, is_unavailable, translate_error
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import GroupNotEmpty
 from aegis_cluster.host.loop_thread import in_thread_to_end
@@ -177,7 +177,7 @@ def _attempt(connector: Connector, statement: str) -> list[tuple[Any, ...]] | No
     try:
         rows = connector.execute(statement)
     except Exception as error:
-        if is_unavailable(error) or not is_drivers(error):
+        if is_unavailable(error) or not is_driver_error(error):
             raise
         connector.rollback()
         return None
@@ -192,6 +192,6 @@ def _connected(database: Address | Callable[[], Any]) -> Iterator[Connector]:
         with connector.connected():
             yield connector
     except Exception as error:
-        if not is_drivers(error):
+        if not is_driver_error(error):
             raise
-        raise explained(error, name_of(database)) from error
+        raise translate_error(error, name_of(database)) from error

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from aegis_cluster.client.user_functions import is_async
-from aegis_cluster.databases.address import ALLOWED, Address, Place
+from aegis_cluster.databases.address import ALLOWED, Address, DatabaseLocation
 from aegis_cluster.databases.drivers import Connector
 from aegis_cluster.databases.errors import ErrorCategory, classify, sqlstate_of
 from aegis_cluster.errors import ConfigError, UnsupportedPayload
@@ -38,8 +38,8 @@ class DatabaseSink:
         `Record`.
     """
 
-    # A `Place` is the location of a database, such as a path or a URL.
-    connect: Callable[[], Any] | Place = field(repr=False)
+    # A `DatabaseLocation` is the location of a database, such as a path or a URL.
+    connect: Callable[[], Any] | DatabaseLocation = field(repr=False)
     statement: str
     row: Callable[..., Sequence[Any]]
 

@@ -35,7 +35,7 @@ from aegis_cluster.sync.queues import PersistentSubscription, QueueReader, Settl
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
-    from aegis_cluster.databases.address import Place
+    from aegis_cluster.databases.address import DatabaseLocation
 
 
 class EventSubscription(BlockingReader[event.EventSubscription]):
@@ -174,7 +174,7 @@ class ProjectionRunner(BlockingJob[event.ProjectionRunner]):
         self,
         store: EventStore,
         projection: event.Projection,
-        target: Place | event.Target,
+        target: DatabaseLocation | event.Target,
         *,
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,

@@ -19,7 +19,7 @@ from aegis_cluster.cdc.mysql import connection as mysql
 from aegis_cluster.cdc.mysql.connection import import_driver as mysql_library
 from aegis_cluster.cdc.mysql.source import MySQLSource
 from aegis_cluster.cdc.postgres import connection as postgres
-from aegis_cluster.cdc.postgres.connection import library as postgres_library
+from aegis_cluster.cdc.postgres.connection import import_driver as postgres_library
 from aegis_cluster.cdc.postgres.source import PostgresSource
 from aegis_cluster.cdc.sqlite.source import SQLiteSource
 from aegis_cluster.errors import Misuse, SourceUnavailable

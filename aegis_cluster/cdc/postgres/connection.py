@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from aegis_cluster.cdc.postgres.types import SESSION
 from aegis_cluster.databases.postgres import connect as connect
-from aegis_cluster.databases.postgres import library as library
+from aegis_cluster.databases.postgres import import_driver
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 RunQuery = Callable[..., list[Any]]
@@ -38,8 +38,8 @@ UNDEFINED: Final = "42704"
 
 def connect_reader(dsn: str, **more: Any) -> Any:
     """Open a connection with the settings of a connector. It commits each statement."""
-    # `library` imports the database's driver.
-    options = library().extensions.parse_dsn(dsn).get("options", "")
+    # `import_driver` imports the database's driver.
+    options = import_driver().extensions.parse_dsn(dsn).get("options", "")
     # `SESSION` fixes the text formats of values, such as dates.
     connection = connect(
         dsn,

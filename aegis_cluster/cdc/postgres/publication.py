@@ -18,7 +18,7 @@ import msgspec
 
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.basis import TableVersion
-from aegis_cluster.cdc.postgres.connection import LOCK_MS, library
+from aegis_cluster.cdc.postgres.connection import LOCK_MS, import_driver
 from aegis_cluster.cdc.postgres.stamps import CatalogFingerprint
 
 if TYPE_CHECKING:
@@ -172,7 +172,7 @@ class Publication:
     def _alter(self, what: str) -> bool:
         """Change the publication. Returns False if the table is locked, was dropped, has another
         owner, or if somebody else has made this change."""
-        errors = library().errors
+        errors = import_driver().errors
         try:
             self._ask(f"ALTER PUBLICATION {self.quoted} {what}")
         except (

@@ -26,7 +26,7 @@ from aegis_cluster.cdc.postgres.confirming import SlotConfirmer
 from aegis_cluster.cdc.postgres.connection import (
     LOCK_MS,
     connect_reader,
-    library,
+    import_driver,
     lsn_of,
     query_runner,
     rows_encoding,
@@ -292,7 +292,7 @@ class PostgresReader:
         }
         replication = connect_reader(
             self._options.dsn,
-            connection_factory=library().extras.LogicalReplicationConnection,
+            connection_factory=import_driver().extras.LogicalReplicationConnection,
             client_encoding=rows_encoding(self._control),
         )
         self._slot_stream = SlotStream(replication, self._slot, options)
@@ -508,7 +508,7 @@ class PostgresReader:
             # This fails once the connection has ended. Data may also arrive without a request.
             if system.is_readable(self._control):
                 self._ask("SELECT 1")
-        except library().Error:
+        except import_driver().Error:
             if self._slot_stream is not None:
                 self._slot_stream.close(self._confirming.lsn)
             return True

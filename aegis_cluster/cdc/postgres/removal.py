@@ -13,7 +13,7 @@ from typing import Final
 from aegis_cluster.cdc.postgres.connection import (
     RunQuery,
     connect,
-    library,
+    import_driver,
     query_runner,
     translate_error,
 )
@@ -81,5 +81,5 @@ def _session(dsn: str, slot: str) -> Iterator[RunQuery]:
         with closing(connect(dsn)) as connection:
             connection.autocommit = True
             yield query_runner(connection)
-    except library().Error as error:
+    except import_driver().Error as error:
         raise translate_error(error, slot) from error

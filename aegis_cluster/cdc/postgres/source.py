@@ -20,7 +20,7 @@ from aegis_cluster.cdc.postgres.connection import (
     TIMED_OUT,
     UNDEFINED,
     connect,
-    library,
+    import_driver,
     query_runner,
     translate_error,
 )
@@ -86,7 +86,7 @@ class PostgresSource(LogSource[PostgresReader]):
         on_lost_slot: str = "stop",
         keeps_max: str | int | None = None,
     ) -> None:
-        psycopg2 = library()
+        psycopg2 = import_driver()
         try:
             parts = psycopg2.extensions.parse_dsn(dsn)
         except psycopg2.ProgrammingError as error:
@@ -149,7 +149,7 @@ class PostgresSource(LogSource[PostgresReader]):
         return await self._run(lambda: self._opened().tend(self._keeps_max))
 
     def _tend_alone(self) -> str | None:
-        psycopg2 = library()
+        psycopg2 = import_driver()
         with contextlib.suppress(psycopg2.Error), contextlib.closing(connect(self._dsn)) as session:
             session.autocommit = True
             ask = query_runner(session)
@@ -184,9 +184,9 @@ class PostgresSource(LogSource[PostgresReader]):
             await asyncio.to_thread(self._database.interrupt)
 
     def _explained(self, error: Exception) -> AegisError | None:
-        if isinstance(error, SystemError) and isinstance(error.__cause__, library().Error):
+        if isinstance(error, SystemError) and isinstance(error.__cause__, import_driver().Error):
             error = error.__cause__  # psycopg2 returned a message and failed in the same call
-        if isinstance(error, library().Error):
+        if isinstance(error, import_driver().Error):
             if error.pgcode == TIMED_OUT:
                 self._tries += 1
             self._is_stuck |= error.pgcode == UNDEFINED and "publication" in str(error)

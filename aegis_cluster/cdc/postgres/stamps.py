@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.cdc.postgres.connection import library
+from aegis_cluster.cdc.postgres.connection import import_driver
 from aegis_cluster.cdc.postgres.types import FIRST_USER_OID
 
 if TYPE_CHECKING:
@@ -200,7 +200,7 @@ def has_only_newer_rows(ask: RunQuery, quoted: str, horizon: str) -> bool:
     and `SET TABLESPACE` keep the rows' transactions, so one older row shows that it was one of
     them.
     """
-    errors = library().errors
+    errors = import_driver().errors
     try:
         return not ask(
             f"SELECT 1 FROM (SELECT xmin FROM ONLY {quoted.replace('%', '%%')} LIMIT {SAMPLE_ROWS})"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.catalogue import HIDDEN
-from aegis_cluster.cdc.postgres.connection import library, rows_encoding
+from aegis_cluster.cdc.postgres.connection import import_driver, rows_encoding
 from aegis_cluster.cdc.postgres.rows import parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import SnapshotTable, XidSnapshot
 from aegis_cluster.cdc.source import CHUNK_BYTES
@@ -93,11 +93,11 @@ class TableReader:
                 self._check(target)
             yield seen
         finally:
-            with contextlib.suppress(library().Error):  # the connection may have ended
+            with contextlib.suppress(import_driver().Error):  # the connection may have ended
                 self._connection.rollback()
 
     def _lock(self, target: SnapshotTable) -> XidSnapshot | None:
-        errors = library().errors
+        errors = import_driver().errors
         try:
             with self._connection.cursor() as cursor:
                 cursor.execute(f"LOCK TABLE ONLY {target.quoted} IN ACCESS SHARE MODE")

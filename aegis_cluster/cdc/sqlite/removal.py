@@ -33,8 +33,11 @@ _SEQUENCES: Final = f"{PREFIX}_sequences"
 def installation_in(path: Path) -> Installation:
     if not path.is_file():
         return Installation(str(path), kept=f"There is no database at {path}.")
-    # `explaining` converts the driver's errors to this package's.
-    with closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database, database.explaining():
+    # `translating_errors` converts the driver's errors to this package's.
+    with (
+        closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database,
+        database.translating_errors(),
+    ):
         connection = database.open()
         objects = _objects(connection)
         feeds = []
@@ -46,7 +49,10 @@ def installation_in(path: Path) -> Installation:
 def uninstall_from(path: Path) -> None:
     if not path.is_file():
         return
-    with closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database, database.explaining():
+    with (
+        closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database,
+        database.translating_errors(),
+    ):
         connection = database.open()
         with database.transaction():
             objects = _objects(connection)
@@ -115,7 +121,10 @@ def drop_column(path: Path, table: str, column: str) -> None:
     """Drop a column of a table that may be captured. Raises `SourceError`, `SourceUnavailable`."""
     if not path.is_file():
         raise SourceError(f"There is no database at {path}.")
-    with closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database, database.explaining():
+    with (
+        closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database,
+        database.translating_errors(),
+    ):
         connection = database.open()
         with database.transaction():
             rows = connection.execute("SELECT name FROM pragma_table_xinfo(?)", (table,))

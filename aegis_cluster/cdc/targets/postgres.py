@@ -20,9 +20,9 @@ from aegis_cluster.cdc.postgres.types import FORMS
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import JsonText
-from aegis_cluster.databases.address import SEARCH_PATH, Address, Addressed, chosen
+from aegis_cluster.databases.address import SEARCH_PATH, Address, HasAddress, explicit_schema
 from aegis_cluster.databases.errors import lacks_schema, sqlstate_of
-from aegis_cluster.databases.postgres import Postgres, library
+from aegis_cluster.databases.postgres import Postgres, import_driver
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 log = logging.getLogger("aegis_cluster.cdc.mirror.postgres")
@@ -117,7 +117,7 @@ class _Columns(NamedTuple):
     version: int
 
 
-class PostgresTarget(Addressed, Target):
+class PostgresTarget(HasAddress, Target):
     """A database of a PostgreSQL server. Its tables have to exist, with the same names and columns
     and with a primary key (or unique constraint) on the same columns.
 
@@ -136,15 +136,15 @@ class PostgresTarget(Addressed, Target):
     same_text = '{}::text = ({})::text COLLATE "C"'
 
     def __init__(self, dsn: str, *, schema: str = SEARCH_PATH, triggers: bool = False) -> None:
-        # `chosen` is None if the search path decides.
-        self._address = Address(dsn, True, chosen(schema))
+        # `explicit_schema` is None if the search path decides.
+        self._address = Address(dsn, True, explicit_schema(schema))
         self._triggers = triggers
         # `FORMS` are session settings that fix the text formats of values.
         self._database = Postgres(Address(dsn, True), "aegis cdc mirror", dict(FORMS))
         self._given = schema
         self._schema = schema
         """The schema of the offsets, and of new tables."""
-        self._follows_path = chosen(schema) is None
+        self._follows_path = explicit_schema(schema) is None
         self._writers: set[str] = set()
         """The feeds and applications whose offsets were looked for on this connection."""
         self._names: dict[str, str] = {}
@@ -175,7 +175,7 @@ class PostgresTarget(Addressed, Target):
         try:
             self.execute("SET LOCAL session_replication_role = replica", ())
             self._database.settings["session_replication_role"] = "replica"
-        except library().errors.InsufficientPrivilege:
+        except import_driver().errors.InsufficientPrivilege:
             log.info("The target's triggers run, and its foreign keys are checked.")
 
     def close(self) -> None:
@@ -227,13 +227,17 @@ class PostgresTarget(Addressed, Target):
                 return {}
         try:
             return super().offsets(feed)
-        except library().errors.UndefinedTable as error:
+        except import_driver().errors.UndefinedTable as error:
             raise SourceUnavailable(f"PostgreSQL {self.name} has lost {OFFSETS}.") from error
 
     @property
     def name(self) -> str:
         """See `Target`."""
-        path = self._database.settings.get("search_path") if chosen(self._given) is None else None
+        path = (
+            self._database.settings.get("search_path")
+            if explicit_schema(self._given) is None
+            else None
+        )
         return f"{self._database.name}.{path or self._given}"
 
     def clone(self) -> PostgresTarget:
@@ -245,8 +249,8 @@ class PostgresTarget(Addressed, Target):
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
         """See `Target`."""
-        # `explaining` converts the driver's errors to this package's.
-        with self._database.explaining(), self._database.transaction(writes=False):
+        # `translating_errors` converts the driver's errors to this package's.
+        with self._database.translating_errors(), self._database.transaction(writes=False):
             yield
 
     def present(self, table: str, columns: Sequence[str]) -> list[str]:
@@ -316,7 +320,7 @@ class PostgresTarget(Addressed, Target):
         self._waiting.clear()
         self._prepared.clear()
         try:
-            with self._database.explaining(), self._database.transaction():
+            with self._database.translating_errors(), self._database.transaction():
                 self._formatter = self._database.connection.cursor()
                 self.write(_LOCK, [f"aegis cdc mirror {feed}"])
                 if feed not in self._writers:

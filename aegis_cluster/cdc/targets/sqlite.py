@@ -25,7 +25,7 @@ from aegis_cluster.cdc.sqlite.schema import (
 from aegis_cluster.cdc.sqlite.table_rows import chunks_of, text_of
 from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import JsonText
-from aegis_cluster.databases.address import Address, Addressed
+from aegis_cluster.databases.address import Address, HasAddress
 from aegis_cluster.databases.sqlite import SQLite
 from aegis_cluster.errors import SourceError
 
@@ -57,7 +57,7 @@ class _Column(NamedTuple):
     position_in_key: int
 
 
-class SQLiteTarget(Addressed, Target):
+class SQLiteTarget(HasAddress, Target):
     """A SQLite database file, which is created if it does not exist.
 
     Tables and later columns are created on demand, without types, so they store each value
@@ -81,14 +81,14 @@ class SQLiteTarget(Addressed, Target):
     def open(self) -> None:
         """See `Target`."""
         self._known.clear()
-        # `explaining` converts the driver's errors to this package's.
-        with self._database.explaining():
+        # `translating_errors` converts the driver's errors to this package's.
+        with self._database.translating_errors():
             self._database.open()
             self._create_offsets()
 
     def open_to_read(self) -> None:
         """Open a file that exists, and create nothing in it."""
-        with self._database.explaining():
+        with self._database.translating_errors():
             self._database.open()
 
     def _create_offsets(self) -> None:
@@ -105,7 +105,7 @@ class SQLiteTarget(Addressed, Target):
     def transaction(self, feed: str) -> Iterator[None]:
         """See `Target`. It excludes all other writers."""
         try:
-            with self._database.explaining(), self._database.transaction():
+            with self._database.translating_errors(), self._database.transaction():
                 self._create_offsets()  # a restore may have removed it
                 yield
         except BaseException:
@@ -240,7 +240,7 @@ class SQLiteTarget(Addressed, Target):
     def reading(self) -> contextlib.AbstractContextManager[object]:
         """See `Target`. Each query is a transaction of its own."""
         self._connection.text_factory = text_of
-        return self._database.explaining()
+        return self._database.translating_errors()
 
     def present(self, table: str, columns: Sequence[str]) -> list[str]:
         """See `Target`."""

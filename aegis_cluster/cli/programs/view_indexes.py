@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.databases import postgres
 from aegis_cluster.databases.address import Address, quoted
-from aegis_cluster.databases.errors import described, is_drivers, is_unavailable
+from aegis_cluster.databases.errors import error_line, is_driver_error, is_unavailable
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import MaterializedView
 
@@ -51,12 +51,12 @@ def _create(address: Address, view: KeptView) -> bool:
             with closing(_connect(address)) as connection, closing(connection.cursor()) as cursor:
                 cursor.execute(f"CREATE INDEX IF NOT EXISTS {name} ON {quoted(view.name)} {rest}")
         except Exception as error:
-            if not is_drivers(error):
+            if not is_driver_error(error):
                 raise
             is_missing = getattr(error, "pgcode", "") == "42P01" or "no such table" in str(error)
             if is_missing or is_unavailable(error):
                 return False
-            LOG.warning("Table %s gets no index %s: %s.", view.name, name, described(error))
+            LOG.warning("Table %s gets no index %s: %s.", view.name, name, error_line(error))
     return True
 
 

@@ -6,7 +6,7 @@ revision has changed, they stay, and only their rows change. Otherwise they are 
 back what others have attached to them or changed.
 
 The rule it protects: a rebuild changes only rows, and what the revision (the new version of the
-projection) itself has changed. If that is impossible, it raises `Lost`.
+projection) itself has changed. If that is impossible, it raises `CannotPreserve`.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from typing import Final, TypeAlias
 
 from aegis_cluster.databases.catalog import (
     RELATIONS,
+    CannotPreserve,
     Catalog,
     CreationOrder,
     DefinitionPart,
     Execute,
     Key,
-    Lost,
     Object,
     label,
 )
-from aegis_cluster.databases.errors import described, is_drivers, is_unavailable, sqlstate_of
+from aegis_cluster.databases.errors import error_line, is_driver_error, is_unavailable, sqlstate_of
 from aegis_cluster.event.projections.refill import refill
 
 # A `Key` names a database object and one part of its definition, such as a column or a grant.
@@ -81,7 +81,7 @@ def as_text(layout: Layout) -> str:
 
 class Rebuild:
     """The work of one transaction, whose search path is the projection's own. All methods raise
-    `Lost`, and the driver's errors.
+    `CannotPreserve`, and the driver's errors.
 
     schemas: the live and the staging one.
     stored: the old layout, if there is one.
@@ -157,7 +157,7 @@ class Rebuild:
 
     def _try_drop(self) -> None:
         """Learn from `drop` which tables the projection takes for its own."""
-        with suppress(Lost, NotImplementedError), undone(self._execute):
+        with suppress(CannotPreserve, NotImplementedError), undone(self._execute):
             self._drop()
             left = {*self._catalog.objects()}
             # An object is the oid of its catalog and its own. `RELATIONS` is the oid of `pg_class`.
@@ -214,7 +214,7 @@ class Rebuild:
             if is_other or (
                 kind == "table" and self._execute(f"TABLE {identity} LIMIT 1").rowcount
             ):
-                raise Lost(
+                raise CannotPreserve(
                     f"the {name} exists, and is not the projection's, since `drop` leaves it"
                 )
 
@@ -306,7 +306,9 @@ class Rebuild:
                 wanted[key] = part
         for name in self._partitions:
             if checks_rows and name not in created and (name, "") not in self._old:
-                raise Lost(f"the {name} is a partition that the projection does not create")
+                raise CannotPreserve(
+                    f"the {name} is a partition that the projection does not create"
+                )
         self._welcome([item for name, item in created.items() if (name, "") not in live], live)
         self._catalog.restore(wanted, checks_rows=checks_rows)
 
@@ -316,16 +318,16 @@ class Rebuild:
         """Return a part as the revision has changed it, and otherwise as it is now."""
         is_column = (new.get(key) or live[key]).step == CreationOrder.COLUMN
         if is_column and key not in new and key not in self._old:
-            raise Lost(f"{label(key)} is not the projection's, and would lose its values")
+            raise CannotPreserve(f"{label(key)} is not the projection's, and would lose its values")
         if not self._is_revised(key, new):
             return live.get(key) or (new[key] if is_column else None)
         if key in live and live[key].digest not in (self._old.get(key), _digest(new, key)):
             if self._old.get(key) == _UNKNOWN:
-                raise Lost(
+                raise CannotPreserve(
                     f"{label(key)} differs from `create`, and an earlier release has not noted"
                     " which of the two has changed"
                 )
-            raise Lost(f"{label(key)} was changed both in the database and in `create`")
+            raise CannotPreserve(f"{label(key)} was changed both in the database and in `create`")
         return new.get(key)
 
     def _welcome(self, objects: list[Object], live: Mapping[Key, DefinitionPart]) -> None:
@@ -349,12 +351,12 @@ class Rebuild:
 
 @contextmanager
 def undone(execute: Execute) -> Iterator[None]:
-    """Undo all that a block does. A refusal of the database is raised as `Lost`."""
+    """Undo all that a block does. A refusal of the database is raised as `CannotPreserve`."""
     execute("SAVEPOINT aegis_trial")
     try:
         with as_lost():
             yield
-    except (Lost, NotImplementedError):
+    except (CannotPreserve, NotImplementedError):
         execute("ROLLBACK TO aegis_trial; RELEASE aegis_trial")
         raise
     execute("ROLLBACK TO aegis_trial; RELEASE aegis_trial")
@@ -365,10 +367,10 @@ def as_lost() -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        # `is_drivers`: the database's driver has raised the error.
-        if is_unavailable(error) or not is_drivers(error):
+        # `is_driver_error`: the database's driver has raised the error.
+        if is_unavailable(error) or not is_driver_error(error):
             raise
-        raise Lost(described(error)) from error
+        raise CannotPreserve(error_line(error)) from error
 
 
 def _digest(parts: Mapping[Key, DefinitionPart], key: Key) -> str | None:

@@ -3,7 +3,7 @@
 Only rows that differ are written, so readers do not wait, and publications and the triggers of
 others see only real changes. The projection's own triggers have had their effect on the copies.
 
-A *staged copy* is the table that a projection's rebuild has filled in a separate schema. `Lost` is
+A *staged copy* is the table that a projection's rebuild has filled in a separate schema. `CannotPreserve` is
 raised if a foreign key, trigger or index prevents an exact copy without side effects.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-from aegis_cluster.databases.catalog import Execute, Lost
+from aegis_cluster.databases.catalog import CannotPreserve, Execute
 from aegis_cluster.databases.errors import sqlstate_of
 
 _PAIRS: Final = """
@@ -143,7 +143,7 @@ def refill(execute: Execute, staged: str, live: str, *, is_rehearsal: bool) -> N
 
     is_rehearsal: only plan the statements, which checks types and privileges.
 
-    Raises `Lost`.
+    Raises `CannotPreserve`.
     """
     schemas = {"staged": staged, "live": live}
     tables = [_Table(*row) for row in execute(_TABLES, schemas).fetchall() if row[3]]
@@ -156,7 +156,9 @@ def refill(execute: Execute, staged: str, live: str, *, is_rehearsal: bool) -> N
             _copy(execute, tables)
     for table, changed in execute(_REFERRING, schemas).fetchall():
         if changed != referring[table]:
-            raise Lost(f"a foreign key of {table} would change its rows, which refer to old rows")
+            raise CannotPreserve(
+                f"a foreign key of {table} would change its rows, which refer to old rows"
+            )
     for (statement,) in execute(_AFTERWARDS, schemas).fetchall():
         is_slow = statement.startswith("REFRESH")
         execute(f"{statement} WITH NO DATA" if is_rehearsal and is_slow else statement)
@@ -191,7 +193,9 @@ def _copy(execute: Execute, tables: Sequence[_Table]) -> None:
         execute(_statement(unequal, by_key=True))
     for table in tables:
         if _counts_differ(execute, table):
-            raise Lost(f"a trigger or unique index of {table.live} does not let all new rows in")
+            raise CannotPreserve(
+                f"a trigger or unique index of {table.live} does not let all new rows in"
+            )
 
 
 def _counts_differ(execute: Execute, table: _Table) -> bool:

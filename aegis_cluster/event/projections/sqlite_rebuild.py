@@ -2,7 +2,7 @@
 
 Views and foreign keys name their table, and so survive it. Indexes, triggers and added columns do
 not. The *layout*, a stored description of what the projection's last `create` has made,
-distinguishes its own from those of others. `Lost` is raised if one of theirs cannot be kept.
+distinguishes its own from those of others. `CannotPreserve` is raised if one of theirs cannot be kept.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from aegis_cluster.databases.address import quoted
-from aegis_cluster.databases.catalog import Lost
+from aegis_cluster.databases.catalog import CannotPreserve
 
 
 class _Object(NamedTuple):
@@ -30,7 +30,7 @@ def rebuild(
     *,
     is_same_revision: bool,
 ) -> str:
-    """Call `drop` and `create`, and return the new layout. Raises `Lost`."""
+    """Call `drop` and `create`, and return the new layout. Raises `CannotPreserve`."""
     live = _objects(db)
     drop()
     left = _objects(db)
@@ -48,13 +48,17 @@ def rebuild(
         if was.kind == "table" and (name not in new or name not in old):
             continue
         if not is_known and (was.kind == "trigger" or was.sql.startswith("CREATE UNIQUE")):
-            raise Lost(f"an earlier `create` or somebody else has made the {was.kind} {name}")
+            raise CannotPreserve(
+                f"an earlier `create` or somebody else has made the {was.kind} {name}"
+            )
         if name in new and old.get(name) != layout[name]:
-            raise Lost(f"the {was.kind} {name} was changed both in the database and in `create`")
+            raise CannotPreserve(
+                f"the {was.kind} {name} was changed both in the database and in `create`"
+            )
         try:
             _put_back(db, name, was)
         except sqlite3.DatabaseError as error:
-            raise Lost(f"the {was.kind} {name} cannot be kept: {error}") from error
+            raise CannotPreserve(f"the {was.kind} {name} cannot be kept: {error}") from error
     return json.dumps({name: sql for name, sql in old.items() if name in left} | layout)
 
 

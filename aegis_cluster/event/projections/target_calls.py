@@ -8,13 +8,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF
-from aegis_cluster.databases.catalog import Lost
+from aegis_cluster.databases.catalog import CannotPreserve
 from aegis_cluster.databases.errors import (
     ErrorCategory,
-    also_as,
     classify,
-    described,
-    is_drivers,
+    error_line,
+    is_driver_error,
+    with_driver_class,
 )
 from aegis_cluster.errors import (
     ConfigError,
@@ -34,8 +34,8 @@ T = TypeVar("T")
 
 
 def is_configuration_error(error: Exception) -> bool:
-    # `is_drivers`: the database's driver has raised the error.
-    return is_drivers(error) and classify(error) is ErrorCategory.CONFIGURATION
+    # `is_driver_error`: the database's driver has raised the error.
+    return is_driver_error(error) and classify(error) is ErrorCategory.CONFIGURATION
 
 
 class TargetCalls:
@@ -81,7 +81,7 @@ class TargetCalls:
                 self._warning.warn("target", self.outage)
                 self._store.engine.session.reporter.error(self._subject, error)
             # A rebuild would have destroyed something that others have added to the tables.
-            except Lost as lost:
+            except CannotPreserve as lost:
                 raise Misuse(
                     f"Projection {self._name!r} is not rebuilt, and its tables are"
                     f" unchanged: {lost}. Remove that and add it again afterwards, or first alter"
@@ -92,8 +92,10 @@ class TargetCalls:
                     raise
                 notes = " ".join(getattr(error, "__notes__", ()))
                 where = notes or f"Projection {self._name!r} cannot use its database."
-                # `also_as` adds the class of the driver's error, which programs may catch.
-                raise also_as(error, ConfigError(f"{where} {described(error)}.")) from error
+                # `with_driver_class` adds the class of the driver's error, which programs may catch.
+                raise with_driver_class(
+                    error, ConfigError(f"{where} {error_line(error)}.")
+                ) from error
             else:
                 self.outage = ""
                 return result

@@ -18,7 +18,7 @@ from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.databases.errors import (
     ErrorCategory,
     classify,
-    is_drivers,
+    is_driver_error,
     is_unavailable,
 )
 from aegis_cluster.errors import (
@@ -99,7 +99,7 @@ class ProjectionWriter:
             is_next = self._commit(events, begin, end)
         except Exception as error:
             # Whether the database's driver has rejected the values of a row.
-            is_row = is_drivers(error) and classify(error) is ErrorCategory.ROW
+            is_row = is_driver_error(error) and classify(error) is ErrorCategory.ROW
             if not is_row or hasattr(error, "__notes__"):  # `_fail` has named its event
                 raise
             if (breaker := self._constraint_breaker(events, begin)) is not None:
@@ -178,7 +178,7 @@ class ProjectionWriter:
         # `ENDS_TRANSACTION` is the message for a projection that tries to end the transaction.
         is_general = is_configuration_error(error) or str(error) == ENDS_TRANSACTION
         is_outage = isinstance(error, SourceUnavailable) or (
-            is_drivers(error) and is_unavailable(error)
+            is_driver_error(error) and is_unavailable(error)
         )
         event_id = skips.event_id(failed.stream, failed.version)
         stops = self._on_error == "stop" and event_id not in self.skips

@@ -24,7 +24,7 @@ from aegis_cluster.client.user_functions import (
     keep_result,
     result_as_bool,
 )
-from aegis_cluster.databases.errors import described
+from aegis_cluster.databases.errors import error_line
 from aegis_cluster.errors import AegisError, Misuse, SourceError
 from aegis_cluster.stream.common.columns import Columns, as_columns, from_columns, joined
 from aegis_cluster.stream.common.pool import mapped
@@ -249,7 +249,7 @@ class WriteRowsStep(Step):
                 raise  # of the cluster, so the worker decides
             raise ProcessingFailed(
                 f"{self.node.name} cannot write to its database: {type(error).__name__}:"
-                f" {described(error)}.",
+                f" {error_line(error)}.",
                 step=self.node.name,
             ) from error
         self.context.count("written", len(rows) - len(refused))

@@ -57,7 +57,7 @@ class Databases:
         self._histories = histories
         self._writers: dict[Address, TableWriter] = {}
         # The last written pages, kept to write them again if a database loses commits.
-        self._recent: positions.Recent[bytes] = positions.Recent()
+        self._recent: positions.RecentWrites[bytes] = positions.RecentWrites()
 
     @staticmethod
     def unwritten(tasks: Iterable[Task]) -> list[WriteTableStep]:

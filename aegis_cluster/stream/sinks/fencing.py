@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.drivers import Connector
-from aegis_cluster.databases.errors import described, is_unavailable
+from aegis_cluster.databases.errors import error_line, is_unavailable
 from aegis_cluster.errors import AegisError, ProcessingFailed, TransactionAborted
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.database import BatchWriter, DatabaseSink
@@ -188,7 +188,9 @@ class DatabaseSinks:
     def __init__(self, application_id: str, sinks: Iterable[DatabaseSink]) -> None:
         self.application_id = application_id
         # The last written batches, kept to write them again if a database loses commits.
-        self.recent: positions.Recent[tuple[list[Any], dict[int, Exception]]] = positions.Recent()
+        self.recent: positions.RecentWrites[tuple[list[Any], dict[int, Exception]]] = (
+            positions.RecentWrites()
+        )
         self.outage: Outage | None = None
         self.by_name: dict[str, DatabaseSink] = {}
         """Each is named after its statement, since the names of steps change with the topology."""
@@ -237,7 +239,7 @@ class DatabaseSinks:
                 losses.append(error)
             except Exception as error:
                 text = f"{self.application_id} cannot use the database of a sink"
-                raise ProcessingFailed(f"{text}: {described(error)}.") from error
+                raise ProcessingFailed(f"{text}: {error_line(error)}.") from error
         if losses:
             rows, sql = ([loss.details[name] for loss in losses] for name in ("rows", "sql"))
             raise self.lost(sum(rows), "; ".join(sql)) from losses[0].__cause__
@@ -403,10 +405,10 @@ class FencedWriter:
                 batch.first and not batch.has_moved
             ):  # it had the table before, so rows may be missing
                 raise ProcessingFailed(
-                    f"{self._task} cannot use {FENCES} any more: {described(error)}. Let its user"
+                    f"{self._task} cannot use {FENCES} any more: {error_line(error)}. Let its user"
                     f" read and write this table: {CREATE}"
                 ) from error
-            self._do_without(sink, described(error))
+            self._do_without(sink, error_line(error))
         else:
             await self._member.confirm(self._source)
             self._is_fenced[id(sink)] = True

@@ -17,7 +17,7 @@ from uuid import uuid4
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.targets.postgres import PostgresTarget
 from aegis_cluster.cdc.targets.target import PLACEHOLDER
-from aegis_cluster.databases.errors import described, is_drivers, is_unavailable
+from aegis_cluster.databases.errors import error_line, is_driver_error, is_unavailable
 from aegis_cluster.stream.sinks import sql_types
 
 if TYPE_CHECKING:
@@ -132,15 +132,15 @@ def drop_columns(
             _drop_column(target, table, column)
             LOG.info("Table %s no longer has the column %s.", table, column)
         except Exception as error:
-            # `is_drivers`: the database's driver has raised the error.
-            if not is_drivers(error) or is_unavailable(error):
+            # `is_driver_error`: the database's driver has raised the error.
+            if not is_driver_error(error) or is_unavailable(error):
                 raise
             target.execute("ROLLBACK TO aegis_column", ())
             name = quoted(column)
             empty = f"UPDATE {target.named(table)} SET {name} = NULL WHERE {name} IS NOT NULL"
             target.execute(empty, ())
             text = "Table %s keeps the column %s, with nulls: %s."
-            LOG.warning(text, table, column, described(error))
+            LOG.warning(text, table, column, error_line(error))
         target.execute("RELEASE aegis_column", ())
 
 

@@ -20,8 +20,8 @@ from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.targets.postgres import PostgresTarget
 from aegis_cluster.cdc.targets.target import PLACEHOLDER
 from aegis_cluster.cdc.values import JsonText
-from aegis_cluster.databases.catalog import RELATIONS, Catalog, Lost
-from aegis_cluster.databases.errors import ErrorCategory, classify, described, is_drivers
+from aegis_cluster.databases.catalog import RELATIONS, CannotPreserve, Catalog
+from aegis_cluster.databases.errors import ErrorCategory, classify, error_line, is_driver_error
 from aegis_cluster.errors import SourceError
 from aegis_cluster.stream.sinks.table_sink import as_json
 from aegis_cluster.stream.tables.column_types import AS_TEXT, Field, widest
@@ -234,7 +234,7 @@ class _Table:
         ((table,),) = self._target.ask(f"SELECT to_regclass({PLACEHOLDER})::oid", self._name)
         views = catalog.views_on([(RELATIONS, table)], column)
         names = ", ".join(catalog.named(views))
-        # Save the views' definitions. Restoring them raises `Lost` for one that cannot be kept.
+        # Save the views' definitions. Restoring them raises `CannotPreserve` for one that cannot be kept.
         parts = catalog.parts(views)
         try:
             self._run(_SHORT_LOCK_TIMEOUT)
@@ -242,12 +242,12 @@ class _Table:
             self._alter(f"ALTER {name} TYPE {new} USING {name}::text::{new}")
             catalog.restore(parts)
         except Exception as error:
-            is_refused = is_drivers(error) and classify(error) is not ErrorCategory.OUTAGE
-            if not (is_refused or isinstance(error, Lost)):
+            is_refused = is_driver_error(error) and classify(error) is not ErrorCategory.OUTAGE
+            if not (is_refused or isinstance(error, CannotPreserve)):
                 raise
             raise SourceError(
                 f"Column {column!r} of {self._name} is {old}, and has to become {new}:"
-                f" {described(error)}. Alter it{f' (it is read by the {names})' if views else ''},"
+                f" {error_line(error)}. Alter it{f' (it is read by the {names})' if views else ''},"
                 " and declare its type with TableSink(columns=…)."
             ) from None
 

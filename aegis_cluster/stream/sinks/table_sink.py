@@ -17,7 +17,13 @@ from typing import Any, Final
 import msgspec
 
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.databases.address import ALLOWED, SEARCH_PATH, Address, Place, chosen
+from aegis_cluster.databases.address import (
+    ALLOWED,
+    SEARCH_PATH,
+    Address,
+    DatabaseLocation,
+    explicit_schema,
+)
 from aegis_cluster.errors import ConfigError, Misuse, UnsupportedPayload
 from aegis_cluster.wire.models.kinds import fields_of, is_model
 from aegis_cluster.wire.payload import base_value
@@ -52,7 +58,7 @@ class TableSink:
     Raises `ConfigError`.
     """
 
-    database: Place = field(repr=False)
+    database: DatabaseLocation = field(repr=False)
     table: str
     _: KW_ONLY
     key: str | Sequence[str] = ()
@@ -87,7 +93,7 @@ class TableSink:
         """Where the database is, however `database` names it."""
         address = Address.of(self.database)
         assert address is not None
-        return address._replace(schema=chosen(self.schema) or address.schema)
+        return address._replace(schema=explicit_schema(self.schema) or address.schema)
 
 
 def address_digest(sink: TableSink) -> str:

@@ -21,7 +21,7 @@ from aegis_cluster.cdc.targets.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
 from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER
 from aegis_cluster.databases.address import SEARCH_PATH, Address
-from aegis_cluster.databases.errors import ErrorCategory, classify, explained, sqlstate_of
+from aegis_cluster.databases.errors import ErrorCategory, classify, sqlstate_of, translate_error
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
@@ -35,7 +35,7 @@ from aegis_cluster.stream.stores.state import key_bytes
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.targets.target import Target
-    from aegis_cluster.databases.positions import Recent
+    from aegis_cluster.databases.positions import RecentWrites
     from aegis_cluster.stream.sinks.table_sink import TableSink
     from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 
@@ -80,7 +80,7 @@ class TableWriter:
         place: Address,
         application_id: str,
         histories: Mapping[str, int],
-        recent: Recent[bytes],
+        recent: RecentWrites[bytes],
         on_rejected: OnRejected,
     ) -> None:
         self._on_rejected = on_rejected
@@ -484,7 +484,11 @@ class TableWriter:
         if error is not None:
             if not change.may_be_skipped:
                 raise error
-            why = error if isinstance(error, SourceError) else explained(error, self._target.name)
+            why = (
+                error
+                if isinstance(error, SourceError)
+                else translate_error(error, self._target.name)
+            )
             self._rejected.append(Rejection(change, why))
         self._at = None
         return error is None

@@ -20,7 +20,7 @@ from aegis_cluster.cdc.postgres.types import FIRST_USER_OID, TypeTable
 from aegis_cluster.cdc.values import JsonText, exact_document
 from aegis_cluster.cdc.verify.holds import SnapshotPosition
 from aegis_cluster.databases.errors import is_unavailable
-from aegis_cluster.databases.postgres import connect, library
+from aegis_cluster.databases.postgres import connect, import_driver
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import POSTGRES, Catalog
 from aegis_cluster.stream.views.definitions import ViewDefinition, ViewIndex, ViewName
@@ -106,12 +106,12 @@ class PostgresSession(SourceSession):
         self._connection.close()
 
     def interrupt(self) -> None:
-        with suppress(library().Error):
+        with suppress(import_driver().Error):
             self._connection.cancel()
 
     @staticmethod
     def explanation(error: Exception) -> AegisError | None:
-        if not isinstance(error, library().Error):
+        if not isinstance(error, import_driver().Error):
             return None
         text = " ".join((error.diag.message_primary or str(error)).split())
         is_wrong = any(words in text for words in ("authentication failed", "does not exist"))
@@ -139,7 +139,7 @@ class PostgresSession(SourceSession):
                 self._ask(f"CREATE TEMPORARY VIEW aegis_view AS SELECT FROM ({query}\n) AS q")
                 stored = "SELECT ev_action FROM pg_rewrite WHERE ev_class = %s::regclass"
                 tree = tree_in(self._ask(stored, "pg_temp.aegis_view")[0][0])[0]
-        except library().Error as error:
+        except import_driver().Error as error:
             if error.pgcode not in _CANNOT_CREATE:
                 raise
             tree = self._logged_tree(query)
@@ -242,13 +242,13 @@ class PostgresSession(SourceSession):
         self._ask("SAVEPOINT aegis")
         try:
             return self._answer(query)
-        except library().Error:
+        except import_driver().Error:
             if not self._connection.closed:
                 self._ask("ROLLBACK TO aegis")
             raise
 
     def _answer(self, query: str) -> SourceAnswer:
-        extensions = library().extensions
+        extensions = import_driver().extensions
         texts = extensions.new_type(tuple(extensions.string_types), "TEXTS", lambda text, _: text)
         with closing(self._connection.cursor()) as cursor:
             extensions.register_type(texts, cursor)
