@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.event.model import OwnedEvents, copy_event
-from aegis_cluster.event.names import check_plain
+from aegis_cluster.event.names import check_synchronous
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.models.kinds import is_model
 
@@ -38,7 +38,7 @@ class AggregateRoot:
     def __init_subclass__(cls, **options: Any) -> None:
         """Check a subclass. Raises `Misuse` for async methods, because nothing awaits them."""
         super().__init_subclass__(**options)
-        check_plain(cls, "apply", "snapshot", "restore")
+        check_synchronous(cls, "apply", "snapshot", "restore")
 
     def apply(self, event: Event) -> None:
         """Apply one event. The event has happened, so do not reject it."""

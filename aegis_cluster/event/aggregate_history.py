@@ -16,7 +16,7 @@ from aegis_cluster.client.user_functions import call_sync, keep_result
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.fingerprint import code_of
 from aegis_cluster.event.model import Event
-from aegis_cluster.event.state import addition_for, packed, unpacked
+from aegis_cluster.event.state import feature_for, packed, unpacked
 from aegis_cluster.wire.event_frames import DELETED, TOMBSTONE
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Ev
         data["state"] = b64encode(kept).decode()
         event = Event(PACKED_SNAPSHOT_TYPE, data, subject=aggregate.subject)
     # An addition is a format feature that only newer releases can read.
-    is_new = isinstance(kept, bytes) and addition_for(state) is versions.STORED_TYPES
+    is_new = isinstance(kept, bytes) and feature_for(state) is versions.STORED_TYPES
     return event, is_new
 
 

@@ -25,13 +25,13 @@ from aegis_cluster.basics.concurrency.tasks import DeadlineTimer, Tasks
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.errors import AegisError, OutcomeUnknown, RequestTimeout, StreamHeld
 from aegis_cluster.event.append_group import AppendCall, AppendGroup
-from aegis_cluster.event.link import OBSTACLES
+from aegis_cluster.event.link import CONFLICTING_STREAMS
 from aegis_cluster.event.transactions import TIMEOUT_MS, EventTransactions
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.event.append_group import Write
-    from aegis_cluster.event.link import EventLink
+    from aegis_cluster.event.link import EventStoreClient
     from aegis_cluster.event.model import Appended
     from aegis_cluster.event.outgoing import Encoded
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -50,7 +50,7 @@ FIRST_STAMPS_S: Final = 1.0
 class AppendQueue:
     """The appends of one engine to one topic; belongs to its event loop."""
 
-    def __init__(self, session: Session, link: EventLink) -> None:
+    def __init__(self, session: Session, link: EventStoreClient) -> None:
         # The link sends the requests to the partitions' leaders.
         self.link = link
         self._cluster = session.cluster
@@ -259,7 +259,7 @@ class AppendQueue:
             raise
 
     def _failed(self, group: AppendGroup, error: AegisError) -> None:
-        obstacles = error.details.pop(OBSTACLES, None)
+        obstacles = error.details.pop(CONFLICTING_STREAMS, None)
         for call in group.calls:
             call.may_be_stored |= isinstance(error, OutcomeUnknown)
             is_late = self._deadline(call) <= self._loop.time()

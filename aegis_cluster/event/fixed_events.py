@@ -13,7 +13,7 @@ from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.wire.copies import copy_value
 
 
-def fixed_events(events: Any) -> Any:
+def frozen_events(events: Any) -> Any:
     """Copy an event or a collection of events now, and those of an iterator as they are yielded."""
     if isinstance(events, Event):
         # `OwnedEvents` marks a list as copied already.
@@ -25,13 +25,13 @@ def fixed_events(events: Any) -> Any:
     return OwnedEvents(copies) if isinstance(events, Collection) else copies
 
 
-def fixed_events_by_stream(events: Any) -> Any:
+def frozen_events_by_stream(events: Any) -> Any:
     if not isinstance(events, dict | Mapping):
         return events
-    return {stream: fixed_events(given) for stream, given in events.items()}
+    return {stream: frozen_events(given) for stream, given in events.items()}
 
 
-def fixed_outgoing(messages: Any) -> Any:
+def frozen_outgoing(messages: Any) -> Any:
     """Fix the argument `publish`."""
     # An `Outgoing` is a message that is published in the transaction of an append.
     if isinstance(messages, Outgoing):
@@ -39,5 +39,5 @@ def fixed_outgoing(messages: Any) -> Any:
         return replace(messages, message=message, headers=copy_value(messages.headers))
     if (type(messages) is tuple and not messages) or not is_series(messages):
         return messages
-    fixed = map(fixed_outgoing, messages)
+    fixed = map(frozen_outgoing, messages)
     return list(fixed) if isinstance(messages, Collection) else fixed

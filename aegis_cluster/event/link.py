@@ -87,7 +87,7 @@ READ_BYTES: Final = 1 * MIB
 """The size of the frames in one reply."""
 NAME_BYTES: Final = 100 + 4 * STREAM_NAME_CHARS_MAX
 """The most that a request says about a stream, without its ids."""
-OBSTACLES: Final = "obstacles"
+CONFLICTING_STREAMS: Final = "obstacles"
 """The detail of a rejected group with the streams that have caused it."""
 
 log_ = logging.getLogger(__name__)
@@ -112,7 +112,7 @@ class _SharedRead(NamedTuple):
     future: asyncio.Future[tuple[StreamRead, Decoded] | None]
 
 
-class EventLink:
+class EventStoreClient:
     """Sends the appends and reads of one topic; belongs to one event loop."""
 
     def __init__(self, cluster: ClusterClient, topic: str) -> None:
@@ -188,9 +188,11 @@ class EventLink:
         """An application that gets a conflict has learned of the other event."""
         if isinstance(stamp := error.details.pop("stamp", None), int):
             self._note(stamp)
-        if isinstance(numbers := error.details.pop(OBSTACLES, None), list):
+        if isinstance(numbers := error.details.pop(CONFLICTING_STREAMS, None), list):
             streams = enumerate(append.streams)
-            error.details[OBSTACLES] = {stream.stream for n, stream in streams if n in numbers}
+            error.details[CONFLICTING_STREAMS] = {
+                stream.stream for n, stream in streams if n in numbers
+            }
 
     # ---- stamps
 

@@ -22,7 +22,7 @@ from aegis_cluster.client.user_functions import call_sync, is_async, keep_result
 from aegis_cluster.errors import Forbidden, InvalidTopic, Misuse
 from aegis_cluster.event.append_queue import AppendQueue
 from aegis_cluster.event.codec import events_of, from_record
-from aegis_cluster.event.link import EventLink
+from aegis_cluster.event.link import EventStoreClient
 from aegis_cluster.event.model import Event, StreamInfo, copy_event
 from aegis_cluster.event.names import check_stream, is_prefix
 from aegis_cluster.limits import KIB, MIB
@@ -134,8 +134,8 @@ class EventLog:
         limit: int | None,
         deadline: Callable[[], float],
     ) -> AsyncIterator[Event]:
-        start = whole("from_version", from_version)
-        left = whole("limit", limit)
+        start = optional_non_negative("from_version", from_version)
+        left = optional_non_negative("limit", limit)
         partition = await self._partition(stream, deadline())
         asked = left
         while left is None or left > 0:
@@ -200,7 +200,7 @@ class EventLog:
             raise Misuse(f"{prefix!r:.80} and {after!r:.80} must be beginnings of streams' names.")
         deadline = self._engine.deadline(timeout)
         prefix = prefix.removesuffix("*")
-        limit = whole("limit", limit)
+        limit = optional_non_negative("limit", limit)
         partitions = len((await self._info(deadline)).partitions)
         size = NAMES_MAX if limit is None else min(NAMES_MAX, 2 * limit // partitions + 16)
         found: list[StreamInfo] = []
@@ -304,12 +304,12 @@ class EventLog:
         session = self._engine.session
         queue: AppendQueue | None = session.append_queues.get(self._topic)
         if queue is None:
-            queue = AppendQueue(session, EventLink(session.cluster, self._topic))
+            queue = AppendQueue(session, EventStoreClient(session.cluster, self._topic))
             session.append_queues[self._topic] = queue
         return queue
 
     @property
-    def link(self) -> EventLink:
+    def link(self) -> EventStoreClient:
         """Sends the requests. It is for this package, and may change with any release."""
         return self._queue.link
 
@@ -350,6 +350,6 @@ class EventLog:
         return info
 
 
-def whole(name: str, value: Any) -> int | None:
+def optional_non_negative(name: str, value: Any) -> int | None:
     """A whole number from 0 on, or None. Raises `Misuse`."""
     return None if value is None else arguments.integer(value, name, least=0)

@@ -37,7 +37,7 @@ def is_prefix(text: object) -> bool:
     return isinstance(text, str) and len(text) <= STREAM_NAME_CHARS_MAX and is_unicode(text)
 
 
-def check_plain(owner: object, *functions: str) -> None:
+def check_synchronous(owner: object, *functions: str) -> None:
     """Raise `Misuse` if one of these methods of an object or class is async. They are called from
     plain functions, which cannot await them."""
     for name in functions:

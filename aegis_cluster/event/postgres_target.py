@@ -27,12 +27,12 @@ from aegis_cluster.databases.errors import error_line, lacks_schema, sqlstate_of
 from aegis_cluster.databases.postgres import Postgres, import_driver
 from aegis_cluster.errors import ConfigError, Misuse, SourceError, SourceUnavailable
 from aegis_cluster.event.projections.postgres_rebuild import (
-    WRITTEN,
+    WRITTEN_TABLES_SQL,
     Rebuild,
     as_lost,
     as_text,
     layout_of,
-    undone,
+    rolled_back,
 )
 from aegis_cluster.event.target import (
     ENDS_TRANSACTION,
@@ -255,7 +255,7 @@ class PostgresTarget(BuiltinTarget):
     def breaks_constraint(self) -> bool:
         """Whether a deferred constraint would reject the open transaction as it is now."""
         try:
-            with undone(self._database.execute):
+            with rolled_back(self._database.execute):
                 self._execute("SET CONSTRAINTS ALL IMMEDIATE")
         except CannotPreserve:
             return True
@@ -370,7 +370,7 @@ class PostgresTarget(BuiltinTarget):
                 return
             self._leave_staging()
             try:
-                with undone(self._database.execute):
+                with rolled_back(self._database.execute):
                     self._rebuild(name, revision, partial(drop, db)).switch(is_rehearsal=True)
             except CannotPreserve as error:
                 lost = error
@@ -439,8 +439,8 @@ class PostgresTarget(BuiltinTarget):
 
     def _check_writes(self) -> None:
         if self._others:
-            # `WRITTEN` selects the tables that this transaction has locked for writing.
-            for (table,) in self._execute(WRITTEN).fetchall():
+            # `WRITTEN_TABLES_SQL` selects the tables that this transaction has locked for writing.
+            for (table,) in self._execute(WRITTEN_TABLES_SQL).fetchall():
                 if table in self._others:
                     raise _outside(f"it changes {self._others[table]}")
 

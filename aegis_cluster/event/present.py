@@ -41,7 +41,7 @@ class PartitionEnd(NamedTuple):
         return batch_offset < self.end and batch_offset not in self.pending
 
 
-async def present_of(
+async def partition_ends(
     cluster: ClusterClient, info: TopicInfo, deadline: float
 ) -> dict[int, PartitionEnd]:
     """Return the present in each partition."""

@@ -53,7 +53,7 @@ from aegis_cluster.errors import (
     SourceUnavailable,
     TopicExists,
 )
-from aegis_cluster.event.names import Filter, check_plain
+from aegis_cluster.event.names import Filter, check_synchronous
 from aegis_cluster.event.postgres_target import PostgresTarget
 from aegis_cluster.event.projections import dead_letters, skips
 from aegis_cluster.event.projections.base import (
@@ -156,7 +156,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         self._target = _target_of(target)
         if not projection.name:
             raise Misuse(f"{type(projection).__name__} needs a `name`, by which it is found again.")
-        check_plain(projection, "create", "drop", "apply", "key", "begin", "fold")
+        check_synchronous(projection, "create", "drop", "apply", "key", "begin", "fold")
         self._store = store
         self._projection = projection
         self._builtin = self._target if isinstance(self._target, BuiltinTarget) else None

@@ -44,7 +44,7 @@ def _packed(state: Any, name: str) -> bytes:
         raise UnsupportedPayload(f"{name} is not kept. {error}") from error
 
 
-def addition_for(state: Any) -> versions.Addition:
+def feature_for(state: Any) -> versions.Addition:
     """Return the addition to the formats that a release needs to read a state that is stored as
     bytes."""
     from aegis_cluster.wire.values import has_new_types

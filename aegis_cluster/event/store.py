@@ -48,8 +48,8 @@ from aegis_cluster.event.fingerprint import (
     SnapshotInputs,
     SnapshotValidator,
 )
-from aegis_cluster.event.fixed_events import fixed_events, fixed_events_by_stream, fixed_outgoing
-from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, whole
+from aegis_cluster.event.fixed_events import frozen_events, frozen_events_by_stream, frozen_outgoing
+from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, optional_non_negative
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion, OwnedEvents
 from aegis_cluster.event.names import Filter, check_stream
 from aegis_cluster.event.outgoing import Outgoing, encoded
@@ -135,7 +135,7 @@ class EventStore(EventLog):
 
     # ---- appending
 
-    @copies_arguments(events=fixed_events, publish=fixed_outgoing)
+    @copies_arguments(events=frozen_events, publish=frozen_outgoing)
     async def append(
         self,
         stream: str,
@@ -171,7 +171,7 @@ class EventStore(EventLog):
         return (await queue.append([write], messages, len(info.partitions), deadline))[0]
 
     @copies_arguments(
-        events=fixed_events_by_stream, expected_versions=copy_value, publish=fixed_outgoing
+        events=frozen_events_by_stream, expected_versions=copy_value, publish=frozen_outgoing
     )
     async def append_many(
         self,
@@ -284,7 +284,7 @@ class EventStore(EventLog):
         """Limit the events that `load` and `read` return: only the newest `max_count` events of the
         stream, and none that is older than `max_age` (`"30d"`). None: no limit. The versions of
         events do not change. Raises `Misuse`, `RequestTimeout`, `OutcomeUnknown`."""
-        count = whole("max_count", max_count)
+        count = optional_non_negative("max_count", max_count)
         marks = {MAX_COUNT: count, MAX_AGE_MS: checked_age_ms(max_age)}
         await self._decide(stream, marks, ExpectedVersion.ANY, timeout)
 
@@ -467,7 +467,7 @@ class EventStore(EventLog):
         events = [self.decode(stream, v, partition, record) for v, record in records if v >= first]
         return AggregateHistory(snapshot, events, missing_versions(events, first, head.last))
 
-    @copies_arguments(publish=fixed_outgoing)
+    @copies_arguments(publish=frozen_outgoing)
     async def save(
         self,
         stream: str,

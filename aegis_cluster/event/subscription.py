@@ -33,7 +33,7 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.session import IS_HANDLING_EXCEPTION, BackgroundActivity
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import Filter as Filter  # noqa: TC001 - found here too
-from aegis_cluster.event.present import PartitionEnd, present_of
+from aegis_cluster.event.present import PartitionEnd, partition_ends
 from aegis_cluster.event.reader import Bounds, EventChunk, EventReader, MergingReader
 from aegis_cluster.host import python_internals
 
@@ -432,7 +432,7 @@ class EventSubscription(BackgroundActivity):
             starts = ends = {number: answer.end for number, answer in enumerate(stamped)}
             stamp = max(answer.stamp for answer in stamped)
         elif self._from_now:
-            present = await present_of(engine.cluster, info, engine.deadline(None))
+            present = await partition_ends(engine.cluster, info, engine.deadline(None))
             starts = ends = {number: point.start for number, point in present.items()}
         else:
             offsets = await list_offsets(engine.cluster, info.name, engine.deadline(None))

@@ -40,7 +40,7 @@ from aegis_cluster.errors import (
     TransactionAborted,
     WrongExpectedVersion,
 )
-from aegis_cluster.event.link import OBSTACLES, AppendTransaction
+from aegis_cluster.event.link import CONFLICTING_STREAMS, AppendTransaction
 from aegis_cluster.event.outgoing import Outbox
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.messages.events import HOLD_MS_MAX
@@ -48,7 +48,7 @@ from aegis_cluster.wire.messages.events import HOLD_MS_MAX
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.event.append_group import AppendGroup
-    from aegis_cluster.event.link import EventLink
+    from aegis_cluster.event.link import EventStoreClient
     from aegis_cluster.wire.messages.events import Appended
     from aegis_cluster.wire.messages.transactions import Identity
 
@@ -87,7 +87,7 @@ def _new_writer() -> _TransactionalWriter:
 class EventTransactions:
     """Runs the transactions of one topic; belongs to one event loop."""
 
-    def __init__(self, session: Session, link: EventLink) -> None:
+    def __init__(self, session: Session, link: EventStoreClient) -> None:
         self._session = session
         self._cluster = session.cluster
         # The link sends the requests to the partitions' leaders.
@@ -252,8 +252,8 @@ class EventTransactions:
             return written
         if errors:
             errors.sort(key=lambda error: isinstance(error, StreamHeld))
-            named = [error.details.pop(OBSTACLES, ()) for error in errors]
-            errors[0].details[OBSTACLES] = set().union(*named)
+            named = [error.details.pop(CONFLICTING_STREAMS, ()) for error in errors]
+            errors[0].details[CONFLICTING_STREAMS] = set().union(*named)
             raise errors[0]
         # `known`: these events were stored before. A part `is_condition` if it only checks
         # versions.

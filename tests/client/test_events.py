@@ -12,7 +12,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.client.connection.delays import QuotaDelays
 from aegis_cluster.errors import RequestTimeout, TopicNotFound
 from aegis_cluster.event import Event, EventStore
-from aegis_cluster.event.link import EventLink
+from aegis_cluster.event.link import EventStoreClient
 from aegis_cluster.testing import simulated
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def test_a_read_fails_if_its_store_was_created_again_with_other_partitions(
             topic=topic, refresh=refresh, metadata=metadata, now=loop.time, delays=QuotaDelays()
         )
         with pytest.raises(TopicNotFound, match="created again"):
-            await EventLink(cluster, "events").read(3, "a", None, None, loop.time() + 5)
+            await EventStoreClient(cluster, "events").read(3, "a", None, None, loop.time() + 5)
 
     asyncio.run(run())
 

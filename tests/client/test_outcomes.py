@@ -31,7 +31,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.event import append_group
 from aegis_cluster.event.append_queue import AppendQueue
-from aegis_cluster.event.link import EventLink
+from aegis_cluster.event.link import EventStoreClient
 from aegis_cluster.ids import LogId, TopicPartition
 from aegis_cluster.wire.messages.events import StreamAppend
 from aegis_cluster.wire.messages.subscriptions import SettleMessages
@@ -72,7 +72,7 @@ def create(engine: StreamingEngine, deadline: float) -> Awaitable[None]:
 
 def append(engine: StreamingEngine, deadline: float) -> Awaitable[Any]:
     write = append_group.Write(0, StreamAppend("s", 0, bytes(16)), [(0, b"s", b"", [])], 1)
-    queue = AppendQueue(engine.session, EventLink(engine.cluster, "t"))
+    queue = AppendQueue(engine.session, EventStoreClient(engine.cluster, "t"))
     return queue.append([write], (), 0, deadline)
 
 

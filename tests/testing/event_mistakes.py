@@ -16,7 +16,7 @@ from aegis_cluster.cdc.sqlite import source
 from aegis_cluster.client.read.checkpoint import BatchSpan, Point
 from aegis_cluster.event import subscription
 from aegis_cluster.event.append_queue import AppendQueue
-from aegis_cluster.event.link import EventLink
+from aegis_cluster.event.link import EventStoreClient
 from aegis_cluster.event.projection import ProjectionRunner
 from aegis_cluster.event.projections.writer import ProjectionWriter
 from aegis_cluster.event.reader import EventChunk
@@ -86,16 +86,16 @@ def partitions_are_appended_to_one_by_one(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_writer_forgets_the_stamps_that_it_has_seen(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(EventLink, "_seen", 0)
+    patch.setattr(EventStoreClient, "_seen", 0)
 
 
 def a_reader_passes_an_idle_partition_without_a_seal(patch: pytest.MonkeyPatch) -> None:
-    right = EventLink.seal
-    patch.setattr(EventLink, "seal", lambda self, partitions, _: right(self, partitions, 0))
+    right = EventStoreClient.seal
+    patch.setattr(EventStoreClient, "seal", lambda self, partitions, _: right(self, partitions, 0))
 
 
 def the_parts_of_an_append_get_stamps_of_their_own(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(EventLink, "reserve", lambda *_: asyncio.sleep(0, 0))
+    patch.setattr(EventStoreClient, "reserve", lambda *_: asyncio.sleep(0, 0))
 
 
 def a_projection_takes_partitions_as_they_come(patch: pytest.MonkeyPatch) -> None:

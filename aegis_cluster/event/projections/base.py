@@ -13,7 +13,7 @@ from aegis_cluster.errors import (
     Misuse,
 )
 from aegis_cluster.event.postgres_target import PostgresConnection, PostgresTarget
-from aegis_cluster.event.state import BYTES_AS_TEXT, addition_for, packed, packed_for_old, unpacked
+from aegis_cluster.event.state import BYTES_AS_TEXT, feature_for, packed, packed_for_old, unpacked
 
 if TYPE_CHECKING:
     from aegis_cluster import versions
@@ -120,7 +120,7 @@ class StateProjection(Projection):
         name = f"The state of {key!r} in {self.name}"
         kept = packed(state, name)
         if isinstance(kept, bytes) and self._may_pack is not None:
-            needed = addition_for(state)
+            needed = feature_for(state)
             if needed not in self._may_pack:
                 raise UnknownRelease(needed)
             if not self._may_pack[needed]:

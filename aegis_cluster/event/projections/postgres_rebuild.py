@@ -36,7 +36,7 @@ Layout: TypeAlias = dict[Key, str]
 _IMPLICIT: Final = ""
 _UNKNOWN: Final = "?"
 _HAS_DEPENDENTS: Final = "2BP01"
-WRITTEN: Final = (
+WRITTEN_TABLES_SQL: Final = (
     "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid()"
     " AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')"
 )
@@ -157,11 +157,11 @@ class Rebuild:
 
     def _try_drop(self) -> None:
         """Learn from `drop` which tables the projection takes for its own."""
-        with suppress(CannotPreserve, NotImplementedError), undone(self._execute):
+        with suppress(CannotPreserve, NotImplementedError), rolled_back(self._execute):
             self._drop()
             left = {*self._catalog.objects()}
             # An object is the oid of its catalog and its own. `RELATIONS` is the oid of `pg_class`.
-            written = {(RELATIONS, oid) for (oid,) in self._execute(WRITTEN).fetchall()}
+            written = {(RELATIONS, oid) for (oid,) in self._execute(WRITTEN_TABLES_SQL).fetchall()}
             self._dropped = {name for name, item in self._there.items() if item not in left}
             self._claimed = self._dropped | {
                 n for n, item in self._there.items() if item in written
@@ -350,7 +350,7 @@ class Rebuild:
 
 
 @contextmanager
-def undone(execute: Execute) -> Iterator[None]:
+def rolled_back(execute: Execute) -> Iterator[None]:
     """Undo all that a block does. A refusal of the database is raised as `CannotPreserve`."""
     execute("SAVEPOINT aegis_trial")
     try:
