@@ -54,7 +54,7 @@ from aegis_cluster.config import (
 )
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import sizing
-from aegis_cluster.host.control_group import ControlGroup
+from aegis_cluster.host.control_group import Cgroup
 from aegis_cluster.host.this_machine import address_towards, addresses_of_name, is_this_machine
 from aegis_cluster.ids import NodeId, ShardId
 from aegis_cluster.node_options import (
@@ -194,7 +194,7 @@ class NodeConfig:
     @property
     def memory_limit(self) -> int | None:
         """`memory`, or the limit of this process's control group if that is lower."""
-        return min(filter(None, (self.memory_bytes, ControlGroup().memory_bytes())), default=None)
+        return min(filter(None, (self.memory_bytes, Cgroup().memory_bytes())), default=None)
 
     @property
     def gateway_count(self) -> int:
@@ -376,7 +376,7 @@ def _node_config(written: dict[str, RawSetting], file: Path | None) -> NodeConfi
         raise ConfigError(f"{file}: there are no settings in it; a node needs `[node]`.")
     config = build_table(NodeConfig, "node", written | _inferred_defaults(written, file))
     if config.shards == AUTO_SHARDS:
-        shards = sizing.shards_for(ControlGroup().cores(), config.memory_limit)
+        shards = sizing.shards_for(Cgroup().cores(), config.memory_limit)
         config = replace(config, shards=shards)
     if not config.kafka_enabled:
         config = replace(config, kafka=None, kafka_listeners=())

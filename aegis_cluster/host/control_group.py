@@ -17,7 +17,7 @@ _NO_LIMIT: Final = 1 << 60
 """Version 1 writes a number close to 2**63 for no limit."""
 
 
-class ControlGroup:
+class Cgroup:
     """The control group of this process.
 
     root: the directory with `proc` and `sys`.

@@ -80,7 +80,7 @@ class ChildCompactor:
 
 def main() -> int:
     """Read a job from standard input, run it, and write the result to standard output."""
-    system.be_nice(NICE)
+    system.lower_priority(NICE)
     try:
         result = compact(RealDisk(), decode_job(sys.stdin.buffer.read()))
     except (AegisError, msgspec.MsgspecError, OSError) as error:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster.host import owners
-from aegis_cluster.host.control_group import ControlGroup
+from aegis_cluster.host.control_group import Cgroup
 from aegis_cluster.node.supervision import exit_reason
 
 if TYPE_CHECKING:
@@ -46,9 +46,9 @@ class Death(msgspec.Struct, frozen=True):
 class Deaths:
     """Writes the file. Any thread may call it."""
 
-    def __init__(self, directory: Path, group: ControlGroup | None = None) -> None:
+    def __init__(self, directory: Path, group: Cgroup | None = None) -> None:
         self._directory = directory
-        self._group = group or ControlGroup()
+        self._group = group or Cgroup()
         self._lock = threading.Lock()
         self._kills = self._group.memory_kills()
         self._last_kill_ms = 0

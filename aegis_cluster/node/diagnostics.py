@@ -16,7 +16,7 @@ import msgspec
 
 from aegis_cluster.config import is_loopback
 from aegis_cluster.host import sizing, system
-from aegis_cluster.host.control_group import ControlGroup
+from aegis_cluster.host.control_group import Cgroup
 from aegis_cluster.limits import MIB
 from aegis_cluster.node.deaths import recent_deaths
 
@@ -61,7 +61,7 @@ def machine_diagnostics(directory: Path, warning_bytes: int | None = None) -> di
         "wall_ms": wall_ms,
         "is_clock_synchronised": system.is_clock_synchronised(),
         "open_files_limit": system.open_files_limit(),
-        "cores": math.ceil(ControlGroup().cores()),
+        "cores": math.ceil(Cgroup().cores()),
         "deaths": [
             msgspec.structs.asdict(death) | {"ago_ms": max(0, wall_ms - death.at_ms)}
             for death in recent_deaths(directory)

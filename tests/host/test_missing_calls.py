@@ -48,7 +48,7 @@ NAMES = sorted(
     - WITH_ANOTHER
     | {
         f"{on}.{name}"
-        for on, name in asked_for("optional.for_nodes")
+        for on, name in asked_for("optional.node_only_call")
         if on in sys.modules and name != "name"
     }
     | {f"module {name}" for (name,) in asked_for("_optional")}
@@ -104,7 +104,7 @@ def use_what_clients_need(path, near, far):
     assert system.raise_open_files_limit(1) == system.open_files_limit() > 1
     assert signal.SIGTERM in system.signals("SIGTERM", "SIGHUP")
     system.after_fork(int)
-    system.be_nice(0)
+    system.lower_priority(0)
     for ask in (
         system.boot_id,
         system.is_clock_synchronised,

@@ -12,7 +12,7 @@ from aegis_cluster.broker.network.clients import IN_FLIGHT
 from aegis_cluster.cli.doctor.checks import check_diagnostics
 from aegis_cluster.cli.nodes import status_report
 from aegis_cluster.host import sizing
-from aegis_cluster.host.control_group import ControlGroup
+from aegis_cluster.host.control_group import Cgroup
 from aegis_cluster.limits import MIB
 from aegis_cluster.node import deaths
 from aegis_cluster.node.diagnostics import machine_diagnostics, node_diagnostics
@@ -37,7 +37,7 @@ def group(root, membership, mounts, files):
     }.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(f"{text}\n")
-    return ControlGroup(root)
+    return Cgroup(root)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_shards_and_buffers_follow_the_container_or_the_setting(
 ):
     monkeypatch.setattr("os.sched_getaffinity", lambda _: range(64), raising=False)
     found = group(tmp_path, "0::/", V2, {"memory.max": container, "cpu.max": "45 10"})
-    monkeypatch.setattr(node_config, "ControlGroup", lambda: found)
+    monkeypatch.setattr(node_config, "Cgroup", lambda: found)
     node = node_config.own_node_config(
         None, LEAST | {"AEGIS_SHARDS": "auto", "AEGIS_MEMORY": setting}
     )

@@ -64,12 +64,12 @@ def _whole_file() -> object:
 
 def open_directory(path: str | Path) -> int:
     """Return a descriptor with which a directory can be synced or locked."""
-    return os.open(path, os.O_RDONLY | optional.for_nodes(os, "O_DIRECTORY"))
+    return os.open(path, os.O_RDONLY | optional.node_only_call(os, "O_DIRECTORY"))
 
 
 def read_at(descriptor: int, size: int, position: int) -> bytes:
     """Read up to `size` bytes. Several threads may use the descriptor."""
-    data: bytes = optional.for_nodes(os, "pread")(descriptor, size, position)
+    data: bytes = optional.node_only_call(os, "pread")(descriptor, size, position)
     return data
 
 
@@ -78,7 +78,7 @@ def write_at(descriptor: int, buffers: Sequence[Buffer], position: int) -> int:
     if len(buffers) > 1 and hasattr(os, "pwritev"):
         return os.pwritev(descriptor, buffers, position)
     data = buffers[0] if len(buffers) == 1 else b"".join(buffers)
-    written: int = optional.for_nodes(os, "pwrite")(descriptor, data, position)
+    written: int = optional.node_only_call(os, "pwrite")(descriptor, data, position)
     return written
 
 
@@ -129,8 +129,8 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
 
 
 def unlock(descriptor: int) -> None:
-    optional.for_nodes(optional.fcntl, "flock")(
-        descriptor, optional.for_nodes(optional.fcntl, "LOCK_UN")
+    optional.node_only_call(optional.fcntl, "flock")(
+        descriptor, optional.node_only_call(optional.fcntl, "LOCK_UN")
     )
 
 

@@ -131,7 +131,7 @@ def leave_parent() -> None:
 
 def exit_code(child: int) -> int | None:
     """The exit code of a process that this one has started; None while it runs."""
-    pid, status = os.waitpid(child, optional.for_nodes(os, "WNOHANG"))
+    pid, status = os.waitpid(child, optional.node_only_call(os, "WNOHANG"))
     return os.waitstatus_to_exitcode(status) if pid else None
 
 
@@ -185,7 +185,7 @@ def raise_in_thread(thread: int, kind: type[BaseException]) -> None:
 
 def group_of(pid: int) -> int:
     """The id of a process's group. Raises `ProcessLookupError`."""
-    group: int = optional.for_nodes(os, "getpgid")(pid)
+    group: int = optional.node_only_call(os, "getpgid")(pid)
     return group
 
 
@@ -196,7 +196,7 @@ def session_of(pid: int) -> int | None:
 
 def signal_group(group: int, name: str) -> None:
     """Send the signal of this name to all processes of a group."""
-    optional.for_nodes(os, "killpg")(group, optional.for_nodes(signal, name))
+    optional.node_only_call(os, "killpg")(group, optional.node_only_call(signal, name))
 
 
 def kill_rest_of_group(group: int) -> None:
@@ -220,7 +220,7 @@ def age_s(process: psutil.Process) -> float:
     return steady_ns() / 1e9 - ticks / os.sysconf("SC_CLK_TCK")
 
 
-def be_nice(steps: int) -> None:
+def lower_priority(steps: int) -> None:
     """Let other processes have the processor first, if the system can."""
     if hasattr(os, "nice"):
         os.nice(steps)

@@ -36,7 +36,7 @@ _TCP_CONNECTION_INFO: Final = struct.Struct("=88xQ16x")
 
 def new_poll() -> Any:
     """A `select.poll`, for a few descriptors."""
-    return optional.for_nodes(select, "poll")()
+    return optional.node_only_call(select, "poll")()
 
 
 def new_large_poll() -> tuple[Any, int]:
@@ -127,7 +127,7 @@ def send_parts(handle: socket.socket, parts: Sequence[Buffer]) -> int:
 
 def write_parts(descriptor: int, parts: Sequence[Buffer]) -> int:
     """Send parts as `send_parts` does, on a socket that belongs to another object."""
-    written: int = optional.for_nodes(os, "writev")(descriptor, parts)
+    written: int = optional.node_only_call(os, "writev")(descriptor, parts)
     return written
 
 

@@ -183,7 +183,7 @@ class _WithoutPandas:
 
 
 def main() -> None:
-    system.be_nice(10)  # the node's writers go first
+    system.lower_priority(10)  # the node's writers go first
     gateway = Gateway(sys.stdin.buffer, os.fdopen(os.dup(1), "wb"))
     os.dup2(2, 1)  # whatever a library prints is not a message
     sys.meta_path.insert(0, _WithoutPandas())
