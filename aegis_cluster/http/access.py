@@ -1,7 +1,7 @@
 """The permissions that each route needs, and the gate that every request passes before its handler.
 
 The rule it protects: a gateway has only routes that say what they need. The gateway reads with its
-own key and keeps what it has read for all users, so a handler shows only what its `Visit` permits.
+own key and keeps what it has read for all users, so a handler shows only what its `RequestAccess` permits.
 
 A `Need` is a permission: an operation on a resource.
 """
@@ -24,7 +24,7 @@ from aegis_cluster.client.audit import Auditor
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.authentication import Logins, unauthorized
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
-from aegis_cluster.http.responses import in_path
+from aegis_cluster.http.responses import path_parameter
 from aegis_cluster.security.acl.model import ANONYMOUS, Caller, Kind, Need, Operation
 from aegis_cluster.wire.messages import audit
 
@@ -46,7 +46,7 @@ SEE_NODES: Final = Need(Operation.DESCRIBE, Kind.CLUSTER)
 log = logging.getLogger(__name__)
 
 
-class Open(Enum):
+class AccessLevel(Enum):
     """The access level of a route that has no permission of its own."""
 
     TO_ALL = auto()
@@ -57,7 +57,7 @@ class Open(Enum):
     """`SEE_NODES`, but not at the address for metrics, nor while the node waits for the others."""
 
 
-class Right(NamedTuple):
+class RoutePermission(NamedTuple):
     """An operation on the resource that this part of the path names; "": on the cluster."""
 
     operation: Operation
@@ -66,10 +66,10 @@ class Right(NamedTuple):
 
     def need(self, request: Request) -> Need:
         need = Need(self.operation, self.kind)
-        return need._replace(name=in_path(request, self.part)) if self.part else need
+        return need._replace(name=path_parameter(request, self.part)) if self.part else need
 
 
-Needs: TypeAlias = Open | Right
+RouteRequirement: TypeAlias = AccessLevel | RoutePermission
 Handler: TypeAlias = "Callable[[Request], Awaitable[Response]]"
 
 
@@ -79,7 +79,7 @@ class DeclaredRoute(Route):
     methods: for each, what it needs and its handler.
     """
 
-    def __init__(self, path: str, methods: Mapping[str, tuple[Needs, Handler]]) -> None:
+    def __init__(self, path: str, methods: Mapping[str, tuple[RouteRequirement, Handler]]) -> None:
         super().__init__(path, self._respond, methods=list(methods))
         self.needs = {method: needs for method, (needs, _) in methods.items()}
         self.handlers = {method: handler for method, (_, handler) in methods.items()}
@@ -91,7 +91,7 @@ class DeclaredRoute(Route):
         return await self.handlers[method](request)
 
 
-class Visit(NamedTuple):
+class RequestAccess(NamedTuple):
     """One request, by its method and route, and who has sent it.
 
     need: the route's own.
@@ -120,14 +120,14 @@ class Visit(NamedTuple):
         self.authorizer.done(self.caller, self.request, self.need, detail)
 
 
-def visit_of(request: Request) -> Visit:
-    visit: Visit = request.state.visit
+def request_access(request: Request) -> RequestAccess:
+    visit: RequestAccess = request.state.visit
     return visit
 
 
-async def still_admitted(request: Request) -> None:
+async def reauthorize(request: Request) -> None:
     """Check the login and permission of a stream again. Raises `Refusal`, `Forbidden`."""
-    visit = visit_of(request)
+    visit = request_access(request)
     entrance = request.app.state.entrance
     await entrance.caller_of(request)
     if not visit.authorizer.permits(visit.caller, visit.need):
@@ -180,22 +180,24 @@ class GatewayListener(NamedTuple):
     is_monitor: bool = False
     proxy: Proxy = NO_PROXY
 
-    async def admit(self, request: Request, name: str, needs: Needs) -> None:
-        """Give the request its `Visit`. Raises `Refusal`, `Forbidden`, `Unavailable`."""
-        if needs is Open.TO_ALL:
+    async def admit(self, request: Request, name: str, needs: RouteRequirement) -> None:
+        """Give the request its `RequestAccess`. Raises `Refusal`, `Forbidden`, `Unavailable`."""
+        if needs is AccessLevel.TO_ALL:
             return
         caller = await self.caller_of(request)
         acls = self.gate.acls
-        need = needs.need(request) if isinstance(needs, Right) else SEE_NODES
-        visit = request.state.visit = Visit(acls.authorizer, caller, name, need, self.is_monitor)
-        if needs is not Open.TO_MONITORS:
+        need = needs.need(request) if isinstance(needs, RoutePermission) else SEE_NODES
+        visit = request.state.visit = RequestAccess(
+            acls.authorizer, caller, name, need, self.is_monitor
+        )
+        if needs is not AccessLevel.TO_MONITORS:
             await self.gate.load_acls(RULES_S)
         elif self.is_monitor:
             return
         else:
             with suppress(AegisError):
                 await self.gate.load_acls(NODE_RULES_S)
-        if needs is not Open.TO_USERS and acls.is_known:
+        if needs is not AccessLevel.TO_USERS and acls.is_known:
             visit.require(need)
 
     async def caller_of(self, request: Request) -> Caller:

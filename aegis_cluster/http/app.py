@@ -20,7 +20,7 @@ from aegis_cluster.http.access import DeclaredRoute
 from aegis_cluster.http.guards import Guards
 from aegis_cluster.http.health import HealthRoutes
 from aegis_cluster.http.metrics.routes import MetricRoutes
-from aegis_cluster.http.responses import Refusal, json_answer
+from aegis_cluster.http.responses import Refusal, json_response
 from aegis_cluster.http.schemas.routes import SchemaRoutes
 from aegis_cluster.schemas.model import RegistryError
 
@@ -90,7 +90,7 @@ def application(table: Sequence[DeclaredRoute], entrance: GatewayListener, *, ho
 
 
 def _error(status: int, code: int, message: str) -> Response:
-    return json_answer({"error_code": code, "message": message}, status)
+    return json_response({"error_code": code, "message": message}, status)
 
 
 async def _refused(_: Request, error: RegistryError) -> Response:

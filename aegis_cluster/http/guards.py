@@ -25,7 +25,7 @@ from starlette.exceptions import HTTPException
 
 from aegis_cluster.config import is_loopback
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
-from aegis_cluster.http.responses import json_answer
+from aegis_cluster.http.responses import json_response
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -204,4 +204,4 @@ def _limited(receive: Receive) -> Receive:
 
 
 def _error(status: int, message: str) -> ASGIApp:
-    return json_answer({"error_code": status, "message": message}, status)
+    return json_response({"error_code": status, "message": message}, status)

@@ -6,7 +6,7 @@ next node: it fails while the node starts, hears too few of the others, is not r
 sync, or has no free space for messages. Both name the reasons. Equal disks fill together, and their
 nodes still serve readers, so `/ready?exclude=disk` leaves that reason out.
 
-`KeepingUp` decides which shortfalls, such as replicas out of sync, make the node unready.
+`ReadinessTracker` decides which shortfalls, such as replicas out of sync, make the node unready.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from aegis_cluster.basics.text.stuck import stuck_reason
 from aegis_cluster.client.admin.readiness import describe_problems, readiness_problems
 from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.errors import AegisError
-from aegis_cluster.http.access import DeclaredRoute, Open
+from aegis_cluster.http.access import AccessLevel, DeclaredRoute
 from aegis_cluster.http.cache import Cached
-from aegis_cluster.http.readiness import KeepingUp
-from aegis_cluster.http.responses import json_answer
+from aegis_cluster.http.readiness import ReadinessTracker
+from aegis_cluster.http.responses import json_response
 from aegis_cluster.wire.descriptions import node_from_fields
 from aegis_cluster.wire.messages.records import AskMetadata
 
@@ -46,7 +46,7 @@ class HealthRoutes:
     def __init__(self, session: Session, node: OwnNode) -> None:
         self._session = session
         self._node = node
-        self._keeping_up = KeepingUp()
+        self._keeping_up = ReadinessTracker()
         self._unhealthy = Cached(self._why_unhealthy, fresh_s=FRESH_S)
         self._unready = {
             needs_space: Cached(
@@ -58,7 +58,8 @@ class HealthRoutes:
     def routes(self) -> list[DeclaredRoute]:
         handlers = {"/health": self._health, "/ready": self._ready}
         return [
-            DeclaredRoute(path, {"GET": (Open.TO_ALL, each)}) for path, each in handlers.items()
+            DeclaredRoute(path, {"GET": (AccessLevel.TO_ALL, each)})
+            for path, each in handlers.items()
         ]
 
     async def _health(self, _: Request) -> Response:
@@ -71,7 +72,7 @@ class HealthRoutes:
     async def _respond(self, word: str, against: Cached[list[str]]) -> Response:
         reasons = await against.get()
         answer = {word: not reasons, "node": self._node.id, "reasons": reasons}
-        return json_answer(answer, 503 if reasons else 200)
+        return json_response(answer, 503 if reasons else 200)
 
     async def _why_unhealthy(self) -> list[str]:
         cluster = self._session.cluster
@@ -107,7 +108,7 @@ class HealthRoutes:
         # to.
         boot_ids = tuple(shard.identity["boot_id"] for shard in shards)
         if boot_ids != self._keeping_up.boot_ids:
-            self._keeping_up = KeepingUp(boot_ids)
+            self._keeping_up = ReadinessTracker(boot_ids)
         if not self._keeping_up.needs_snapshot(cluster.now()):
             return []
         await cluster.catch_up(None, cluster.deadline_in(ANSWER_S))

@@ -19,7 +19,7 @@ AGAIN_S: Final = 5.0
 """The time between two status snapshots while all is well."""
 
 
-class KeepingUp:
+class ReadinessTracker:
     """The shortfalls of one node since the last start of any of its worker processes."""
 
     def __init__(self, boot_ids: tuple[str, ...] = ()) -> None:

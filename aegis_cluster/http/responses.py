@@ -31,7 +31,7 @@ class Refusal(Exception):
         self.headers = headers or {}
 
 
-def json_answer(value: Any, status: int = 200, media_type: str = JSON_TYPE) -> Response:
+def json_response(value: Any, status: int = 200, media_type: str = JSON_TYPE) -> Response:
     return Response(write_json(value), status, media_type=media_type)
 
 
@@ -48,7 +48,7 @@ def is_of_dashboard(request: Request) -> bool:
     return "aegis-dashboard" in request.headers
 
 
-def in_path(request: Request, name: str) -> str:
+def path_parameter(request: Request, name: str) -> str:
     """A part of the path, decoded. It may contain a slash, which clients send as `%2F`.
 
     Proxies decode that, and browsers resolve `%2E%2E`, so the dashboard encodes them twice.
@@ -69,7 +69,7 @@ def why_not_json(body: bytes, error: Exception) -> str:
     return "It is nested too deeply" if isinstance(error, RecursionError) else f"{error!s:.300}"
 
 
-async def posted(request: Request, failed: Callable[[str], Exception]) -> dict[str, Any]:
+async def json_body(request: Request, failed: Callable[[str], Exception]) -> dict[str, Any]:
     """The JSON object in the body.
 
     failed: makes the error for another body.

@@ -1,7 +1,7 @@
 """Runs the HTTP gateway's application in uvicorn, with limits for connections.
 
 The `AccessControl` checks logins and ACLs, for each listening address (`GatewayListener`). The
-`Examiner` parses schemas in worker processes, the `Watch` collects the dashboard's figures, and the
+`Examiner` parses schemas in worker processes, the `ClusterMonitor` collects the dashboard's figures, and the
 `ShardBoard` shows which of the node's processes have stalled.
 """
 
@@ -24,7 +24,7 @@ from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.host import system
-from aegis_cluster.http.access import AccessControl, GatewayListener, Open
+from aegis_cluster.http.access import AccessControl, AccessLevel, GatewayListener
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import HAS_LEFT, REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from aegis_cluster.client.gateway_start import GatewayStart
-    from aegis_cluster.http.data.openapi import Described
+    from aegis_cluster.http.data.openapi import RouteDescription
     from aegis_cluster.network.gateway_arguments import GatewayArguments
 
 CONNECTIONS_MAX: Final = REQUESTS_MAX + 256
@@ -121,16 +121,18 @@ class HttpGateway:
             more = self._dashboard(session) if given.serves_ui else []
             self._routes = DataRoutes(engines, more, given.memory_share).routes() + self._routes
 
-    def _dashboard(self, session: Session) -> list[Described]:
+    def _dashboard(self, session: Session) -> list[RouteDescription]:
         """Add the pages, and return the routes that they use."""
         from aegis_cluster.http.ui.pages import page_routes
         from aegis_cluster.http.ui.routes import dashboard_routes
-        from aegis_cluster.http.ui.watch import Watch
+        from aegis_cluster.http.ui.watch import ClusterMonitor
 
-        watch = Watch(session)
+        watch = ClusterMonitor(session)
         watch.start_recording()
         self._close.append(watch.close)
-        self._routes[:0] = page_routes(Open.TO_USERS)  # so a browser asks for the login at once
+        self._routes[:0] = page_routes(
+            AccessLevel.TO_USERS
+        )  # so a browser asks for the login at once
         return dashboard_routes(watch)
 
     async def close(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from aegis_cluster.event import Event, EventStore
-from aegis_cluster.http.access import Open, Right
+from aegis_cluster.http.access import AccessLevel, RoutePermission
 from aegis_cluster.http.app import routes
 from aegis_cluster.http.data.routes import DataRoutes
 from aegis_cluster.security.acl.model import Kind, Operation
@@ -46,13 +46,13 @@ async def check_every_route(site):
         line = f"{method} {line}"
         bodies = (body for part, body in BODIES.items() if part in path)
         body = None if method == "GET" else next(bodies, SCHEMA)
-        expected = [(site.nobody, 200 if needs is Open.TO_ALL else 401)]
+        expected = [(site.nobody, 200 if needs is AccessLevel.TO_ALL else 401)]
         right, refusal = needs, 403
-        if needs is Open.TO_MONITORS:
-            right = Right(Operation.DESCRIBE)
+        if needs is AccessLevel.TO_MONITORS:
+            right = RoutePermission(Operation.DESCRIBE)
         elif "{id}" in path:
-            right, refusal = Right(Operation.READ, Kind.SUBJECT, "id"), 404
-        if isinstance(right, Right):
+            right, refusal = RoutePermission(Operation.READ, Kind.SUBJECT, "id"), 404
+        if isinstance(right, RoutePermission):
             name *= bool(right.part)
             exact = await site.user(f"exact{number}", f"{right.operation} {right.kind} {name}")
             others = all_but(right, name)

@@ -19,7 +19,7 @@ from aegis_cluster.client.admin import moves
 from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.errors import Misuse
-from aegis_cluster.http.access import Right
+from aegis_cluster.http.access import RoutePermission
 from aegis_cluster.http.data.openapi import description_of
 from aegis_cluster.http.ui import pages
 from aegis_cluster.http.ui.local import dashboard
@@ -89,7 +89,7 @@ def test_each_route_refuses_who_lacks_its_right():
         for number, row in enumerate(ROWS):
             line = row.line.format(**names, partition=0, offset=0, what="topic")
             assert (await site.nobody(line)).status == 401, line
-            if isinstance(row.needs, Right):
+            if isinstance(row.needs, RoutePermission):
                 others = await site.user(
                     f"u{number}", *all_but(row.needs, "x" * bool(row.needs.part))
                 )

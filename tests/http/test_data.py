@@ -365,7 +365,7 @@ def test_a_reader_that_takes_nothing_is_ended_and_holds_up_nobody(monkeypatch):
             await asyncio.sleep(5)
             lines = "GET /health", f"GET {MESSAGES}"
             assert [(await client(line)).status for line in lines] == [200, 429]
-            await asyncio.sleep(following.STALLED_S + following.BEAT_S)
+            await asyncio.sleep(following.STALLED_S + following.KEEPALIVE_S)
             assert (await client(lines[1])).status == 200
 
     open_door(test)

@@ -9,7 +9,7 @@ import pytest
 from starlette.routing import Route
 
 from aegis_cluster.errors import InvariantBroken
-from aegis_cluster.http.access import GatewayListener, Open, Right
+from aegis_cluster.http.access import AccessLevel, GatewayListener, RoutePermission
 from aegis_cluster.http.app import application
 from aegis_cluster.ids import AUDIT_TOPIC
 from aegis_cluster.security.acl.model import Mode
@@ -33,10 +33,10 @@ def test_a_route_that_declares_nothing_is_not_served():
 
 
 def test_what_changes_or_names_something_needs_a_right_to_it():
-    assert {path for _, path, needs in ROWS if needs is Open.TO_ALL} == {"/health", "/ready"}
+    assert {path for _, path, needs in ROWS if needs is AccessLevel.TO_ALL} == {"/health", "/ready"}
     for method, path, needs in ROWS:
         if method != "GET" and path != "/sql":  # it only reads, the topics in its body
-            assert isinstance(needs, Right), path
+            assert isinstance(needs, RoutePermission), path
         if "{subject}" in path:
             assert needs.part == "subject", path
         if "{topic}" in path:

@@ -11,7 +11,7 @@ import pytest
 from aegis_cluster.http import server
 from aegis_cluster.http.guards import Guards
 from aegis_cluster.http.proxy import NO_PROXY
-from aegis_cluster.http.responses import json_answer
+from aegis_cluster.http.responses import json_response
 from tests.http.in_process_gateway import doors
 from tests.http.listening import listening
 
@@ -64,7 +64,7 @@ def test_a_change_whose_client_has_left_during_a_pause_is_not_begun(line, is_beg
 
     async def route(scope, receive, send):
         begun.append(scope["path"])
-        await json_answer({})(scope, receive, send)
+        await json_response({})(scope, receive, send)
 
     async def run() -> None:
         guards = Guards(route, host="127.0.0.1", has_users=False, proxy=NO_PROXY, prefix="")

@@ -18,7 +18,7 @@ from starlette.responses import Response
 from aegis_cluster import errors, versions
 from aegis_cluster.http.data.shapes import ITEMS_MAX, Problem
 from aegis_cluster.http.guards import lift_time_limit
-from aegis_cluster.http.responses import JSON_TYPE, Refusal, in_path, why_not_json
+from aegis_cluster.http.responses import JSON_TYPE, Refusal, path_parameter, why_not_json
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.messages.records import AskMetadata
@@ -60,7 +60,7 @@ KEY_CHARS_MAX: Final = 255
 REPEATS: Final = ("Idempotency-Key", "Producer-Id", "Producer-Seq")
 
 
-class Turns:
+class WorkSlicer:
     """Lets one request at a time do a step of work, so that the event loop runs between any two
     steps, however many requests there are. Health probes are answered in between.
     """
@@ -78,12 +78,12 @@ class HttpCall(NamedTuple):
 
     request: Request
     engine: StreamingEngine
-    turns: Turns
+    turns: WorkSlicer
 
     @property
     def topic_name(self) -> str:
         """The topic in the path. Raises `TopicNotFound` for one of the cluster's own."""
-        return _served(in_path(self.request, "topic"))
+        return _served(path_parameter(self.request, "topic"))
 
     @property
     def own_cluster(self) -> ClusterClient:

@@ -1,7 +1,7 @@
 """Decodes messages for an HTTP request, with only those registry schemas that its user may read.
 
 `Payloads` is the decoder. The gateway reads the registry through its own session (that of its
-access `gate`), and `visit_of` gives the request's user and permissions.
+access `gate`), and `request_access` gives the request's user and permissions.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.schemas.visibility import Visibility
 from aegis_cluster.schemas.payloads import Payloads
 
@@ -25,7 +25,7 @@ class UsersPayloads(Payloads):
         gate = call.request.app.state.entrance.gate
         # The engine is the user's client of the cluster, and supplies the default timeout.
         super().__init__(gate.session, partial(call.engine.deadline, None))
-        self._visibility = Visibility(visit_of(call.request))
+        self._visibility = Visibility(request_access(call.request))
 
     def source_of(self, schema_id: int, subject: str = "") -> SchemaSource | None:
         # The user has to be allowed to read all referenced schemas too.

@@ -22,7 +22,7 @@ from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.errors import AegisError, Misuse, OffsetOutOfRange, Throttled
-from aegis_cluster.http.access import still_admitted
+from aegis_cluster.http.access import reauthorize
 from aegis_cluster.http.data.calls import problem_of
 from aegis_cluster.http.guards import REQUESTS_MAX, lift_time_limit
 from aegis_cluster.http.responses import Refusal
@@ -42,7 +42,7 @@ and then at least every `LOOK_S`."""
 
 MEDIA_TYPE: Final = "text/event-stream"
 LOOK_S: Final = 1.0
-BEAT_S: Final = 15.0
+KEEPALIVE_S: Final = 15.0
 """Proxies close a connection that is silent for long."""
 STALLED_S: Final = 60.0
 CHUNK_BYTES: Final = 32 * 1_024
@@ -127,7 +127,7 @@ class ReaderLimit:
             self._counts -= Counter([user])
 
 
-class Following(Response):
+class FollowResponse(Response):
     """A streaming response.
 
     opened: is closed at its end.
@@ -149,7 +149,7 @@ class Following(Response):
         lift_time_limit(scope)
         with self._opened:
             await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-            async with background_tasks(self._send_all(send), until_gone(receive)) as tasks:
+            async with background_tasks(self._send_all(send), until_disconnected(receive)) as tasks:
                 ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 for task in ended:
                     task.result()
@@ -190,16 +190,16 @@ class Following(Response):
             elif now() >= heartbeat_at or (chunk and event_id != sent):
                 chunk += b"id: %b\n\n" % event_id.encode()  # without data, it is no event
             if now() >= recheck_at:
-                await still_admitted(self._call.request)
+                await reauthorize(self._call.request)
                 recheck_at = now() + LOOK_S
             if chunk:
                 yield bytes(chunk)
                 chunk = bytearray()
-                heartbeat_at = now() + BEAT_S
+                heartbeat_at = now() + KEEPALIVE_S
             # Lets other requests run.
             await self._call.turns.wait()
 
 
-async def until_gone(receive: Receive) -> None:
+async def until_disconnected(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         continue

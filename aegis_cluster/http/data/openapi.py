@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.http.access import Right
-from aegis_cluster.http.data.following import Following
+from aegis_cluster.http.access import RoutePermission
+from aegis_cluster.http.data.following import FollowResponse
 from aegis_cluster.http.data.shapes import ITEMS_MAX, Problem
 from aegis_cluster.http.responses import JSON_TYPE
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.access import Needs
+    from aegis_cluster.http.access import RouteRequirement
     from aegis_cluster.http.data.calls import HttpCall
 
 _TEXT: Final = {"type": "string"}
@@ -51,7 +51,7 @@ _ERRORS: Final = {
 }
 
 
-class Described(NamedTuple):
+class RouteDescription(NamedTuple):
     """A route.
 
     line: its method and path.
@@ -62,8 +62,8 @@ class Described(NamedTuple):
 
     name: str
     line: str
-    # The route's access rule; a `Right` is an operation on a kind of resource.
-    needs: Needs
+    # The route's access rule; a `RoutePermission` is an operation on a kind of resource.
+    needs: RouteRequirement
     handler: Callable[[HttpCall], Awaitable[Any]]
     summary: str
     gives: Any
@@ -71,7 +71,7 @@ class Described(NamedTuple):
     takes: Any = None
     is_followed: bool = False
     file_types: tuple[str, ...] = ()
-    form: type[Following] = Following
+    form: type[FollowResponse] = FollowResponse
     """The response class of a streaming route."""
     glossary: Mapping[str, tuple[dict[str, Any], str]] = PARAMETERS
     """The meanings of the route's parameters."""
@@ -79,7 +79,7 @@ class Described(NamedTuple):
     """Whether a repeated request may have its effect twice."""
 
 
-def description_of(table: Sequence[Described]) -> dict[str, Any]:
+def description_of(table: Sequence[RouteDescription]) -> dict[str, Any]:
     shapes = [Problem, *(shape for row in table for shape in (row.gives, row.takes))]
     (problem, *schemas), components = msgspec.json.schema_components(
         shapes, ref_template="#/components/schemas/{name}"
@@ -98,7 +98,7 @@ def description_of(table: Sequence[Described]) -> dict[str, Any]:
     }
 
 
-def _operation(row: Described, gives: Any, takes: Any, problem: Any) -> dict[str, Any]:
+def _operation(row: RouteDescription, gives: Any, takes: Any, problem: Any) -> dict[str, Any]:
     in_path = re.findall(r"{(\w+)}", row.line)
     files: dict[str, Any] = {kind: {} for kind in row.file_types}
     done = {"description": "Done.", "content": {JSON_TYPE: {"schema": gives}, **files}}
@@ -118,7 +118,7 @@ def _operation(row: Described, gives: Any, takes: Any, problem: Any) -> dict[str
         ],
         "responses": {"200": done, **failed},
     }
-    if isinstance(row.needs, Right):
+    if isinstance(row.needs, RoutePermission):
         needed, kind, _ = row.needs
         operation["description"] = f"It needs the permission `{needed}` on the {kind}."
     if row.takes:
@@ -126,7 +126,7 @@ def _operation(row: Described, gives: Any, takes: Any, problem: Any) -> dict[str
     return operation
 
 
-def _parameter(row: Described, name: str, is_in_path: bool) -> dict[str, Any]:
+def _parameter(row: RouteDescription, name: str, is_in_path: bool) -> dict[str, Any]:
     schema, text = row.glossary[name]
     where = "path" if is_in_path else "query" if name.islower() else "header"
     return {

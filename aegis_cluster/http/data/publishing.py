@@ -6,7 +6,7 @@ repeat, and no gateway has to remember anything.
 
 The rule it protects: a request is only called refused if none of its messages is stored.
 
-`call.turns.wait()` lets other requests run, and `visit_of` gives a request's user.
+`call.turns.wait()` lets other requests run, and `request_access` gives a request's user.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from aegis_cluster.errors import (
     OutOfOrderSequence,
     ProducerFenced,
 )
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.data.calls import UNKNOWN, answer, bad_item, converted, problem_of
 from aegis_cluster.http.data.decoding import UsersPayloads
 from aegis_cluster.http.data.shapes import (
@@ -69,7 +69,7 @@ _OTHER_BODY: Final = (
 )
 
 
-class Stamp(NamedTuple):
+class RequestSequence(NamedTuple):
     """The unique id of a request: the name of its producer, and its number there."""
 
     name: str
@@ -81,11 +81,11 @@ class Stamp(NamedTuple):
         return FIRST_ID + int.from_bytes(digest) % FIRST_ID
 
 
-class Publishing:
+class HttpPublisher:
     """The publishing of one gateway."""
 
     def __init__(self) -> None:
-        self._free: list[Stamp] = []
+        self._free: list[RequestSequence] = []
         """The gateway's own producers, for requests that name none. Each has one at a time."""
 
     async def publish(self, call: HttpCall) -> Response:
@@ -139,8 +139,8 @@ class Publishing:
         return problem
 
     @contextmanager
-    def _own_stamp(self) -> Iterator[Stamp]:
-        stamp = self._free.pop() if self._free else Stamp(secrets.token_hex(), 0)
+    def _own_stamp(self) -> Iterator[RequestSequence]:
+        stamp = self._free.pop() if self._free else RequestSequence(secrets.token_hex(), 0)
         try:
             yield stamp
         finally:
@@ -178,17 +178,19 @@ async def _prepare(call: HttpCall, messages: list[NewMessage]) -> None:
         new.partition = await partitions.of(new) if new.key is key else None
 
 
-async def _given_stamp(call: HttpCall) -> Stamp | None:
+async def _given_stamp(call: HttpCall) -> RequestSequence | None:
     key, name, number = call.producer()
-    user = visit_of(call.request).caller.user
+    user = request_access(call.request).caller.user
     if key:  # with the body, so that other messages under the same key are not taken for a repeat
         # `repeated_body` is a canonical form, which ignores the order of fields.
-        return Stamp(repr((user, key, hashlib.sha256(await call.repeated_body()).digest())), 0)
-    return Stamp(repr((user, name)), number) if name else None
+        return RequestSequence(
+            repr((user, key, hashlib.sha256(await call.repeated_body()).digest())), 0
+        )
+    return RequestSequence(repr((user, name)), number) if name else None
 
 
 def _batches(
-    info: TopicInfo, messages: list[NewMessage], rows: list[Row], stamp: Stamp
+    info: TopicInfo, messages: list[NewMessage], rows: list[Row], stamp: RequestSequence
 ) -> tuple[dict[int, list[int]], dict[int, bytes]]:
     """By partition, the positions of its messages in the request, and their batch."""
     count = len(info.partitions)

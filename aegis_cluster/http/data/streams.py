@@ -2,7 +2,7 @@
 
 A stream's version is its `ETag`, so HTTP's conditions are the expected version of an append.
 
-`following` sends Server-Sent Events. `visit_of` gives a request's user and checks its permissions
+`following` sends Server-Sent Events. `request_access` gives a request's user and checks its permissions
 (`Need`), and `call.turns.wait()` lets other requests run.
 """
 
@@ -27,11 +27,11 @@ from aegis_cluster.errors import (
 from aegis_cluster.event import Event, EventStore, ExpectedVersion
 from aegis_cluster.event.event_json import POSITION, event_from_json, event_to_json, events_in
 from aegis_cluster.event.names import check_stream
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.data import following, shapes
 from aegis_cluster.http.data.calls import answer, converted, problem_of
 from aegis_cluster.http.data.publishing import WRITE_S
-from aegis_cluster.http.responses import Refusal, in_path
+from aegis_cluster.http.responses import Refusal, path_parameter
 from aegis_cluster.limits import MIB
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire import exact_json
@@ -64,8 +64,8 @@ async def _store(call: HttpCall) -> tuple[EventStore, TopicInfo]:
 async def append(call: HttpCall) -> Response:
     # `written` parses the request's body.
     items = await call.written(Any, or_any=True)
-    visit = visit_of(call.request)
-    stream = in_path(call.request, "stream")
+    visit = request_access(call.request)
+    stream = path_parameter(call.request, "stream")
     expected = _expected(call)
     check_stream(stream)
     seed = await _seed(call, stream)
@@ -98,7 +98,7 @@ async def _seed(call: HttpCall, stream: str) -> uuid.UUID:
     if not (key or producer):
         return uuid.uuid4()
     identity = repr(
-        (visit_of(call.request).caller.user, stream, key or (producer, number))
+        (request_access(call.request).caller.user, stream, key or (producer, number))
     ).encode()
     return uuid.UUID(bytes=hashlib.sha256(identity + await call.repeated_body()).digest()[:16])
 
@@ -138,7 +138,7 @@ async def load(call: HttpCall) -> Response:
     limit = call.number("limit")
     limit = shapes.ITEMS_MAX if limit is None else min(limit, shapes.ITEMS_MAX)
     (store, _) = await _store(call)
-    stream = in_path(call.request, "stream")
+    stream = path_parameter(call.request, "stream")
     head = await store.describe(stream)
     if head.tombstone:
         raise StreamDeleted(f"The stream {stream!r} is deleted permanently.")

@@ -1,7 +1,7 @@
 """HTTP handlers that list and describe topics, and stream their messages as Server-Sent Events.
 
 An event's id is a `Checkpoint`, with a `Point` for each partition: an offset, and a fingerprint of
-its batch that reveals a rolled-back log. `visit_of` gives a request's user and permissions.
+its batch that reveals a rolled-back log. `request_access` gives a request's user and permissions.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.search import message_of
 from aegis_cluster.errors import Misuse
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.data import following
 from aegis_cluster.http.data.calls import answer, whole
 from aegis_cluster.http.data.shapes import Partition, Topic
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 async def names(call: HttpCall) -> Response:
     # The engine is the user's client of the cluster.
     cluster = call.engine.cluster
-    visit = visit_of(call.request)
+    visit = request_access(call.request)
     await cluster.catch_up(None, call.engine.deadline(None))
     listed = (name for name in sorted(cluster.metadata.topics) if not is_internal_topic(name))
     return answer([name for name in listed if visit.permits(Operation.DESCRIBE, Kind.TOPIC, name)])

@@ -4,7 +4,7 @@
 `/metrics/node` has those of the node itself.
 
 A node's metrics come from its worker processes (shards), and from the cluster view, which has the
-load of each node. `visit_of` gives a request's user, who gets only the permitted samples.
+load of each node. `request_access` gives a request's user, who gets only the permitted samples.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from starlette.responses import Response
 
 from aegis_cluster.errors import AegisError
-from aegis_cluster.http.access import DeclaredRoute, Open, visit_of
+from aegis_cluster.http.access import AccessLevel, DeclaredRoute, request_access
 from aegis_cluster.http.cache import Cached
 from aegis_cluster.http.metrics.cluster import cluster_metrics
 from aegis_cluster.http.metrics.collector import Collector
@@ -26,7 +26,7 @@ from aegis_cluster.http.metrics.consumers import consumer_metrics
 from aegis_cluster.http.metrics.node import gateway_metric, node_metrics, time_metrics
 from aegis_cluster.http.metrics.quotas import quota_metrics
 from aegis_cluster.http.metrics.text import MEDIA_TYPE, render
-from aegis_cluster.http.metrics.visibility import Figures
+from aegis_cluster.http.metrics.visibility import RenderedMetrics
 from aegis_cluster.monitoring.consumer_collector import ConsumerCollector
 from aegis_cluster.security.certificate_dates import expiry_of
 from aegis_cluster.wire.messages.records import AskView
@@ -68,12 +68,12 @@ class MetricRoutes:
         # `TO_MONITORS` needs `describe` on the cluster, except at the address for metrics.
         return [
             self.of_cluster(),
-            DeclaredRoute("/metrics/node", {"GET": (Open.TO_MONITORS, self._of_node)}),
+            DeclaredRoute("/metrics/node", {"GET": (AccessLevel.TO_MONITORS, self._of_node)}),
         ]
 
     def of_cluster(self) -> DeclaredRoute:
         """The only route if there is no node."""
-        return DeclaredRoute("/metrics", {"GET": (Open.TO_USERS, self._of_cluster)})
+        return DeclaredRoute("/metrics", {"GET": (AccessLevel.TO_USERS, self._of_cluster)})
 
     async def close(self) -> None:
         await self._figures.close()
@@ -81,12 +81,12 @@ class MetricRoutes:
 
     async def _of_cluster(self, request: Request) -> Response:
         figures = await self._figures.get()
-        return Response(figures.text_for(visit_of(request)), media_type=MEDIA_TYPE)
+        return Response(figures.text_for(request_access(request)), media_type=MEDIA_TYPE)
 
     async def _of_node(self, _: Request) -> Response:
         return Response(await self._node_text.get(), media_type=MEDIA_TYPE)
 
-    async def _ask_cluster(self) -> Figures:
+    async def _ask_cluster(self) -> RenderedMetrics:
         figures = await self._collector.collect()
         # A feed is the topic of a CDC connector.
         feeds, quotas, found = await asyncio.gather(
@@ -95,7 +95,7 @@ class MetricRoutes:
             self._consumer_collector.at(figures.snapshot, figures.groups),
         )
         consumers = consumer_metrics(found)
-        return Figures([*cluster_metrics(figures), *consumers, *feeds, *quotas])
+        return RenderedMetrics([*cluster_metrics(figures), *consumers, *feeds, *quotas])
 
     async def _ask_node(self) -> str:
         assert self._node is not None

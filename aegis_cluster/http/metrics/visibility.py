@@ -3,7 +3,7 @@
 The rule it protects: a sample needs a permission for each name in its labels. A label that is not
 known here may be a name, so only administrators get its samples.
 
-A `Need` is a permission, and a `Visit` is a request with its user.
+A `Need` is a permission, and a `RequestAccess` is a request with its user.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from aegis_cluster.security.acl.model import ADMINISTER, Kind, Mode, Need, Opera
 from aegis_cluster.security.acl.rules import decide
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.access import Visit
+    from aegis_cluster.http.access import RequestAccess
     from aegis_cluster.http.metrics.text import Metric
 
 # A feed is the topic of a CDC connector.
@@ -36,7 +36,7 @@ PLAIN: Final = frozenset(
 """The labels that name nothing which has permissions, or only what other labels name too."""
 
 
-class Figures:
+class RenderedMetrics:
     """Rendered once for all users, in sections that need the same permissions."""
 
     def __init__(self, metrics: Iterable[Metric]) -> None:
@@ -51,7 +51,7 @@ class Figures:
             for metric in metrics
         ]
 
-    def text_for(self, visit: Visit) -> str:
+    def text_for(self, visit: RequestAccess) -> str:
         acls = visit.authorizer.acls()
         audited = set()
 

@@ -1,7 +1,7 @@
 """The routes of the schema registry, as Confluent's clients use them.
 
 The `Examiner` parses and compares schemas in worker processes, and gives a function an `Ask`
-callback for those results. `visit_of` gives a request's user, and writes to the audit log.
+callback for those results. `request_access` gives a request's user, and writes to the audit log.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from starlette.responses import Response
 from aegis_cluster.basics.text.json_text import read_json, write_json
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http import parameters
-from aegis_cluster.http.access import DeclaredRoute, Open, Right, visit_of
-from aegis_cluster.http.responses import Refusal, flag, in_path, json_answer
-from aegis_cluster.http.responses import posted as posted_json
+from aegis_cluster.http.access import AccessLevel, DeclaredRoute, RoutePermission, request_access
+from aegis_cluster.http.responses import Refusal, flag, json_response, path_parameter
+from aegis_cluster.http.responses import json_body as posted_json
 from aegis_cluster.http.schemas.visibility import IMPORT, WITHHELD, Visibility
 from aegis_cluster.schemas import decisions
 from aegis_cluster.schemas.decisions import Posted, number_in
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from aegis_cluster.client.session import Session
-    from aegis_cluster.http.access import Needs
+    from aegis_cluster.http.access import RouteRequirement
     from aegis_cluster.schemas.examiner import Examiner
     from aegis_cluster.schemas.jobs import Ask
     from aegis_cluster.schemas.registry import Registry
@@ -60,10 +60,10 @@ KNOWN_S: Final = 0.5
 """The timeout for an id that the gateway knows, which it then answers from memory."""
 SUBJECT_CHARS_MAX: Final = 1_000
 
-_answer: Final = partial(json_answer, media_type=MEDIA_TYPE)
-_on_subject: Final = partial(Right, kind=Kind.SUBJECT, part="subject")
+_answer: Final = partial(json_response, media_type=MEDIA_TYPE)
+_on_subject: Final = partial(RoutePermission, kind=Kind.SUBJECT, part="subject")
 _READ, _WRITE, _DELETE = map(_on_subject, (Operation.READ, Operation.WRITE, Operation.DELETE))
-_USER: Final = Open.TO_USERS
+_USER: Final = AccessLevel.TO_USERS
 _PARAMETERS: Final = (
     "defaultToGlobal", "deleted", "deletedOnly", "deleted_only", "force", "format", "key",
     "latestOnly", "limit", "normalize", "offset", "permanent", "subject", "subjectPrefix", "value",
@@ -114,7 +114,7 @@ class SchemaRoutes:
             f"/compatibility{version}": {"POST": check},
         }
         for name in ("config", "mode"):
-            for suffix, right in (("", Right), ("/{subject}", _on_subject)):
+            for suffix, right in (("", RoutePermission), ("/{subject}", _on_subject)):
                 table[f"/{name}{suffix}"] = {
                     "GET": (right(Operation.DESCRIBE_CONFIGS), self._setting),
                     "PUT": (right(Operation.ALTER_CONFIGS), self._set),
@@ -165,10 +165,12 @@ class SchemaRoutes:
             raise RegistryError(error.code, error.naming(_visibility(request).sees)) from None
         except AegisError as error:
             for detail in changes:
-                visit_of(request).done(f"{detail}; perhaps not stored: {type(error).__name__}")
+                request_access(request).done(
+                    f"{detail}; perhaps not stored: {type(error).__name__}"
+                )
             raise
         for detail in changes:
-            visit_of(request).done(detail)
+            request_access(request).done(detail)
         return answer
 
     # ---- the whole registry
@@ -268,7 +270,7 @@ class SchemaRoutes:
 
     async def _version(self, request: Request) -> dict[str, Any]:
         registry = await self._current()
-        wanted = in_path(request, "version")
+        wanted = path_parameter(request, "version")
         deleted = flag(request, "deleted")
         version = decisions.version_of(registry, _subject(request), wanted, deleted=deleted)
         return await self._described_version(version, registry, request)
@@ -278,7 +280,9 @@ class SchemaRoutes:
 
     async def _referenced_by(self, request: Request) -> list[int]:
         registry = await self._current()
-        version = decisions.version_of(registry, _subject(request), in_path(request, "version"))
+        version = decisions.version_of(
+            registry, _subject(request), path_parameter(request, "version")
+        )
         users = registry.references_to(version.subject, version.number)
         visibility = _visibility(request)
         return sorted({user.id for user in users if visibility.sees(user.subject)})
@@ -297,7 +301,7 @@ class SchemaRoutes:
         subject = _subject(request)
         posted = await _posted(request)
         if posted.id is not None:
-            visit_of(request).require(IMPORT)
+            request_access(request).require(IMPORT)
             posted = replace(posted, may_share_id=await self._may_share(posted.id, subject))
         register = _visibility(request).guarding(decisions.register)
         version = await self._examiner.run(
@@ -323,7 +327,7 @@ class SchemaRoutes:
         )
 
     async def _delete_version(self, request: Request) -> Any:
-        wanted = in_path(request, "version")
+        wanted = path_parameter(request, "version")
         permanent = flag(request, "permanent")
         return await self._change(
             request, decisions.delete_version, _subject(request), wanted, permanent=permanent
@@ -337,7 +341,7 @@ class SchemaRoutes:
         registry = await self._current()
         versions = list(registry.versions(subject).values())
         if "version" in request.path_params:
-            wanted = in_path(request, "version")
+            wanted = path_parameter(request, "version")
             if versions or wanted not in decisions.LATEST:  # any schema can be a subject's first
                 versions = [decisions.version_of(registry, subject, wanted)]
         visibility = _visibility(request)
@@ -400,7 +404,7 @@ class SchemaRoutes:
 
 
 def _visibility(request: Request) -> Visibility:
-    return Visibility(visit_of(request))
+    return Visibility(request_access(request))
 
 
 def _detail(answer: Any, request: Request) -> str:
@@ -436,7 +440,7 @@ def _wants_only_deleted(request: Request) -> bool:
 
 
 def _schema_id(request: Request) -> int:
-    wanted = in_path(request, "id")
+    wanted = path_parameter(request, "id")
     if (number := number_in(wanted)) is None:
         raise RegistryError(40403, f"There is no schema with the id {wanted[:40]!r}.")
     return number
@@ -448,7 +452,7 @@ def _hint(request: Request) -> str:
 
 
 def _subject(request: Request) -> str:
-    subject = in_path(request, "subject")
+    subject = path_parameter(request, "subject")
     if not subject.isprintable() or len(subject) > SUBJECT_CHARS_MAX:
         raise RegistryError(
             42208, f"The name of a subject has up to {SUBJECT_CHARS_MAX} printable characters."

@@ -3,7 +3,7 @@
 The rule it protects: nothing reveals a subject that the user may not see: no list, id, reference
 or reason. A schema is only shown with all its references, because a part would be another schema.
 
-A `Visit` is a request with its user, and a `Need` is a permission. `Posted` is the schema in a
+A `RequestAccess` is a request with its user, and a `Need` is a permission. `Posted` is the schema in a
 request, and `Ask` is the callback that parses and compares schemas.
 """
 
@@ -18,7 +18,7 @@ from aegis_cluster.schemas.model import RegistryError
 from aegis_cluster.security.acl.model import Kind, Mode, Need, Operation
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.access import Visit
+    from aegis_cluster.http.access import RequestAccess
     from aegis_cluster.schemas.decisions import Posted
     from aegis_cluster.schemas.jobs import Ask
     from aegis_cluster.schemas.model import Schema, Version
@@ -37,7 +37,7 @@ WITHHELD: Final = "The reasons are about a subject that this user may not read."
 class Visibility:
     """The subjects as the user of one request may see them."""
 
-    def __init__(self, visit: Visit) -> None:
+    def __init__(self, visit: RequestAccess) -> None:
         self._visit = visit
         self._has_rules = visit.authorizer.acls().mode is not Mode.OFF
 

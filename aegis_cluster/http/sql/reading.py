@@ -3,7 +3,7 @@
 The rule it protects: a worker learns nothing that its user may not read, whatever it asks.
 
 A feed is a CDC topic, whose catalog has its table schemas. A batch's annotation is the metadata of
-its log entry. `visit_of` checks permissions (`Need`), and `turns.wait()` lets other requests run.
+its log entry. `request_access` checks permissions (`Need`), and `turns.wait()` lets other requests run.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import InvalidTopic, TopicNotFound
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.data.decoding import UsersPayloads
 from aegis_cluster.http.sql import protocol
 from aegis_cluster.query.source import next_stored
@@ -51,7 +51,9 @@ class QueryReader:
         await self._call.turns.wait()
         match asked:
             case protocol.AskNames():
-                sees = partial(visit_of(self._call.request).permits, Operation.DESCRIBE, Kind.TOPIC)
+                sees = partial(
+                    request_access(self._call.request).permits, Operation.DESCRIBE, Kind.TOPIC
+                )
                 return list(filter(sees, await self._call.engine.list_topics()))
             case protocol.AskTopic(name):
                 return await self._topic(name)
@@ -75,7 +77,7 @@ class QueryReader:
                 return latest and latest[0]
 
     async def _topic(self, name: str) -> TopicInfo | None:
-        visit = visit_of(self._call.request)
+        visit = request_access(self._call.request)
         if not visit.permits(Operation.DESCRIBE, Kind.TOPIC, name):
             return None
         try:

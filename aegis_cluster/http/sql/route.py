@@ -15,8 +15,8 @@ from starlette.responses import Response
 
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.errors import Throttled
-from aegis_cluster.http.access import visit_of
-from aegis_cluster.http.data.following import until_gone
+from aegis_cluster.http.access import request_access
+from aegis_cluster.http.data.following import until_disconnected
 from aegis_cluster.http.data.shapes import Query
 from aegis_cluster.http.responses import JSON_TYPE, Refusal
 from aegis_cluster.http.sql import protocol
@@ -73,7 +73,7 @@ class Queries:
         await call.written(Query)
         memory_bytes = int(protocol.MEMORY_BYTES_MAX * self._share)
         running = self._run(call, QueryJob(body.removeprefix(BOM_UTF8), kind, memory_bytes))
-        async with background_tasks(running, until_gone(call.request.receive)) as tasks:
+        async with background_tasks(running, until_disconnected(call.request.receive)) as tasks:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if (result := ended.pop().result()) is None:
                 raise ClientDisconnect
@@ -86,7 +86,7 @@ class Queries:
 
     async def _run(self, call: HttpCall, job: QueryJob) -> Done:
         # A visit is a request with its authenticated user.
-        user = visit_of(call.request).caller.user
+        user = request_access(call.request).caller.user
         async with self._turn_of(user), aclosing(QueryReader(call)) as reading:
             return await result_of(job, reading)
 

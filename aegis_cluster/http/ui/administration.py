@@ -4,7 +4,7 @@ They act with their user's client (engine), so the nodes apply the ACLs and writ
 
 The rule it protects: a reset stores exactly the offsets that its preview has shown, or nothing.
 
-`Watch` is the shared cache of the cluster's status, and `call.written` parses a request's body.
+`ClusterMonitor` is the shared cache of the cluster's status, and `call.written` parses a request's body.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import AegisError, GroupNotEmpty, Misuse
 from aegis_cluster.http.data.calls import answer, problem_of
-from aegis_cluster.http.responses import Refusal, in_path
+from aegis_cluster.http.responses import Refusal, path_parameter
 from aegis_cluster.http.ui import queue_shapes, shapes
 from aegis_cluster.http.ui.searching import position
 from aegis_cluster.ids import TopicPartition
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.read.group_description import GroupDescription
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.records import FoundOffsets
 
@@ -57,14 +57,14 @@ async def affected(change: Awaitable[int]) -> Response:
         return answer(problem, problem.error_code)
 
 
-async def create_topic(watch: Watch, call: HttpCall) -> Response:
+async def create_topic(watch: ClusterMonitor, call: HttpCall) -> Response:
     (topic,) = await call.written(shapes.NewTopic)
     options = asdict(topic)
     name = options.pop("name")
     return await done(call.engine.create_topic(name, TopicConfig(**options)), name, "created")
 
 
-async def alter_topic(watch: Watch, call: HttpCall) -> Response:
+async def alter_topic(watch: ClusterMonitor, call: HttpCall) -> Response:
     (changes,) = await call.written(shapes.TopicOptions)
     name = call.topic_name
     config = TopicConfig(**asdict(changes))
@@ -73,14 +73,14 @@ async def alter_topic(watch: Watch, call: HttpCall) -> Response:
     return await done(call.engine.alter_topic(name, config), name, "altered")
 
 
-async def delete_topic(watch: Watch, call: HttpCall) -> Response:
+async def delete_topic(watch: ClusterMonitor, call: HttpCall) -> Response:
     return await done(call.engine.delete_topic(call.topic_name), call.topic_name, "deleted")
 
 
 # ---- groups
 
 
-async def preview_reset(watch: Watch, call: HttpCall) -> shapes.ResetPreview:
+async def preview_reset(watch: ClusterMonitor, call: HttpCall) -> shapes.ResetPreview:
     group = await _group(call)
     query = call.request.query_params
     if not (text := query.get("to", "").strip()):
@@ -108,7 +108,7 @@ async def preview_reset(watch: Watch, call: HttpCall) -> shapes.ResetPreview:
     return shapes.ResetPreview(moves, len(group.members), remarks)
 
 
-async def reset(watch: Watch, call: HttpCall) -> Response:
+async def reset(watch: ClusterMonitor, call: HttpCall) -> Response:
     (plan,) = await call.written(shapes.Reset)
     group = await _group(call)
     if group.members:
@@ -130,7 +130,7 @@ async def reset(watch: Watch, call: HttpCall) -> Response:
 
 
 async def _group(call: HttpCall) -> GroupDescription:
-    group = await call.engine.group(in_path(call.request, "group")).describe()
+    group = await call.engine.group(path_parameter(call.request, "group")).describe()
     if group.type == "share":
         raise Misuse("A share group has no offsets; `aegis queue reset` moves its queues.")
     return group

@@ -1,7 +1,7 @@
 """The dashboard's route for `aegis explain`, which diagnoses why something makes no progress.
 
 It asks the cluster as the request's user, because findings name topics and readers. Consumers'
-states are added from `Watch`, the cache that all users share.
+states are added from `ClusterMonitor`, the cache that all users share.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.admin.status import status_json, take_status_snapshot
 from aegis_cluster.errors import Misuse
-from aegis_cluster.http.responses import in_path
+from aegis_cluster.http.responses import path_parameter
 from aegis_cluster.http.ui.consumers import visible, visible_with
 from aegis_cluster.monitoring import lookup, model
 from aegis_cluster.monitoring.explain import gather
@@ -19,7 +19,7 @@ from aegis_cluster.monitoring.explain import gather
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
 
 KINDS: Final = (
     "topic",
@@ -36,8 +36,8 @@ SHARD_S: Final = 1.0
 """The time that each broker process has to report its status."""
 
 
-async def explain(watch: Watch, call: HttpCall) -> dict[str, Any]:
-    kind, name = (in_path(call.request, part) for part in ("what", "name"))
+async def explain(watch: ClusterMonitor, call: HttpCall) -> dict[str, Any]:
+    kind, name = (path_parameter(call.request, part) for part in ("what", "name"))
     # The user's client of the cluster.
     engine = call.engine
     get_status = partial(_status, call.engine.cluster)

@@ -1,7 +1,7 @@
 """The dashboard's routes for consumer groups.
 
-Lags come from `Watch`, the cache that all users share, and are filtered by the permissions of the
-request's user (`visit_of`, `visibility`) and by its search text (`wanted`).
+Lags come from `ClusterMonitor`, the cache that all users share, and are filtered by the permissions of the
+request's user (`request_access`, `visibility`) and by its search text (`filter_text`).
 """
 
 from __future__ import annotations
@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.client.read.lag import ask_lag
 from aegis_cluster.errors import Unavailable
-from aegis_cluster.http.access import visit_of
-from aegis_cluster.http.responses import in_path
+from aegis_cluster.http.access import request_access
+from aegis_cluster.http.responses import path_parameter
 from aegis_cluster.http.ui import shapes
-from aegis_cluster.http.ui.parameters import page, visibility, wanted
+from aegis_cluster.http.ui.parameters import filter_text, page, visibility
 from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
     from aegis_cluster.ids import TopicPartition
 
 
-async def listed(watch: Watch, call: HttpCall) -> shapes.Groups:
-    text = wanted(call)
+async def listed(watch: ClusterMonitor, call: HttpCall) -> shapes.Groups:
+    text = filter_text(call)
     sees = visibility(call, Kind.GROUP)
     sees_topic = visibility(call)
     groups, unknown = await watch.groups.get()
@@ -47,9 +47,9 @@ async def listed(watch: Watch, call: HttpCall) -> shapes.Groups:
     return shapes.Groups(len(names), list(map(row, page(call, names))), unknown)
 
 
-async def describe(watch: Watch, call: HttpCall) -> shapes.Group:
+async def describe(watch: ClusterMonitor, call: HttpCall) -> shapes.Group:
     # The engine is the user's client of the cluster.
-    group = await call.engine.group(in_path(call.request, "group")).describe()
+    group = await call.engine.group(path_parameter(call.request, "group")).describe()
     bounds = (await watch.snapshot_of(group.topics)).bounds
     lag = await ask_lag(call.engine.cluster, group, bounds, call.engine.deadline(None))
 
@@ -68,6 +68,6 @@ async def describe(watch: Watch, call: HttpCall) -> shapes.Group:
     ]
     positions = [shapes.Position(*p, row.offset, row.lag) for p, row in lag.partitions.items()]
     about = group.name, group.state, group.epoch, group.coordinator
-    may_read = visit_of(call.request).permits(Operation.READ, Kind.GROUP, group.name)
+    may_read = request_access(call.request).permits(Operation.READ, Kind.GROUP, group.name)
     may_reset = may_read and group.type != "share"
     return shapes.Group(*about, members, positions, lag.total, lag.unknown, group.type, may_reset)

@@ -3,7 +3,7 @@
 The rule it protects: only who has the secret of its link gets the permissions of that key. The
 secret is no cookie, because a browser would send that to every port of this machine.
 
-An `AccessControl` checks logins and ACLs for a listening address (`GatewayListener`). The `Watch`
+An `AccessControl` checks logins and ACLs for a listening address (`GatewayListener`). The `ClusterMonitor`
 collects the dashboard's figures, and the `Examiner` parses schemas in worker processes.
 """
 
@@ -20,7 +20,7 @@ from urllib.parse import parse_qs
 
 from uvicorn.server import ServerState
 
-from aegis_cluster.http.access import AccessControl, GatewayListener, Open
+from aegis_cluster.http.access import AccessControl, AccessLevel, GatewayListener
 from aegis_cluster.http.app import application
 from aegis_cluster.http.authentication import Logins
 from aegis_cluster.http.data.engines import CLUSTER_S, Engines
@@ -31,7 +31,7 @@ from aegis_cluster.http.schemas.routes import SchemaRoutes
 from aegis_cluster.http.server import STOP_S, HttpConnection, config_of
 from aegis_cluster.http.ui.pages import page_routes
 from aegis_cluster.http.ui.routes import dashboard_routes
-from aegis_cluster.http.ui.watch import Watch
+from aegis_cluster.http.ui.watch import ClusterMonitor
 from aegis_cluster.schemas.examiner import Examiner
 from aegis_cluster.schemas.workers import Workers
 from aegis_cluster.security.acl.model import ANONYMOUS
@@ -102,13 +102,13 @@ async def dashboard(
     session.request_timeout = min(session.request_timeout, CLUSTER_S)
     gate = _KeyGate(session, secret)
     workers = Workers()
-    watch = Watch(session)
+    watch = ClusterMonitor(session)
     engines = Engines(lambda _: connect())
     metrics = MetricRoutes(session, None)
     table = [
         metrics.of_cluster(),
         *DataRoutes(engines, dashboard_routes(watch)).routes(),
-        *page_routes(Open.TO_ALL),
+        *page_routes(AccessLevel.TO_ALL),
         *SchemaRoutes(session, Examiner(workers.answer)).routes(),
     ]
     app = application(table, GatewayListener(gate, has_users=True), host=host)

@@ -1,8 +1,8 @@
 """The dashboard's routes about the whole cluster: nodes, replica moves and backups.
 
-`Watch` is the shared cache of the cluster's status, and its `pulse` is the last liveness check of
+`ClusterMonitor` is the shared cache of the cluster's status, and its `pulse` is the last liveness check of
 the nodes' worker processes (shards). Running backups are known by their leases, which the cluster
-view lists. `visit_of` gives a request's user and permissions.
+view lists. `request_access` gives a request's user and permissions.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import disk_of, last_backup, node_json
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.errors import AegisError, UnsupportedVersion
-from aegis_cluster.http.access import SEE_NODES, visit_of
+from aegis_cluster.http.access import SEE_NODES, request_access
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import visibility
 from aegis_cluster.http.ui.watch import ANSWER_S, SNAPSHOT_S
@@ -33,13 +33,13 @@ from aegis_cluster.wire.messages.records import AskView
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
 
 PROBLEM_TOPICS_MAX: Final = 20
 
 
-async def me(watch: Watch, call: HttpCall) -> shapes.Me:
-    visit = visit_of(call.request)
+async def me(watch: ClusterMonitor, call: HttpCall) -> shapes.Me:
+    visit = request_access(call.request)
     # The watch's engine is the gateway's own client of the cluster.
     metadata = watch.engine.cluster.metadata
     acls = visit.authorizer.acls()
@@ -57,7 +57,7 @@ async def me(watch: Watch, call: HttpCall) -> shapes.Me:
     )
 
 
-async def cluster(watch: Watch, call: HttpCall) -> shapes.Cluster:
+async def cluster(watch: ClusterMonitor, call: HttpCall) -> shapes.Cluster:
     snapshot = await watch.snapshot_soon()
     pulse = await watch.pulse.get()
     names = list(filterfalse(is_internal_topic, snapshot.topics))
@@ -92,7 +92,7 @@ async def cluster(watch: Watch, call: HttpCall) -> shapes.Cluster:
     )
 
 
-async def work(watch: Watch, call: HttpCall) -> shapes.Work:
+async def work(watch: ClusterMonitor, call: HttpCall) -> shapes.Work:
     plan = await watch.shared(_moves)
     backups = await watch.shared(_backups)
     sees = visibility(call)
@@ -123,14 +123,14 @@ async def work(watch: Watch, call: HttpCall) -> shapes.Work:
     )
 
 
-async def _moves(watch: Watch) -> Moves:
+async def _moves(watch: ClusterMonitor) -> Moves:
     try:
         return await moves.ask(watch.engine.cluster, AskMoves(), watch.engine.deadline(SNAPSHOT_S))
     except UnsupportedVersion:  # nothing can move before the upgrade is complete
         return Moves([], [], 0, 0, is_rebalancing=False, rate=0)
 
 
-async def _backups(watch: Watch) -> list[shapes.Backup] | None:
+async def _backups(watch: ClusterMonitor) -> list[shapes.Backup] | None:
     client = watch.engine.cluster
     for info, shards in (await watch.pulse.get()).nodes.items():
         if shards[0]:

@@ -10,7 +10,7 @@ from starlette.datastructures import Headers
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Match
 
-from aegis_cluster.http.access import DeclaredRoute, Open
+from aegis_cluster.http.access import AccessLevel, DeclaredRoute
 from aegis_cluster.http.responses import Refusal
 
 if TYPE_CHECKING:
@@ -46,9 +46,9 @@ class _ForBrowsers(DeclaredRoute):
 
 
 # `needs` says whether the pages need a login.
-def page_routes(needs: Open) -> list[DeclaredRoute]:
+def page_routes(needs: AccessLevel) -> list[DeclaredRoute]:
     return [
-        _ForBrowsers("/", {"GET": (Open.TO_ALL, _to_dashboard)}),
+        _ForBrowsers("/", {"GET": (AccessLevel.TO_ALL, _to_dashboard)}),
         DeclaredRoute("/ui", {"GET": (needs, _file)}),
         DeclaredRoute("/ui/{file:path}", {"GET": (needs, _file)}),
     ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.data.shapes import ITEMS_MAX
 from aegis_cluster.http.responses import Refusal
 from aegis_cluster.security.acl.model import Kind, Operation
@@ -21,7 +21,7 @@ PAGE: Final = 50
 def visibility(call: HttpCall, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]:
     """A function that returns whether the user may see the resource with a name."""
     # A visit is a request with its authenticated user.
-    visit = visit_of(call.request)
+    visit = request_access(call.request)
     known = dict[str, bool]()
 
     def sees(name: str) -> bool:
@@ -32,7 +32,7 @@ def visibility(call: HttpCall, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]
     return sees
 
 
-def wanted(call: HttpCall) -> str:
+def filter_text(call: HttpCall) -> str:
     """The text that a list is filtered by, to compare with `casefold`."""
     return call.request.query_params.get("q", "").casefold()
 

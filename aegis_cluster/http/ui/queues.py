@@ -1,8 +1,8 @@
 """The dashboard's routes for queues (persistent subscriptions), dead letters and delayed messages.
 
 A parked message has failed and stays in its queue for a replay; an unwritten one is still to be
-moved to the dead-letter topic. `Watch` is the cache that all users share, so results are filtered
-by the permissions of the request's user (`visit_of`), and by its search text (`wanted`).
+moved to the dead-letter topic. `ClusterMonitor` is the cache that all users share, so results are filtered
+by the permissions of the request's user (`request_access`), and by its search text (`filter_text`).
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from aegis_cluster.client.subscriptions.parked import parked_at, parked_content
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.errors import AegisError, Misuse
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.data.calls import answer, problem_of
-from aegis_cluster.http.responses import in_path
+from aegis_cluster.http.responses import path_parameter
 from aegis_cluster.http.ui import queue_shapes, shapes
 from aegis_cluster.http.ui.administration import affected, done
 from aegis_cluster.http.ui.contents import Codec, content_of, shown
-from aegis_cluster.http.ui.parameters import count, page, visibility, wanted
+from aegis_cluster.http.ui.parameters import count, filter_text, page, visibility
 from aegis_cluster.http.ui.watch import SNAPSHOT_S
 from aegis_cluster.limits import MIB
 from aegis_cluster.security.acl.model import Kind, Need, Operation
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
         SubscriptionListing,
     )
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
 
     Content = Callable[[], Awaitable[ReceivedMessage | None]]
 
@@ -56,8 +56,8 @@ PAGE_BYTES: Final = 8 * MIB
 HIDDEN: Final = "This user has no permission on the topic of the dead letters."
 
 
-async def listed(watch: Watch, call: HttpCall) -> queue_shapes.Queues:
-    text = wanted(call)
+async def listed(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Queues:
+    text = filter_text(call)
     sees = visibility(call)
     sees_queue = visibility(call, Kind.QUEUE)
     rows = [
@@ -73,7 +73,7 @@ async def listed(watch: Watch, call: HttpCall) -> queue_shapes.Queues:
 
 
 async def _with_letters(
-    watch: Watch, call: HttpCall, row: queue_shapes.QueueRow
+    watch: ClusterMonitor, call: HttpCall, row: queue_shapes.QueueRow
 ) -> queue_shapes.QueueRow:
     if row.dead_letter_topic is None:
         return row if row.unknown else structs.replace(row, dead_letters=0)
@@ -83,7 +83,7 @@ async def _with_letters(
     return structs.replace(row, dead_letters=number, unknown=unknown)
 
 
-async def _queues(watch: Watch) -> list[queue_shapes.QueueRow]:
+async def _queues(watch: ClusterMonitor) -> list[queue_shapes.QueueRow]:
     """Describe all queues. Those that do not answer in time have only the figures of the list."""
     # The gateway's own client of the cluster; `call.engine` is that of the user.
     engine = watch.engine
@@ -120,15 +120,17 @@ def _row(queue: SubscriptionDescription) -> queue_shapes.QueueRow:
 
 def _handle(call: HttpCall, on_topic: Operation) -> PersistentSubscription:
     """Return the queue that the path names. Raises `Forbidden`."""
-    visit_of(call.request).require(Need(on_topic, Kind.TOPIC, call.topic_name))
-    return call.engine.persistent_subscription(call.topic_name, in_path(call.request, "queue"))
+    request_access(call.request).require(Need(on_topic, Kind.TOPIC, call.topic_name))
+    return call.engine.persistent_subscription(
+        call.topic_name, path_parameter(call.request, "queue")
+    )
 
 
 def _letters(call: HttpCall, handle: PersistentSubscription) -> DeadLetters:
     return DeadLetters(handle.calls, lambda: call.engine.deadline(None))
 
 
-async def describe(watch: Watch, call: HttpCall) -> queue_shapes.Queue:
+async def describe(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Queue:
     queue = await _handle(call, Operation.DESCRIBE).describe()
     row = await _with_letters(watch, call, _row(queue))
     config = queue.config
@@ -150,9 +152,9 @@ async def describe(watch: Watch, call: HttpCall) -> queue_shapes.Queue:
     )
 
 
-async def running(watch: Watch, call: HttpCall) -> queue_shapes.RunningJobs:
+async def running(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.RunningJobs:
     calls = _handle(call, Operation.DESCRIBE).calls
-    text = wanted(call)
+    text = filter_text(call)
     request = DescribeSubscription(*calls.key, running=RUNNING_LISTED_MAX)
     state = await calls.ask(request, call.engine.deadline(None))
     if state.running is None:
@@ -170,17 +172,17 @@ async def running(watch: Watch, call: HttpCall) -> queue_shapes.RunningJobs:
     return queue_shapes.RunningJobs(len(jobs), page(call, jobs), unknown)
 
 
-async def pause(watch: Watch, call: HttpCall) -> Response:
+async def pause(watch: ClusterMonitor, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
     return await done(handle.pause(), handle.name, "paused")
 
 
-async def resume(watch: Watch, call: HttpCall) -> Response:
+async def resume(watch: ClusterMonitor, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
     return await done(handle.resume(), handle.name, "resumed")
 
 
-async def purge(watch: Watch, call: HttpCall) -> Response:
+async def purge(watch: ClusterMonitor, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
     # `written` parses the request's body.
     (asked,) = await call.written(queue_shapes.Purge)
@@ -190,9 +192,9 @@ async def purge(watch: Watch, call: HttpCall) -> Response:
 # ---- messages that have failed
 
 
-async def dead(watch: Watch, call: HttpCall) -> queue_shapes.Letters:
+async def dead(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Letters:
     limit = count(call)
-    text = wanted(call)
+    text = filter_text(call)
     codec = Codec(call)
     conditions = Conditions(text=text)
     skip = call.number("skip") or 0
@@ -260,7 +262,7 @@ async def _reads_letters(call: HttpCall, handle: PersistentSubscription) -> bool
     """Whether the user may read all dead letters that the queue has."""
     # "look" opens an existing queue without changing its settings (rules).
     topic = (await handle.calls.open("look", call.engine.deadline(None))).rules.dead_letter
-    permits = visit_of(call.request).permits
+    permits = request_access(call.request).permits
     return not topic or (topic != HIDDEN_TOPIC and permits(Operation.READ, Kind.TOPIC, topic))
 
 
@@ -280,7 +282,7 @@ async def _chosen(
     return positions, None if asked.all else list(filter(None, parked_messages))
 
 
-async def dismiss(watch: Watch, call: HttpCall) -> Response:
+async def dismiss(watch: ClusterMonitor, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
     positions, parked = await _chosen(call, handle)
     reads_letters = await _reads_letters(call, handle)
@@ -296,7 +298,7 @@ async def dismiss(watch: Watch, call: HttpCall) -> Response:
     return await affected(dismiss_both())
 
 
-async def replay(watch: Watch, call: HttpCall) -> queue_shapes.Replayed | Response:
+async def replay(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Replayed | Response:
     handle = _handle(call, Operation.READ)
     positions, parked = await _chosen(call, handle)
     reads_letters = await _reads_letters(call, handle)
@@ -320,18 +322,18 @@ async def replay(watch: Watch, call: HttpCall) -> queue_shapes.Replayed | Respon
 # ---- delayed messages
 
 
-async def waiting_topics(watch: Watch, call: HttpCall) -> queue_shapes.WaitingTopics:
+async def waiting_topics(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.WaitingTopics:
     sees = visibility(call)
     return queue_shapes.WaitingTopics(
         [row for row in await watch.shared(_counts) if sees(row.topic)]
     )
 
 
-async def _counts(watch: Watch) -> list[queue_shapes.WaitingRow]:
+async def _counts(watch: ClusterMonitor) -> list[queue_shapes.WaitingRow]:
     return [queue_shapes.WaitingRow(**asdict(row)) for row in await watch.engine.count_waiting()]
 
 
-async def waiting(watch: Watch, call: HttpCall) -> queue_shapes.WaitingMessages:
+async def waiting(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.WaitingMessages:
     codec = Codec(call)
     messages = []
     size = 0
@@ -349,7 +351,7 @@ async def waiting(watch: Watch, call: HttpCall) -> queue_shapes.WaitingMessages:
     return queue_shapes.WaitingMessages(messages)
 
 
-async def cancel(watch: Watch, call: HttpCall) -> queue_shapes.Cancelled | Response:
+async def cancel(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Cancelled | Response:
     (asked,) = await call.written(queue_shapes.Cancel)
     if not asked.id.startswith(f"{call.topic_name}:"):
         raise Misuse(f"{asked.id[:300]!r} is not the id of a message for {call.topic_name}.")

@@ -1,7 +1,7 @@
 """The route of the dashboard's plots: throughput and lag over time.
 
-`Watch` keeps the samples for all users. They are summed over the topics and groups that the
-request's user (`visit_of`) has chosen and may see.
+`ClusterMonitor` keeps the samples for all users. They are summed over the topics and groups that the
+request's user (`request_access`) has chosen and may see.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import Misuse
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import visibility
 from aegis_cluster.security.acl.model import Kind, Need, Operation
@@ -18,11 +18,11 @@ from aegis_cluster.security.acl.model import Kind, Need, Operation
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.history import Sample
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
     from aegis_cluster.monitoring.groups import Groups
 
 
-async def rates(watch: Watch, call: HttpCall) -> shapes.Rates:
+async def rates(watch: ClusterMonitor, call: HttpCall) -> shapes.Rates:
     # The methods with `soon` return earlier figures if fresh ones take long.
     plot = _Plot(call, await watch.groups_soon())
     points = []
@@ -49,7 +49,7 @@ class _Plot:
         if self.queue:
             if self._group or not self._topic:
                 raise Misuse("`queue` needs `topic`, and excludes `group`.")
-            visit = visit_of(call.request)
+            visit = request_access(call.request)
             visit.require(Need(Operation.DESCRIBE, Kind.QUEUE, self.queue))
             visit.require(Need(Operation.DESCRIBE, Kind.TOPIC, self._topic))
         chosen = [group for name, group in groups.by_name.items() if self._has_group(name)]

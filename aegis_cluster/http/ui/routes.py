@@ -1,6 +1,6 @@
 """The route table of the dashboard: each route's permission, parameters and JSON types (shapes).
 
-Every handler gets the `Watch`, the shared cache of the cluster's status. `is_followed` marks a
+Every handler gets the `ClusterMonitor`, the shared cache of the cluster's status. `is_followed` marks a
 streaming response, and `stores` a request that may have its effect twice if it is repeated.
 """
 
@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 from starlette.responses import Response
 
 from aegis_cluster.client.tasks.listing import STATES
-from aegis_cluster.http.access import Open, Right
+from aegis_cluster.http.access import AccessLevel, RoutePermission
 from aegis_cluster.http.data.calls import REPEATS, answer
-from aegis_cluster.http.data.openapi import PARAMETERS, Described
-from aegis_cluster.http.data.publishing import Publishing
+from aegis_cluster.http.data.openapi import PARAMETERS, RouteDescription
+from aegis_cluster.http.data.publishing import HttpPublisher
 from aegis_cluster.http.data.shapes import ITEMS_MAX, Receipt
 from aegis_cluster.http.ui import (
     administration,
@@ -38,11 +38,11 @@ from aegis_cluster.http.ui import (
 from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.access import Needs
+    from aegis_cluster.http.access import RouteRequirement
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
 
-    Handler = Callable[[Watch, HttpCall], Awaitable[Any]]
+    Handler = Callable[[ClusterMonitor, HttpCall], Awaitable[Any]]
 
 _TEXT: Final = {"type": "string"}
 _TEXTS: Final = {"type": "array", "items": _TEXT}
@@ -83,32 +83,32 @@ _PAGE: Final = ("q", "skip", "limit")
 _CONDITIONS: Final = ("key", "text", "header", "field", "partition")
 _SEARCH: Final = (*_CONDITIONS, "from", "until", "limit")
 _SEE, _READ, _WRITE = (
-    Right(operation, Kind.TOPIC, "topic")
+    RoutePermission(operation, Kind.TOPIC, "topic")
     for operation in (Operation.DESCRIBE, Operation.READ, Operation.WRITE)
 )
 _SEE_QUEUE, _READ_QUEUE, _ALTER_QUEUE = (
-    Right(operation, Kind.QUEUE, "queue")
+    RoutePermission(operation, Kind.QUEUE, "queue")
     for operation in (Operation.DESCRIBE, Operation.READ, Operation.ALTER)
 )
-_SEE_NODES: Final = Right(Operation.DESCRIBE)
-_ANY: Final = Open.TO_USERS
+_SEE_NODES: Final = RoutePermission(Operation.DESCRIBE)
+_ANY: Final = AccessLevel.TO_USERS
 _RESET: Final = "/groups/{group}/reset"
 _QUEUE: Final = "/queues/{topic}/{queue}"
 
 
-def dashboard_routes(watch: Watch) -> list[Described]:
+def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
     """The rows for `DataRoutes`."""
 
     def row(
-        name: str, line: str, needs: Needs, handler: Handler, *more: Any, **options: Any
-    ) -> Described:
+        name: str, line: str, needs: RouteRequirement, handler: Handler, *more: Any, **options: Any
+    ) -> RouteDescription:
         async def handle(call: HttpCall) -> Any:
             result = await handler(watch, call)
             is_ready = isinstance(result, Response) or options.get("is_followed")
             return result if is_ready else answer(result)
 
         line = line.replace(" ", " /ui/api")
-        described = Described(f"ui_{name}", line, needs, handle, *more, **options)
+        described = RouteDescription(f"ui_{name}", line, needs, handle, *more, **options)
         return described._replace(glossary=_PARAMETERS)
 
     return [
@@ -145,7 +145,7 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             (), shapes.TopicOptions,
         ),
         row(
-            "delete_topic", "DELETE /topics/{topic}", Right(Operation.DELETE, Kind.TOPIC, "topic"),
+            "delete_topic", "DELETE /topics/{topic}", RoutePermission(Operation.DELETE, Kind.TOPIC, "topic"),
             administration.delete_topic, "Delete a topic and all its messages.", shapes.Done,
         ),
         row(
@@ -169,7 +169,7 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             "One message.", shapes.Shown,
         ),
         row(
-            "send", "POST /topics/{topic}/messages", _WRITE, partial(sending.send, Publishing()),
+            "send", "POST /topics/{topic}/messages", _WRITE, partial(sending.send, HttpPublisher()),
             "Publish a message, or a stored one again with changes.", Receipt,
             REPEATS, shapes.Draft, stores=True,
         ),
@@ -178,16 +178,16 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             "A page of the consumer groups, with their lags.", shapes.Groups, (*_PAGE, "sort"),
         ),
         row(
-            "group", "GET /groups/{group}", Right(Operation.DESCRIBE, Kind.GROUP, "group"),
+            "group", "GET /groups/{group}", RoutePermission(Operation.DESCRIBE, Kind.GROUP, "group"),
             groups.describe, "A consumer group with its members and positions.", shapes.Group,
         ),
         row(
-            "preview_reset", f"GET {_RESET}", Right(Operation.DESCRIBE, Kind.GROUP, "group"),
+            "preview_reset", f"GET {_RESET}", RoutePermission(Operation.DESCRIBE, Kind.GROUP, "group"),
             administration.preview_reset, "What a reset of a group's offsets would do.",
             shapes.ResetPreview, ("to", "topic", "partition"),
         ),
         row(
-            "reset", f"POST {_RESET}", Right(Operation.READ, Kind.GROUP, "group"),
+            "reset", f"POST {_RESET}", RoutePermission(Operation.READ, Kind.GROUP, "group"),
             administration.reset, "Carry out a preview. It also needs `read` on the topics.",
             shapes.Done, (), shapes.Reset,
         ),

@@ -1,6 +1,6 @@
 """The dashboard's route that lists the schedules of periodic jobs.
 
-They are cached for all users in the `Watch`, and filtered by permissions and the search text.
+They are cached for all users in the `ClusterMonitor`, and filtered by permissions and the search text.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.ui import queue_shapes
-from aegis_cluster.http.ui.parameters import page, visibility, wanted
+from aegis_cluster.http.ui.parameters import filter_text, page, visibility
 from aegis_cluster.http.ui.watch import SNAPSHOT_S
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
 
 
-async def listed(watch: Watch, call: HttpCall) -> queue_shapes.Schedules:
-    text = wanted(call)
+async def listed(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Schedules:
+    text = filter_text(call)
     sees = visibility(call)
     seen = [row for row in await watch.shared(_by_topic) if sees(SCHEDULES_PREFIX + row[0])]
     rows = [
@@ -42,7 +42,7 @@ async def listed(watch: Watch, call: HttpCall) -> queue_shapes.Schedules:
     return queue_shapes.Schedules(len(rows), page(call, rows), unknown)
 
 
-async def _by_topic(watch: Watch) -> list[tuple[str, list[ScheduleDescription] | None]]:
+async def _by_topic(watch: ClusterMonitor) -> list[tuple[str, list[ScheduleDescription] | None]]:
     async def of(topic: str) -> tuple[str, list[ScheduleDescription] | None]:
         with suppress(AegisError, TimeoutError):
             async with asyncio.timeout(SNAPSHOT_S):

@@ -2,7 +2,7 @@
 
 `following` streams the responses. A tail resumes from a `Checkpoint`, with a `Point` for each
 partition: an offset, and a fingerprint of its batch that reveals a rolled-back log. The handlers do
-not use the shared status cache (`Watch`).
+not use the shared status cache (`ClusterMonitor`).
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from aegis_cluster.client.read.search import (
     search_of,
 )
 from aegis_cluster.errors import Misuse
-from aegis_cluster.http.access import still_admitted
+from aegis_cluster.http.access import reauthorize
 from aegis_cluster.http.data import following
 from aegis_cluster.http.data.calls import whole
-from aegis_cluster.http.responses import Refusal, in_path
+from aegis_cluster.http.responses import Refusal, path_parameter
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.contents import Codec, shown
 from aegis_cluster.http.ui.parameters import count
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.scan import Ranges
     from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.data.shapes import Problem
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
     from aegis_cluster.wire.descriptions import TopicInfo
 
 FOUND: Final = 100
@@ -65,7 +65,7 @@ FLOODED_S: Final = 2.0
 """The pause of a tail that cannot keep up, and so only shows samples."""
 
 
-class JsonLinesResponse(following.Following):
+class JsonLinesResponse(following.FollowResponse):
     """An answer of JSON lines, which ends with its connection."""
 
     media_type = "application/x-ndjson"
@@ -79,7 +79,7 @@ class JsonLinesResponse(following.Following):
         recheck_at = now() + following.LOOK_S
         async for _, line in self._items:
             if now() >= recheck_at:
-                await still_admitted(self._call.request)
+                await reauthorize(self._call.request)
                 recheck_at = now() + following.LOOK_S
             yield _line(line)
 
@@ -233,13 +233,13 @@ async def at(
     )
 
 
-async def at_offset(watch: Watch, call: HttpCall) -> shapes.Shown:
-    numbers = (whole(in_path(call.request, name), name) for name in ("partition", "offset"))
+async def at_offset(watch: ClusterMonitor, call: HttpCall) -> shapes.Shown:
+    numbers = (whole(path_parameter(call.request, name), name) for name in ("partition", "offset"))
     message = await at(call, Codec(call), await call.topic(), shapes.Coordinates(*numbers))
     return shown(message.stored, message)
 
 
-async def search(watch: Watch, call: HttpCall) -> following.Items:
+async def search(watch: ClusterMonitor, call: HttpCall) -> following.Items:
     asked = _search_in(call, await call.topic())
     codec = Codec(call)
     first = count(call, "first", 0)
@@ -270,7 +270,7 @@ async def search(watch: Watch, call: HttpCall) -> following.Items:
     return lines()
 
 
-async def keys(watch: Watch, call: HttpCall) -> following.Items:
+async def keys(watch: ClusterMonitor, call: HttpCall) -> following.Items:
     """Conditions choose among the newest records, so they never bring back an older one. Only the
     positions are kept, and the records that are shown are read again.
     """
@@ -327,7 +327,7 @@ async def _all_at(
     return [FoundMessage(message, await codec.decoded(message)) for message in stored]
 
 
-async def tail(watch: Watch, call: HttpCall) -> following.Items:
+async def tail(watch: ClusterMonitor, call: HttpCall) -> following.Items:
     """A live tail, which skips messages while more arrive than it shows, and says how many."""
     info = await call.topic()
     codec = Codec(call)

@@ -3,8 +3,8 @@
 The rule it protects: what is not changed stays as it is stored, and what is typed is encoded in the
 schema of the stored message or of the topic, so the readers of the topic can read it.
 
-A `Draft` is the request's body, whose `like` names the stored message. `visit_of` checks the user's
-permissions (`Need`). The shared status cache (`Watch`) is not used.
+A `Draft` is the request's body, whose `like` names the stored message. `request_access` checks the user's
+permissions (`Need`). The shared status cache (`ClusterMonitor`) is not used.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from aegis_cluster.client.message_json import (
 from aegis_cluster.client.resending import Partitions
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.errors import Misuse
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.data.calls import answer
 from aegis_cluster.http.data.publishing import messages_of
 from aegis_cluster.http.data.shapes import Problem, Receipt
@@ -43,11 +43,13 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.read.search import FoundMessage
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.data.publishing import Publishing
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.data.publishing import HttpPublisher
+    from aegis_cluster.http.ui.watch import ClusterMonitor
 
 
-async def send(publishing: Publishing, watch: Watch, call: HttpCall) -> Receipt | Response:
+async def send(
+    publishing: HttpPublisher, watch: ClusterMonitor, call: HttpCall
+) -> Receipt | Response:
     # `written` parses the request's body.
     items = await call.written(Any)
     is_exported = len(items) == 1 and is_message(items[0])
@@ -65,7 +67,7 @@ async def _drafted(call: HttpCall) -> NewMessage:
     message = NewMessage(None)
     original = None
     if draft.like is not None:
-        visit_of(call.request).require(Need(Operation.READ, Kind.TOPIC, draft.like.topic))
+        request_access(call.request).require(Need(Operation.READ, Kind.TOPIC, draft.like.topic))
         original = await searching.at(call, codec, await call.topic(draft.like.topic), draft.like)
         message = read_message(message_to_json(original.stored))
         message.partition = await Partitions(await call.topic(), call.topic).of(message)

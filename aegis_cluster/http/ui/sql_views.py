@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError
-from aegis_cluster.http.responses import in_path
+from aegis_cluster.http.responses import path_parameter
 from aegis_cluster.http.ui import shapes
-from aegis_cluster.http.ui.parameters import page, wanted
+from aegis_cluster.http.ui.parameters import filter_text, page
 from aegis_cluster.stream.freshness import MaterializedView, definition_of, view_names
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
 
 
-# The shared status cache (`Watch`) is not used.
-async def listed(_watch: Watch, call: HttpCall) -> shapes.SqlViews:
-    # The engine is the user's client of the cluster, and `wanted` returns the search text.
-    names = [name for name in await view_names(call.engine) if wanted(call) in name.casefold()]
+# The shared status cache (`ClusterMonitor`) is not used.
+async def listed(_watch: ClusterMonitor, call: HttpCall) -> shapes.SqlViews:
+    # The engine is the user's client of the cluster, and `filter_text` returns the search text.
+    names = [name for name in await view_names(call.engine) if filter_text(call) in name.casefold()]
     return shapes.SqlViews(
         len(names), await map_concurrently(partial(_listed, call), page(call, names))
     )
@@ -33,8 +33,8 @@ async def _listed(call: HttpCall, name: str) -> shapes.SqlViewRow:
         return shapes.SqlViewRow(name, unknown=str(error))
 
 
-async def describe(_watch: Watch, call: HttpCall) -> shapes.SqlView:
-    name = in_path(call.request, "view")
+async def describe(_watch: ClusterMonitor, call: HttpCall) -> shapes.SqlView:
+    name = path_parameter(call.request, "view")
     application, bare_name, query = await definition_of(call.engine, name)
     row = await _listed(call, f"{application}.{bare_name}")
     return shapes.SqlView(row, application, bare_name, query)

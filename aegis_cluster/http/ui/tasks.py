@@ -1,6 +1,6 @@
 """The dashboard's routes that list, cancel, retry and dismiss the tasks of a queue.
 
-They act with the user's client (engine), and not through the shared status cache (`Watch`).
+They act with the user's client (engine), and not through the shared status cache (`ClusterMonitor`).
 `call.written` parses a request's body.
 """
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.tasks.status import TaskStatus
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
 
 TEXT_CHARS_MAX: Final = 20_000
 
 
-async def listed(watch: Watch, call: HttpCall) -> queue_shapes.TaskList:
+async def listed(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskList:
     topic = call.topic_name
     asked = call.request.query_params
     if task_id := asked.get("id"):
@@ -40,7 +40,7 @@ async def listed(watch: Watch, call: HttpCall) -> queue_shapes.TaskList:
     return queue_shapes.TaskList(list(map(_row, found)))
 
 
-async def cancel(watch: Watch, call: HttpCall) -> queue_shapes.Cancelled | Response:
+async def cancel(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Cancelled | Response:
     (asked,) = await call.written(queue_shapes.Cancel)
     _check_id(call, asked.id)
     try:
@@ -50,18 +50,18 @@ async def cancel(watch: Watch, call: HttpCall) -> queue_shapes.Cancelled | Respo
         return answer(problem, problem.error_code)
 
 
-async def cancel_key(watch: Watch, call: HttpCall) -> Response:
+async def cancel_key(watch: ClusterMonitor, call: HttpCall) -> Response:
     (asked,) = await call.written(queue_shapes.CancelKey)
     return await affected(call.engine.cancel_tasks(call.topic_name, key=asked.key))
 
 
-async def retry(watch: Watch, call: HttpCall) -> Response:
+async def retry(watch: ClusterMonitor, call: HttpCall) -> Response:
     (asked,) = await call.written(queue_shapes.Cancel)
     _check_id(call, asked.id)
     return await affected(call.engine.task(asked.id).retry())
 
 
-async def dismiss(watch: Watch, call: HttpCall) -> Response:
+async def dismiss(watch: ClusterMonitor, call: HttpCall) -> Response:
     (asked,) = await call.written(queue_shapes.Cancel)
     _check_id(call, asked.id)
     # To dismiss a failed task is to give it up without a retry.

@@ -1,7 +1,7 @@
 """The dashboard's routes that list and describe topics, and CDC topics (feeds).
 
-Figures come from `Watch`, the cache that all users share, and are filtered by the permissions of
-the request's user (`visit_of`, `visibility`) and by its search text (`wanted`).
+Figures come from `ClusterMonitor`, the cache that all users share, and are filtered by the permissions of
+the request's user (`request_access`, `visibility`) and by its search text (`filter_text`).
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from aegis_cluster.cdc.commands import status_in, why_no_status
 from aegis_cluster.cdc.control_topic import feed_in, known_topic_of
 from aegis_cluster.client.admin.status import partition_json
 from aegis_cluster.errors import AegisError, NotReady
-from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.access import request_access
 from aegis_cluster.http.ui import shapes
-from aegis_cluster.http.ui.parameters import page, visibility, wanted
+from aegis_cluster.http.ui.parameters import filter_text, page, visibility
 from aegis_cluster.http.ui.watch import ANSWER_S
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 from aegis_cluster.monitoring.explain.topics import settings_in_words
@@ -30,15 +30,15 @@ from aegis_cluster.wire.view_topics import view_in
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import PartitionStatus, StatusSnapshot
     from aegis_cluster.http.data.calls import HttpCall
-    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.http.ui.watch import ClusterMonitor
 
 SKIPPED_MAX: Final = 100
 
 
-async def listed(watch: Watch, call: HttpCall) -> shapes.Topics:
+async def listed(watch: ClusterMonitor, call: HttpCall) -> shapes.Topics:
     order = call.choice("sort", "name", "messages", "bytes", "rate")
     kind = call.choice("kind", "", "topic", "events", "cdc", "table")
-    text = wanted(call)
+    text = filter_text(call)
     sees = visibility(call)
     snapshot = await watch.snapshot()
     rows = [
@@ -57,7 +57,7 @@ async def listed(watch: Watch, call: HttpCall) -> shapes.Topics:
     return shapes.Topics(len(rows), page(call, rows))
 
 
-def _row(watch: Watch, snapshot: StatusSnapshot, name: str) -> shapes.TopicRow:
+def _row(watch: ClusterMonitor, snapshot: StatusSnapshot, name: str) -> shapes.TopicRow:
     settings = snapshot.infos[name].settings
     partitions = snapshot.topics[name]
     # `report` is the leader's status of the partition.
@@ -87,11 +87,11 @@ def _partition(snapshot: StatusSnapshot, number: int, row: PartitionStatus) -> s
     return msgspec.convert(fields, shapes.PartitionRow)
 
 
-async def describe(watch: Watch, call: HttpCall) -> shapes.TopicDetails:
+async def describe(watch: ClusterMonitor, call: HttpCall) -> shapes.TopicDetails:
     info = await call.topic()
     sees = visibility(call, Kind.GROUP)
     name = info.name
-    permits = visit_of(call.request).permits
+    permits = request_access(call.request).permits
     snapshot = await watch.snapshot_of([name])
     groups = await watch.groups_soon()
     if name not in snapshot.infos:
@@ -122,7 +122,7 @@ async def describe(watch: Watch, call: HttpCall) -> shapes.TopicDetails:
     )
 
 
-async def _queues_of(watch: Watch, call: HttpCall, topic: str) -> list[str] | None:
+async def _queues_of(watch: ClusterMonitor, call: HttpCall, topic: str) -> list[str] | None:
     with suppress(AegisError):
         # The watch's engine is the gateway's own client of the cluster.
         found = await watch.engine.list_subscriptions(topic, timeout=ANSWER_S)
@@ -130,12 +130,12 @@ async def _queues_of(watch: Watch, call: HttpCall, topic: str) -> list[str] | No
     return None
 
 
-async def feeds(watch: Watch, call: HttpCall) -> shapes.Feeds:
+async def feeds(watch: ClusterMonitor, call: HttpCall) -> shapes.Feeds:
     sees = visibility(call)
     snapshot = await watch.snapshot()
     names = (name for name in snapshot.topics if snapshot.infos[name].settings.kind == "cdc")
     rows = [_row(watch, snapshot, name) for name in names if sees(name)]
-    visit = visit_of(call.request)
+    visit = request_access(call.request)
 
     def may_read(feed: str) -> bool:
         # A connector's status is in the feed's control topic.
@@ -162,7 +162,9 @@ async def feeds(watch: Watch, call: HttpCall) -> shapes.Feeds:
     )
 
 
-async def _connectors(watch: Watch) -> tuple[dict[str, dict[str, Any]], list[dict[str, Any]]]:
+async def _connectors(
+    watch: ClusterMonitor,
+) -> tuple[dict[str, dict[str, Any]], list[dict[str, Any]]]:
     """The statuses by feed, and the records of skipped changes."""
     reports, skipped = await watch.connectors.newest(watch.engine.cluster)
     known = {feed: status_in(message) for feed, message in reports.items()}

@@ -49,7 +49,7 @@ GLANCE_S: Final = 0.3
 """The wait for fresh figures, after which the earlier ones are used."""
 
 
-class Watch:
+class ClusterMonitor:
     """The figures of a cluster."""
 
     def __init__(self, session: Session) -> None:
@@ -79,7 +79,7 @@ class Watch:
         """The status snapshot that belongs to `_groups`."""
         self._groups = Groups({}, "The groups have not answered yet.")
 
-    async def shared(self, find: Callable[[Watch], Awaitable[T]]) -> T:
+    async def shared(self, find: Callable[[ClusterMonitor], Awaitable[T]]) -> T:
         """A recent result of this function."""
         if find not in self._shared:
             self._shared[find] = Cached(lambda: find(self), fresh_s=FRESH_S, share=SHARE)

@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster.client.admin.readiness import FaultOrigin, ReadinessProblem
 from aegis_cluster.cluster.disk_marks import RUNS_KEPT, DiskMarks
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.http.readiness import LASTING_S, KeepingUp
+from aegis_cluster.http.readiness import LASTING_S, ReadinessTracker
 from aegis_cluster.ids import Member
 from aegis_cluster.node.supervision import EXIT_WENT_BACK
 from aegis_cluster.security import secret
@@ -47,7 +47,7 @@ def test_no_shard_runs_when_the_disk_becomes_a_new_member():
 
 def test_a_node_that_was_ready_fails_only_by_its_own_lasting_fault():
     own, unclear = ReadinessProblem("own"), ReadinessProblem("unclear", blame=FaultOrigin.UNCLEAR)
-    node = KeepingUp()
+    node = ReadinessTracker()
     assert node.judge([own, unclear], 0) == [own, unclear]
     assert node.judge([ReadinessProblem("another's", blame=FaultOrigin.OTHERS)], 1) == []
     assert node.judge([own, unclear], 2) == []
