@@ -14,7 +14,7 @@ async def topic_exists(engine: StreamingEngine, topic: str, timeout: float | Non
     return topic in engine.cluster.metadata.topics
 
 
-async def provide_topic(
+async def ensure_topic(
     engine: StreamingEngine, topic: str, timeout: float | None = None, **options: Any
 ) -> bool:
     """Create a topic unless it exists. Returns whether it was missing."""

@@ -17,7 +17,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import AegisError
 from aegis_cluster.integrations.celery.address import topic_part
 from aegis_cluster.integrations.celery.envelope import Envelope
-from aegis_cluster.integrations.topics import provide_topic
+from aegis_cluster.integrations.topics import ensure_topic
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ class Mailboxes:
     async def _provide(self, exchange: str, timeout: float | None = None) -> str:
         name = f"exchange.{topic_part(exchange)}" if exchange else "replies"
         topic = f"{self._prefix}._{name}"
-        await provide_topic(
+        await ensure_topic(
             self._engine,
             topic,
             timeout,

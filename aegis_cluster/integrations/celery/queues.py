@@ -39,7 +39,7 @@ from aegis_cluster.integrations.celery.envelope import (
     Envelope,
 )
 from aegis_cluster.integrations.celery.revocations import Revocations
-from aegis_cluster.integrations.topics import provide_topic, topic_exists
+from aegis_cluster.integrations.topics import ensure_topic, topic_exists
 from aegis_cluster.limits import LATER_DELAY_MS_MAX, MESSAGE_BYTES_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class TopicQueue:
 
     async def create(self, timeout: float | None = None) -> None:
         size = MESSAGE_BYTES_MAX
-        if await provide_topic(self._engine, self.topic, timeout, max_message_size=size):
+        if await ensure_topic(self._engine, self.topic, timeout, max_message_size=size):
             await ensure_queue(self.subscription(self._ack_timeout), timeout)
 
     async def delete(self) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.retries import retry_transient
-from aegis_cluster.integrations.topics import provide_topic
+from aegis_cluster.integrations.topics import ensure_topic
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.task_header import NAME_CHARS_MAX
 
@@ -42,7 +42,7 @@ class Results:
     async def values(self) -> LargeValues:
         """Return the stored values. Their topic has no messages, and is created at its first
         use."""
-        await provide_topic(self._engine, self.topic, partitions=1)
+        await ensure_topic(self._engine, self.topic, partitions=1)
         return self._values
 
     async def set(

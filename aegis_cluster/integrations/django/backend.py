@@ -48,7 +48,7 @@ from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for, is
 from aegis_cluster.integrations.django.options import OwnOptions, options_of
 from aegis_cluster.integrations.django.outbox import Outbox
 from aegis_cluster.integrations.django.record import TaskRecord, record_of
-from aegis_cluster.integrations.topics import provide_topic
+from aegis_cluster.integrations.topics import ensure_topic
 from aegis_cluster.sync.engine import parts
 from aegis_cluster.sync.lazy_engine import LazyEngine
 from aegis_cluster.wire.payload import decode_payload
@@ -363,7 +363,7 @@ class TaskBackend(BaseTaskBackend):
         """Create a missing topic with its queue, which keeps its tasks until a worker comes."""
         portal, engine = parts(self.engine)
         queue = topic.removeprefix(f"{self.prefix}.")
-        if portal.run(provide_topic(engine, topic, timeout)) and queue != DEAD:
+        if portal.run(ensure_topic(engine, topic, timeout)) and queue != DEAD:
             options = self.queue_options(queue)
             # `RULE_OF` names the options that the cluster stores with a queue.
             stored = {name: options[name] for name in options.keys() & {*RULE_OF, "on_mismatch"}}

@@ -20,7 +20,7 @@ from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.event.model import Event
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.integrations.django.record import TaskRecord
-from aegis_cluster.integrations.topics import provide_topic, topic_exists
+from aegis_cluster.integrations.topics import ensure_topic, topic_exists
 from aegis_cluster.wire.descriptions import EVENT_STORE
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class TaskStore:
         store = self._stores[number]
         engine = self._engine
         kept = self._kept + timedelta(days=DEFERRED_DAYS[number])
-        await provide_topic(
+        await ensure_topic(
             engine, store.topic, kind=EVENT_STORE, retention=kept, max_message_size="4MB"
         )
         retention_ms = (await store.info()).settings.retention_ms
