@@ -1,6 +1,6 @@
 """Builds a node's Kafka gateway, for its process and for the simulator.
 
-`Hosts` holds the consumer groups that the gateway coordinates.
+`GroupHosts` holds the consumer groups that the gateway coordinates.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.kafka.brokers import Broker, Brokers
 from aegis_cluster.kafka.gateway import Gateway, Settings
-from aegis_cluster.kafka.groups.host import Hosts
+from aegis_cluster.kafka.groups.host import GroupHosts
 from aegis_cluster.kafka.handlers import HANDLERS
 from aegis_cluster.kafka.server import Server
 from aegis_cluster.kafka.share.sessions import ShareSessionCache
@@ -41,7 +41,7 @@ def _table_sizes(server: Server) -> dict[str, int]:
     gateway = server.gateway
     return {
         "connections": len(server.clients),
-        "groups": gateway.state(Hosts).count(),
+        "groups": gateway.state(GroupHosts).count(),
         "share_sessions": gateway.state(ShareSessionCache).count(),
         **gateway.cluster.table_sizes(),
     }

@@ -84,7 +84,7 @@ class Abandoned(Exception):
     """The client no longer waits for a request, which therefore ends without a response."""
 
 
-class HangUp(Exception):
+class CloseConnection(Exception):
     """A handler raises this to close the connection without a response. Its text is for the log."""
 
 

@@ -39,7 +39,7 @@ LEADERS_ANSWER_S: Final = 0.25
 """The longest wait for one shard's knowledge of leaders, for each `MANY_TOPICS`."""
 MANY_TOPICS: Final = 100
 """Concurrent lookups of at least this many topics are merged."""
-METADATA_S: Final = 5.0
+METADATA_TIMEOUT_S: Final = 5.0
 ABSENT_S: Final = 2.0
 """After a wait in vain for a link, requests fail at once for so long, unless it is ready. A client
 has many queued on its connection, and turns to the new leader only when all are answered."""
@@ -47,7 +47,7 @@ LINKS_PER_SHARD: Final = 16
 """Connections to each shard. It limits what it does for one link, and many clients share them."""
 
 
-class Lead(NamedTuple):
+class LeaderAndTerm(NamedTuple):
     """A term of a partition, and its leader."""
 
     term: int
@@ -62,13 +62,13 @@ class Route(NamedTuple):
     topic: TopicInfo
 
 
-class Leaders:
+class LeaderCache:
     """A gateway's cache of topics and their leaders."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._cluster = gateway.cluster
-        self._known: dict[LogId, Lead] = {}
+        self._known: dict[LogId, LeaderAndTerm] = {}
         """The latest term that any shard has named."""
         self._sweeps = 0  # how often the metadata had purged deleted topics at the last check
         self._routes: dict[tuple[str, int], Route] = {}
@@ -90,7 +90,7 @@ class Leaders:
         request = self._cluster.metadata.request(names, leaders=False)
         answer = await self._ask(self._gateway.brokers.endpoint, request)
         if answer is None or not self._cluster.metadata.merge(answer, request.topics):
-            await self._cluster.catch_up(names, self._cluster.now() + METADATA_S)
+            await self._cluster.catch_up(names, self._cluster.now() + METADATA_TIMEOUT_S)
         if answer is not None:
             self._learn(answer)
 
@@ -102,7 +102,7 @@ class Leaders:
 
     async def look(
         self, names: Sequence[str] | None, timeout_s: float = ELECTION_S
-    ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
+    ) -> tuple[list[TopicInfo], dict[LogId, LeaderAndTerm]]:
         """Return the topics as `topics` does, and the leaders of those partitions that have one."""
         if names is not None and len(names) < MANY_TOPICS:
             return await self._look(names, timeout_s)
@@ -112,7 +112,7 @@ class Leaders:
 
     async def _look(
         self, names: Sequence[str] | None, timeout_s: float = ELECTION_S
-    ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
+    ) -> tuple[list[TopicInfo], dict[LogId, LeaderAndTerm]]:
         deadline = self._cluster.now() + timeout_s
         pauses = RetryDelays(ELECTION_PAUSES, deadline)
         while True:
@@ -212,17 +212,19 @@ class Leaders:
 
     async def _look_here(
         self, names: Sequence[str] | None
-    ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
+    ) -> tuple[list[TopicInfo], dict[LogId, LeaderAndTerm]]:
         """Ask the own node, or any other if that one does not answer."""
         metadata = self._cluster.metadata
         request = metadata.request(names)
         answer = await self._ask(self._gateway.brokers.endpoint, request)
         if answer is None or not metadata.merge(answer, request.topics):
-            await self._cluster.refresh(names, self._cluster.now() + METADATA_S)
+            await self._cluster.refresh(names, self._cluster.now() + METADATA_TIMEOUT_S)
         self._doubted.difference_update(metadata.topics if names is None else names)
         return self._described(names), {} if answer is None else self._learn(answer)
 
-    async def _ask_replicas(self, topics: Sequence[TopicInfo], leads: dict[LogId, Lead]) -> None:
+    async def _ask_replicas(
+        self, topics: Sequence[TopicInfo], leads: dict[LogId, LeaderAndTerm]
+    ) -> None:
         """Add to `leads` what the replicas of the other partitions know.
 
         Those that are connected get more time if no replica of a partition has answered. Under
@@ -250,13 +252,13 @@ class Leaders:
         for endpoint, answer in zip(wanted, answers, strict=True):
             if answer is not None:
                 note(endpoint, answer)
-        deadline = self._cluster.now() + METADATA_S
+        deadline = self._cluster.now() + METADATA_TIMEOUT_S
         late = (endpoint for endpoint, logs in wanted.items() if not unheard.isdisjoint(logs))
         connected = (endpoint for endpoint in late if self._cluster.link(endpoint).is_ready)
         await first_answer([partial(ask_again, endpoint) for endpoint in connected], 0)
 
     def _replicas_of(
-        self, topics: Sequence[TopicInfo], leads: dict[LogId, Lead]
+        self, topics: Sequence[TopicInfo], leads: dict[LogId, LeaderAndTerm]
     ) -> dict[str, dict[LogId, str]]:
         """Return for each shard the replicas about which it is to be asked, with their topics."""
         metadata = self._cluster.metadata
@@ -270,7 +272,9 @@ class Leaders:
                         wanted[metadata.routes.control(node, node.shard_of(log))][log] = info.name
         return wanted
 
-    def _nodes_to_ask(self, info: TopicInfo, partition: int, lead: Lead | None) -> Sequence[NodeId]:
+    def _nodes_to_ask(
+        self, info: TopicInfo, partition: int, lead: LeaderAndTerm | None
+    ) -> Sequence[NodeId]:
         """Return the nodes that may know more of a partition's leader than the own one has said.
 
         An idle log sends no heartbeats, so a replica is not notified when its leader hands over to
@@ -287,7 +291,7 @@ class Leaders:
     async def _ask(self, endpoint: str, request: AskMetadata) -> Metadata | None:
         names = request.topics
         count = len(self._cluster.metadata.topics) if names is None else len(names)
-        wait_s = min(LEADERS_ANSWER_S * (1 + count // MANY_TOPICS), METADATA_S)
+        wait_s = min(LEADERS_ANSWER_S * (1 + count // MANY_TOPICS), METADATA_TIMEOUT_S)
         link = self._cluster.link(endpoint)
         deadline = self._cluster.now() + wait_s
         with contextlib.suppress(AegisError):
@@ -296,9 +300,9 @@ class Leaders:
             return await self._cluster.ask(endpoint, request, deadline)
         return None
 
-    def _learn(self, answer: Metadata) -> dict[LogId, Lead]:
+    def _learn(self, answer: Metadata) -> dict[LogId, LeaderAndTerm]:
         """Return the leaders in an answer, except those that are known to be replaced."""
-        leads: dict[LogId, Lead] = {}
+        leads: dict[LogId, LeaderAndTerm] = {}
         for led in answer.topics:
             partitions = topic_from_fields(led.topic).partitions
             terms = led.terms or (0,) * len(partitions)
@@ -307,7 +311,7 @@ class Leaders:
                 if leader and known is not None and not term:  # release 0.1 names no terms
                     term = known.term
                 if leader and (known is None or term >= known.term):
-                    leads[partition.log_id] = self._known[partition.log_id] = Lead(
+                    leads[partition.log_id] = self._known[partition.log_id] = LeaderAndTerm(
                         term, NodeId(leader)
                     )
         self._gateway.brokers.note_up({lead.node for lead in leads.values()})

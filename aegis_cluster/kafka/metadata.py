@@ -14,11 +14,11 @@ from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC
-from aegis_cluster.kafka.admin.topics import create_unasked
+from aegis_cluster.kafka.admin.topics import auto_create
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
-from aegis_cluster.kafka.gateway import HangUp
+from aegis_cluster.kafka.gateway import CloseConnection
 from aegis_cluster.kafka.in_sync import InSync
-from aegis_cluster.kafka.leaders import METADATA_S, Leaders
+from aegis_cluster.kafka.leaders import METADATA_TIMEOUT_S, LeaderCache
 from aegis_cluster.kafka.messages.base import UNKNOWN_OPERATIONS
 from aegis_cluster.kafka.messages.cluster import (
     Coordinator,
@@ -34,7 +34,12 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataResponseTopic,
 )
 from aegis_cluster.kafka.messages.topics import CreateTopicsRequest
-from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, kafkas_name, own_names, visible
+from aegis_cluster.kafka.offsets_topic import (
+    OFFSETS_TOPIC,
+    kafka_topic_name,
+    native_topic_names,
+    visible_topics,
+)
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.security.acl.model import Kind
@@ -44,7 +49,7 @@ from aegis_cluster.wire.topic_rules import is_topic_name
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, NodeId
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
-    from aegis_cluster.kafka.leaders import Lead
+    from aegis_cluster.kafka.leaders import LeaderAndTerm
     from aegis_cluster.kafka.messages.cluster import MetadataRequestTopic
     from aegis_cluster.kafka.security.access import Access
     from aegis_cluster.wire.descriptions import PartitionInfo, TopicInfo
@@ -72,7 +77,7 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
         )
     except AegisError as error:
         # The response has no code for this, and a list without topics would say that none exists.
-        raise HangUp(f"The cluster's topics are not known: {error}") from error
+        raise CloseConnection(f"The cluster's topics are not known: {error}") from error
     listener = caller.connection.listener
     brokers = gateway.brokers.reached_by(listener)
     if len(brokers) < len(gateway.brokers.all()):
@@ -128,38 +133,38 @@ async def _all(gateway: Gateway, access: Access) -> list[MetadataResponseTopic]:
     """Tools ask for all topics, and often only once, so they wait for the replicas in sync."""
     in_sync = gateway.state(InSync)
     in_sync.renew()  # so that this wait is over by the end of an election
-    topics, leaders_by_log = await gateway.state(Leaders).look(None)
+    topics, leaders_by_log = await gateway.state(LeaderCache).look(None)
     await in_sync.wait()
-    seen = (info for info in visible(topics) if access.sees(Kind.TOPIC, info.name))
+    seen = (info for info in visible_topics(topics) if access.sees(Kind.TOPIC, info.name))
     return [_topic(gateway, info, leaders_by_log) for info in seen]
 
 
 async def _named(
     gateway: Gateway, access: Access, request: MetadataRequest
 ) -> list[MetadataResponseTopic]:
-    leaders = gateway.state(Leaders)
+    leaders = gateway.state(LeaderCache)
     asked = request.topics or ()
     ids = gateway.state(TopicNames)
     if any(map(_is_by_id, asked)):
         await ids.renew()
     names = [ids.name_of(row.topic_id) if _is_by_id(row) else row.name or "" for row in asked]
     refused = access.refused(Kind.TOPIC, (name for name in names if name is not None))
-    # The cluster has its own name for `__consumer_offsets`; `kafkas_name` translates back.
-    valid = own_names(name for name in names if name and name not in refused)
+    # The cluster has its own name for `__consumer_offsets`; `kafka_topic_name` translates back.
+    valid = native_topic_names(name for name in names if name and name not in refused)
     topics, leaders_by_log = await leaders.look(valid)
     missing = sorted(set(valid) - {info.name for info in topics})
     creates = request.allow_auto_topic_creation and gateway.settings.create_topics
     if creates:
         creator = access.like(CreateTopicsRequest)
-        refused |= creator.refused(Kind.TOPIC, map(kafkas_name, missing))
-        missing = [name for name in missing if kafkas_name(name) not in refused]
+        refused |= creator.refused(Kind.TOPIC, map(kafka_topic_name, missing))
+        missing = [name for name in missing if kafka_topic_name(name) not in refused]
     if missing and creates:
-        await create_unasked(gateway, creator, missing[:CREATED_MAX])
+        await auto_create(gateway, creator, missing[:CREATED_MAX])
         topics, leaders_by_log = await leaders.look(valid)
     if topics:
         gateway.state(InSync).renew(topics)
     answers: dict[str | bytes, MetadataResponseTopic] = {
-        info.name: _topic(gateway, info, leaders_by_log) for info in visible(topics)
+        info.name: _topic(gateway, info, leaders_by_log) for info in visible_topics(topics)
     }
     for topic, name in zip(asked, names, strict=True):
         if name is None:
@@ -194,7 +199,7 @@ def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
 
 
 def _topic(
-    gateway: Gateway, info: TopicInfo, leaders_by_log: Mapping[LogId, Lead]
+    gateway: Gateway, info: TopicInfo, leaders_by_log: Mapping[LogId, LeaderAndTerm]
 ) -> MetadataResponseTopic:
     partitions = [
         _partition(gateway, info, row, leaders_by_log.get(row.log_id)) for row in info.partitions
@@ -204,10 +209,10 @@ def _topic(
 
 
 def _partition(
-    gateway: Gateway, topic: TopicInfo, info: PartitionInfo, lead: Lead | None
+    gateway: Gateway, topic: TopicInfo, info: PartitionInfo, lead: LeaderAndTerm | None
 ) -> MetadataResponsePartition:
     replicas = gateway.cluster.metadata.nodes_of(topic, info.partition)
-    # A `Lead` is the partition's Raft leader with its term.
+    # A `LeaderAndTerm` is the partition's Raft leader with its term.
     leader = None if lead is None else lead.node
     down = [node for node in replicas if gateway.brokers.is_down(node) and node != leader]
     up = [node for node in replicas if node not in down]
@@ -240,7 +245,7 @@ async def describe_cluster(
         return DescribeClusterResponse(error_code=ErrorCode.INVALID_REQUEST, error_message=why)
     await gateway.brokers.ready()
     with contextlib.suppress(AegisError):
-        await gateway.state(Leaders).topics([])
+        await gateway.state(LeaderCache).topics([])
     listener = caller.connection.listener
     return DescribeClusterResponse(
         cluster_id=gateway.cluster.metadata.cluster_id,
@@ -298,10 +303,10 @@ async def _coordinators(
         return [_no_coordinator(key, ErrorCode.INVALID_REQUEST, why) for key in keys]
     try:
         info = await internal_topic(
-            gateway.cluster, gateway.cluster.deadline_in(METADATA_S), coordinator_topic
+            gateway.cluster, gateway.cluster.deadline_in(METADATA_TIMEOUT_S), coordinator_topic
         )
         await gateway.brokers.ready()
-        _, leaders_by_log = await gateway.state(Leaders).look([coordinator_topic])
+        _, leaders_by_log = await gateway.state(LeaderCache).look([coordinator_topic])
     except AegisError as error:
         return [
             _no_coordinator(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error)) for key in keys

@@ -26,18 +26,18 @@ OFFSETS_TOPIC: Final = "__consumer_offsets"
 _SETTINGS: Final = TopicSettings(cleanup="compact")
 
 
-def own_names(names: Iterable[str]) -> list[str]:
+def native_topic_names(names: Iterable[str]) -> list[str]:
     """Return the cluster's names for those topics that a client may see, sorted."""
     valid = {name for name in names if name == OFFSETS_TOPIC or is_topic_name(name)}
     return sorted(GROUPS_TOPIC if name == OFFSETS_TOPIC else name for name in valid)
 
 
-def kafkas_name(name: str) -> str:
+def kafka_topic_name(name: str) -> str:
     """Return the name by which clients know one of the cluster's topics."""
     return OFFSETS_TOPIC if name == GROUPS_TOPIC else name
 
 
-def visible(topics: Iterable[TopicInfo]) -> list[TopicInfo]:
+def visible_topics(topics: Iterable[TopicInfo]) -> list[TopicInfo]:
     """Return the topics that clients see, as they see them."""
     return [
         replace(info, name=OFFSETS_TOPIC, settings=_SETTINGS) if info.name == GROUPS_TOPIC else info
@@ -59,7 +59,7 @@ def visible_changes(
     if names is None:
         names = [*before, *metadata.topics]
     gone = dict.fromkeys(name for name in names if name not in metadata.topics)
-    there = visible(metadata.topics[name] for name in names if name not in gone)
+    there = visible_topics(metadata.topics[name] for name in names if name not in gone)
     return {**gone, **{info.name: info for info in there}}
 
 

@@ -18,14 +18,14 @@ from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.host import system
 from aegis_cluster.kafka.connection import BEFORE_LOGIN, KafkaConnection
-from aegis_cluster.kafka.gateway import Abandoned, HangUp, Peer
+from aegis_cluster.kafka.gateway import Abandoned, CloseConnection, Peer
 from aegis_cluster.kafka.memory_pool import MemoryPool
 from aegis_cluster.kafka.messages import groups, share
 from aegis_cluster.kafka.messages.records import FetchRequest, ProduceRequest
 from aegis_cluster.kafka.records.produce import ProduceWriter
 from aegis_cluster.kafka.response_writer import ResponseWriter
-from aegis_cluster.kafka.security.access import Rules
-from aegis_cluster.kafka.security.throttling import End, PacedCalls, Pacing
+from aegis_cluster.kafka.security.access import GatewayAcls
+from aegis_cluster.kafka.security.throttling import End, GatewayThrottle, ThrottledCalls
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
@@ -70,8 +70,8 @@ class Server:
         self.handlers = handlers
         self.clients: set[Client] = set()
         self.pool = gateway.state(MemoryPool)
-        self.pacing = gateway.state(Pacing)  # enforces quotas
-        self.rules = gateway.state(Rules)  # the ACLs
+        self.pacing = gateway.state(GatewayThrottle)  # enforces quotas
+        self.rules = gateway.state(GatewayAcls)  # the ACLs
         self.read_bytes = READ_BYTES
         self._user = None if users else ""
         self._numbers = itertools.count()
@@ -132,7 +132,7 @@ class Client(asyncio.Protocol):
         self._peer = peer
         self._connection = KafkaConnection(server.handlers, peer)
         self._writer = ProduceWriter(server.gateway, peer)
-        self._paced: PacedCalls | None = None
+        self._paced: ThrottledCalls | None = None
         self._loop = asyncio.get_running_loop()
         self._is_dropped = False
         self._is_advancing = False
@@ -250,7 +250,7 @@ class Client(asyncio.Protocol):
 
     def _begin(self, call: KafkaCall) -> None:
         if self._server.pacing.quotas:
-            self._paced = self._paced or PacedCalls(self._server.pacing, self._start, self._end)
+            self._paced = self._paced or ThrottledCalls(self._server.pacing, self._start, self._end)
             self._paced.begin(call)
         else:
             self._start(call, self._end)
@@ -271,14 +271,14 @@ class Client(asyncio.Protocol):
             end(call, await handler(self._server.gateway, call.caller, call.request))
         except Abandoned:
             end(call, None)  # writes without acknowledgements may follow it
-        except HangUp as reason:
+        except CloseConnection as reason:
             self._end(call, reason)
         except Exception:
             self.drop()  # later responses cannot overtake this one; the client will ask again
             raise
 
-    def _end(self, call: KafkaCall, outcome: Response | HangUp | None) -> None:
-        if isinstance(outcome, HangUp):
+    def _end(self, call: KafkaCall, outcome: Response | CloseConnection | None) -> None:
+        if isinstance(outcome, CloseConnection):
             self.drop(str(outcome))
         else:
             self._connection.answer(call, outcome)

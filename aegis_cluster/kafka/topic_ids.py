@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.ids import GROUPS_TOPIC
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, visible_changes
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class TopicNames:
     """
 
     def __init__(self, gateway: Gateway) -> None:
-        self._leaders = gateway.state(Leaders)
+        self._leaders = gateway.state(LeaderCache)
         self._cluster = gateway.cluster
         self._metadata = gateway.cluster.metadata
         self._names: dict[bytes, str] = {}

@@ -18,7 +18,7 @@ from aegis_cluster.ids import TopicPartition as Place
 from aegis_cluster.kafka.assembly import assemble
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.groups.topics import Topics
-from aegis_cluster.kafka.leaders import Leaders, Route
+from aegis_cluster.kafka.leaders import LeaderCache, Route
 from aegis_cluster.kafka.messages.cluster import MetadataRequest
 from aegis_cluster.kafka.messages.records import (
     DeleteRecordsPartition,
@@ -134,7 +134,7 @@ def test_a_topic_that_is_doubted_while_a_request_waits_is_not_denied(by_client):
         await create_orders(world, partitions=1)
         nodes = tuple(world.bootstrap.split(","))
         gateway = assemble(GatewayArguments(node=1, nodes=nodes)).gateway
-        leaders, topics = gateway.state(Leaders), gateway.state(Topics)
+        leaders, topics = gateway.state(LeaderCache), gateway.state(Topics)
         await topics.renew(gateway.cluster.deadline_in(5))
         (route,) = await leaders.routes([place])
         waiting = asyncio.create_task(leaders.routes([place, ("other", 0)]))

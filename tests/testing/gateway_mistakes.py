@@ -122,7 +122,7 @@ def a_batch_overtakes_the_first_of_its_producer(patch):
 
 def _let_each_write_wait_for_its_link(patch):
     """The link then often returns between two batches. By itself, this only costs time."""
-    edit(patch, leaders.Leaders._await_link, "now() + ABSENT_S", "0.0")
+    edit(patch, leaders.LeaderCache._await_link, "now() + ABSENT_S", "0.0")
 
 
 def a_batch_that_meets_no_link_does_not_hold_back_the_next(patch):
@@ -180,7 +180,7 @@ def a_heartbeat_does_not_keep_a_member(patch):
 
 
 def a_changed_member_is_not_stored(patch):
-    edit(patch, host.Host._change, " or stored[name][0] is not member", "")
+    edit(patch, host.GroupHost._change, " or stored[name][0] is not member", "")
 
 
 def a_partition_is_given_before_it_is_given_up(patch):

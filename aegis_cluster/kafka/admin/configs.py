@@ -30,7 +30,7 @@ from aegis_cluster.kafka.admin.topics import (
 )
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.gateway import Settings
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.kafka.messages.topics import (
     AlterConfigsRequest,
     AlterConfigsResourceResponse,
@@ -140,7 +140,7 @@ async def _configs(
         raise Refusal(ErrorCode.INVALID_REQUEST, "Only topics, groups and brokers have configs.")
     if kind != BROKER or not name:
         return []
-    await gateway.state(Leaders).topics([])  # loads the number of nodes
+    await gateway.state(LeaderCache).topics([])  # loads the number of nodes
     configs = _broker_configs(gateway, name)
     defaults = _chosen_configs(Settings())
     overridden = {

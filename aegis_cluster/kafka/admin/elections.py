@@ -2,7 +2,7 @@
 
 The rule it protects: no election loses an acknowledged record. So an unclean one is refused.
 
-Partitions are keyed by the id of their Raft log. A `Lead` is a leader with its term, and the
+Partitions are keyed by the id of their Raft log. A `LeaderAndTerm` is a leader with its term, and the
 request to hand over goes to the shard (broker process) that has the log on that node.
 """
 
@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, refusal_of
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.kafka.messages.moves import (
     ElectLeadersRequest,
     ElectLeadersResponse,
     PartitionResult,
     ReplicaElectionResult,
 )
-from aegis_cluster.kafka.offsets_topic import own_names, visible
+from aegis_cluster.kafka.offsets_topic import native_topic_names, visible_topics
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.moves import ROWS_MAX, Election, ElectPreferred
@@ -32,7 +32,7 @@ from aegis_cluster.wire.messages.moves import ROWS_MAX, Election, ElectPreferred
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
-    from aegis_cluster.kafka.leaders import Lead
+    from aegis_cluster.kafka.leaders import LeaderAndTerm
     from aegis_cluster.wire.descriptions import PartitionInfo
 
     Outcome = tuple[ErrorCode, str | None]
@@ -72,13 +72,15 @@ async def elect_leaders(
         return ElectLeadersResponse(0, code, refusals)
     if request.election_type not in (PREFERRED, UNCLEAN):
         return ElectLeadersResponse(error_code=ErrorCode.INVALID_REQUEST)
-    # `own_names` translates Kafka's topic names to the cluster's, and `visible` translates back.
-    names = None if asked is None else own_names(row.topic for row in asked)
+    # `native_topic_names` translates Kafka's topic names to the cluster's, and `visible_topics` translates back.
+    names = None if asked is None else native_topic_names(row.topic for row in asked)
     try:
-        topics, leads = await gateway.state(Leaders).look(names)
+        topics, leads = await gateway.state(LeaderCache).look(names)
     except AegisError as error:
         return ElectLeadersResponse(error_code=refusal_of(error)[0])
-    known = {(info.name, p.partition): p for info in visible(topics) for p in info.partitions}
+    known = {
+        (info.name, p.partition): p for info in visible_topics(topics) for p in info.partitions
+    }
     wanted = known if asked is None else [(r.topic, n) for r in asked for n in r.partitions]
     partitions = {known[key].log_id: known[key] for key in wanted if key in known}
     outcomes: dict[LogId, Outcome]
@@ -101,7 +103,7 @@ async def _elect(
     gateway: Gateway,
     names: Sequence[str] | None,
     partitions: Mapping[LogId, PartitionInfo],
-    leads: Mapping[LogId, Lead],
+    leads: Mapping[LogId, LeaderAndTerm],
 ) -> dict[LogId, Outcome]:
     """Ask the leaders to hand over, until the preferred replicas lead or cannot."""
 
@@ -116,12 +118,14 @@ async def _elect(
             due = {log: leads[log] for log in partitions if log in leads and log not in outcomes}
             outcomes |= dict.fromkeys(await _hand_over(gateway, due, deadline), _UNABLE)
             await pauses.wait()
-            _, leads = await gateway.state(Leaders).look(names)
+            _, leads = await gateway.state(LeaderCache).look(names)
             outcomes = {log: _ELECTED for log in partitions if is_preferred(log)} | outcomes
     return dict.fromkeys(partitions, _UNABLE) | outcomes
 
 
-async def _hand_over(gateway: Gateway, leads: Mapping[LogId, Lead], deadline: float) -> list[LogId]:
+async def _hand_over(
+    gateway: Gateway, leads: Mapping[LogId, LeaderAndTerm], deadline: float
+) -> list[LogId]:
     """Ask each leader once. Returns the logs whose preferred replica cannot lead."""
     cluster = gateway.cluster
     metadata = gateway.cluster.metadata

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode
-from aegis_cluster.kafka.leaders import METADATA_S, Leaders
+from aegis_cluster.kafka.leaders import METADATA_TIMEOUT_S, LeaderCache
 from aegis_cluster.kafka.messages.topics import (
     DescribeLogDirsPartition,
     DescribeLogDirsRequest,
@@ -34,14 +34,16 @@ async def describe_log_dirs(
     wanted = {(row.topic, number) for row in request.topics or () for number in row.partitions}
     try:
         # A lookup of no topics refreshes the list of nodes.
-        await gateway.state(Leaders).topics([])
+        await gateway.state(LeaderCache).topics([])
     except AegisError:
         return DescribeLogDirsResponse(error_code=ErrorCode.KAFKA_STORAGE_ERROR)
     node = cluster.metadata.nodes.get(gateway.node)
 
     async def describe(directory: str, endpoint: str) -> DescribeLogDirsResult:
         try:
-            status = await cluster.ask(endpoint, AskStatus(), cluster.deadline_in(METADATA_S))
+            status = await cluster.ask(
+                endpoint, AskStatus(), cluster.deadline_in(METADATA_TIMEOUT_S)
+            )
         except AegisError:
             return DescribeLogDirsResult(ErrorCode.KAFKA_STORAGE_ERROR, directory)
         topics = defaultdict(list)

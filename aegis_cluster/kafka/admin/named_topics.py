@@ -20,8 +20,13 @@ from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.read.offsets import offsets_of_topics
 from aegis_cluster.errors import AegisError, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.kafka.leaders import METADATA_S, Leaders
-from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, own_names, read_only, visible
+from aegis_cluster.kafka.leaders import METADATA_TIMEOUT_S, LeaderCache
+from aegis_cluster.kafka.offsets_topic import (
+    OFFSETS_TOPIC,
+    native_topic_names,
+    read_only,
+    visible_topics,
+)
 from aegis_cluster.wire.descriptions import settings_to_fields
 from aegis_cluster.wire.messages.records import AlterTopic
 
@@ -47,7 +52,7 @@ class NamedTopics:
         self._cluster = gateway.cluster
         self._times = Counter(names)
         # Some clients ask not to wait at all, and still expect the change to be made.
-        wait_s = max(METADATA_S, min(timeout_ms, limits.REQUEST_WAIT_MS_MAX) / 1_000)
+        wait_s = max(METADATA_TIMEOUT_S, min(timeout_ms, limits.REQUEST_WAIT_MS_MAX) / 1_000)
         self.deadline = self._cluster.deadline_in(wait_s)
         self._infos: dict[str, TopicInfo] = {}
         self._failure: AegisError | None = None
@@ -58,12 +63,12 @@ class NamedTopics:
 
     async def look(self) -> None:
         """Find the topics as they are now. If no node answers, `find` says so for each."""
-        # `own_names` translates Kafka's topic names to the cluster's, and `visible` translates
+        # `native_topic_names` translates Kafka's topic names to the cluster's, and `visible_topics` translates
         # back.
-        if names := own_names(self._times):
+        if names := native_topic_names(self._times):
             try:
-                topics = await self._gateway.state(Leaders).topics(names)
-                self._infos = {info.name: info for info in visible(topics)}
+                topics = await self._gateway.state(LeaderCache).topics(names)
+                self._infos = {info.name: info for info in visible_topics(topics)}
             except AegisError as error:
                 self._failure = error
 

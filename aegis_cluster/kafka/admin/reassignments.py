@@ -11,7 +11,7 @@ from aegis_cluster.client.admin import moves
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import NodeId
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
-from aegis_cluster.kafka.leaders import METADATA_S, Leaders
+from aegis_cluster.kafka.leaders import METADATA_TIMEOUT_S, LeaderCache
 from aegis_cluster.kafka.messages.moves import (
     AlterPartitionReassignmentsRequest,
     AlterPartitionReassignmentsResponse,
@@ -22,7 +22,7 @@ from aegis_cluster.kafka.messages.moves import (
     ReassignablePartitionResponse,
     ReassignableTopicResponse,
 )
-from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, kafkas_name, own_names
+from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, kafka_topic_name, native_topic_names
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.limits import REPLICATION_FACTOR_MAX
 from aegis_cluster.security.acl.model import Kind
@@ -51,7 +51,7 @@ _CODES: Final[Mapping[str, ErrorCode]] = {
 
 
 def deadline_of(gateway: Gateway, timeout_ms: int) -> float:
-    return gateway.cluster.deadline_in(min(max(timeout_ms / 1_000, METADATA_S), WAIT_S_MAX))
+    return gateway.cluster.deadline_in(min(max(timeout_ms / 1_000, METADATA_TIMEOUT_S), WAIT_S_MAX))
 
 
 async def alter(
@@ -100,7 +100,7 @@ async def alter(
 
 def _assignment(topic: str, wanted: ReassignablePartition) -> wire.Assignment:
     # The cluster's name for the topic; none if Kafka clients cannot see it.
-    names = own_names([topic])
+    names = native_topic_names([topic])
     replicas = wanted.replicas
     if not names or wanted.partition_index < 0:
         raise Refusal(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "There is no such partition.")
@@ -128,7 +128,7 @@ async def list_reassignments(
         return ListPartitionReassignmentsResponse(0, *refusal_of(error))
     topics = defaultdict(list)
     for row in running:
-        name = kafkas_name(row.topic)
+        name = kafka_topic_name(row.topic)
         # `origin` and `target` are the replicas before and after the move.
         adding = [node for node in row.target if node not in row.origin]
         removing = [node for node in row.origin if row.target and node not in row.target]
@@ -145,7 +145,7 @@ async def list_reassignments(
 
 
 async def _may_move(gateway: Gateway) -> bool:
-    await gateway.state(Leaders).topics([])  # loads the release
+    await gateway.state(LeaderCache).topics([])  # loads the release
     # Moves can be stored once the cluster has completed its upgrade to a release that has them.
     return versions.may_write(versions.MOVES, gateway.cluster.metadata.release)
 
@@ -158,7 +158,7 @@ async def throttle(gateway: Gateway, configs: Mapping[str, str | None], *, dry: 
         raise Refusal(ErrorCode.INVALID_CONFIG, "A throttle is a number of bytes per second.")
     if rates and not dry and (numbers or await _may_move(gateway)):
         rate = min(max(1, min(map(int, numbers))), NUMBER_MAX) if numbers else 0
-        deadline = gateway.cluster.deadline_in(METADATA_S)
+        deadline = gateway.cluster.deadline_in(METADATA_TIMEOUT_S)
         await moves.ask(gateway.cluster, wire.LimitMoves(rate), deadline)
 
 

@@ -66,7 +66,7 @@ def stores_configs(gateway: Gateway) -> bool:
     return versions.may_write(versions.KAFKA_CONFIGS, gateway.cluster.metadata.release)
 
 
-async def create_unasked(gateway: Gateway, access: Access, names: Sequence[str]) -> None:
+async def auto_create(gateway: Gateway, access: Access, names: Sequence[str]) -> None:
     """Create topics with the defaults, because a client has named them and they were missing."""
     topics = NamedTopics(gateway, names)
 

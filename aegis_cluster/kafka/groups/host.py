@@ -54,7 +54,7 @@ G = TypeVar("G", bound=GroupBase[Any])
 
 _log = logging.getLogger(__name__)
 
-COORDINATOR_S: Final = 4.0
+COORDINATOR_TIMEOUT_S: Final = 4.0
 """The longest wait for the coordinator. An election takes less, and clients wait longer."""
 RENEW_SHARE: Final = 3
 """The coordinator hears from a host at least so often within a session timeout."""
@@ -65,19 +65,19 @@ _KINDS: Final[dict[str, type[GroupBase[Any]]]] = {CONSUMER: ConsumerGroup, SHARE
 
 
 class _HostRequest(NamedTuple):
-    """See `Hosts.ask`."""
+    """See `GroupHosts.ask`."""
 
-    step: Callable[[Host, object], Any]
+    step: Callable[[GroupHost, object], Any]
     answer: asyncio.Future[Any]
     is_fenced_later: bool
 
 
-class Hosts:
+class GroupHosts:
     """The groups that this gateway runs."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
-        self._hosts: dict[str, Host] = {}
+        self._hosts: dict[str, GroupHost] = {}
         self._has_warned = False
 
     def count(self) -> int:
@@ -86,7 +86,7 @@ class Hosts:
     async def ask(
         self,
         name: str,
-        step: Callable[[Host, object], T | None],
+        step: Callable[[GroupHost, object], T | None],
         *,
         is_fenced_later: bool = False,
     ) -> T:
@@ -102,7 +102,7 @@ class Hosts:
             if len(self._hosts) >= KAFKA_GROUPS_MAX:
                 why = f"This node coordinates {KAFKA_GROUPS_MAX} groups with members, the limit."
                 raise Refusal(ErrorCode.COORDINATOR_NOT_AVAILABLE, why)
-            host = self._hosts[name] = Host(self._gateway, name)
+            host = self._hosts[name] = GroupHost(self._gateway, name)
             self._gateway.tasks.start(self._run(host))
         answer: asyncio.Future[T | Refusal] = asyncio.get_running_loop().create_future()
         host.take(_HostRequest(step, answer, is_fenced_later))
@@ -118,7 +118,7 @@ class Hosts:
         # Stored formats, each usable once the upgrade to its release is complete (finalized).
         needed = versions.LONG_NAMES if is_long else versions.KAFKA_GROUPS
         try:
-            if await can_store(cluster, needed, cluster.now() + COORDINATOR_S):
+            if await can_store(cluster, needed, cluster.now() + COORDINATOR_TIMEOUT_S):
                 return
         except AegisError as error:
             raise Refusal(ErrorCode.NOT_COORDINATOR, str(error)) from error
@@ -129,7 +129,7 @@ class Hosts:
             _log.warning(why)
         raise Refusal(ErrorCode.UNSUPPORTED_VERSION, why)
 
-    async def _run(self, host: Host) -> None:
+    async def _run(self, host: GroupHost) -> None:
         try:
             await host.run()
         except (AegisError, Refusal) as error:
@@ -139,7 +139,7 @@ class Hosts:
             host.close()
 
 
-class Host:
+class GroupHost:
     """One group at this gateway, from its stored members on until it is empty or goes elsewhere.
 
     token: the name of this host at the coordinator.
@@ -164,7 +164,7 @@ class Host:
     def now_ms(self) -> int:
         return int(self._gateway.cluster.now() * 1000)
 
-    def speaking(self, kind: type[G], otherwise: ErrorCode) -> G:
+    def require_protocol(self, kind: type[G], otherwise: ErrorCode) -> G:
         """Return the group. Raises `Refusal` with this code if it has members of another kind, or
         if it exists and only one of the two kinds is a share group."""
         if self._exists and (kind.kind == SHARE) != (self.group.kind == SHARE):
@@ -238,7 +238,7 @@ class Host:
     async def _load(self) -> None:
         cluster = self._gateway.cluster
         stored = await ask_coordinator(
-            cluster, AskMembers(self.name), cluster.now() + COORDINATOR_S
+            cluster, AskMembers(self.name), cluster.now() + COORDINATOR_TIMEOUT_S
         )
         await self._check_is_ours(stored.coordinator)
         kind = _KINDS.get(Summary.read(stored.heading.state).kind, ClassicGroup)
@@ -285,7 +285,9 @@ class Host:
         size = dropped + sum(size for _, size in stored.values())
         can_pack = versions.may_write(versions.LARGE_GROUPS, cluster.metadata.release)
         if size > KAFKA_GROUP_PLAIN_BYTES_MAX and not can_pack:
-            if not await can_store(cluster, versions.LARGE_GROUPS, cluster.now() + COORDINATOR_S):
+            if not await can_store(
+                cluster, versions.LARGE_GROUPS, cluster.now() + COORDINATOR_TIMEOUT_S
+            ):
                 raise _too_large(KAFKA_GROUP_PLAIN_BYTES_MAX, " before `aegis cluster finalize`")
             can_pack = True
         if change.put and size > KAFKA_GROUP_BYTES_MAX:
@@ -312,7 +314,9 @@ class Host:
         if parts:
             request.change = None
             request.is_packed = True
-        kept = await ask_coordinator(cluster, request, cluster.now() + COORDINATOR_S, parts=parts)
+        kept = await ask_coordinator(
+            cluster, request, cluster.now() + COORDINATOR_TIMEOUT_S, parts=parts
+        )
         if change is not None:
             self._last_host = self.token
             self._revision = self._revision + 1

@@ -1,7 +1,7 @@
 """Answers the requests with which members join a group, stay in it and leave it.
 
-Each handler passes a callback to the group's `Host`, which runs the group's state machine at this
-gateway. `Host.speaking` returns that state machine, or refuses if the group uses another protocol.
+Each handler passes a callback to the group's `GroupHost`, which runs the group's state machine at this
+gateway. `GroupHost.require_protocol` returns that state machine, or refuses if the group uses another protocol.
 A ticket identifies a request that is answered later.
 """
 
@@ -15,7 +15,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup, ClassicMember
 from aegis_cluster.kafka.groups.consumer import JOINS, ConsumerGroup, check_heartbeat
-from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
+from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S, GroupHost, GroupHosts
 from aegis_cluster.kafka.groups.protocol import Client, check_name
 from aegis_cluster.kafka.groups.topics import Topics
 from aegis_cluster.kafka.messages.groups import (
@@ -81,8 +81,8 @@ async def join_group(
         protocol = None if caller.version >= 7 else ""
         return JoinGroupResponse(error_code=code, protocol_name=protocol, member_id=name)
 
-    def join(host: Host, ticket: object) -> JoinGroupResponse | None:
-        classic = host.speaking(ClassicGroup, ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
+    def join(host: GroupHost, ticket: object) -> JoinGroupResponse | None:
+        classic = host.require_protocol(ClassicGroup, ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         member = _member_of(caller, request)
         if not request.member_id and member.instance is None and caller.version >= 4:
             classic.check_protocols(member, None)
@@ -100,7 +100,7 @@ async def join_group(
     try:
         access_of(gateway, caller, request).require(Kind.GROUP, group)
         _check_join(request)
-        return await gateway.state(Hosts).ask(group, join)
+        return await gateway.state(GroupHosts).ask(group, join)
     except Refusal as refusal:
         return refused(refusal.code, "" if refusal.code in _NO_MEMBER else request.member_id)
 
@@ -108,14 +108,14 @@ async def join_group(
 async def sync_group(
     gateway: Gateway, caller: Caller, request: SyncGroupRequest
 ) -> SyncGroupResponse:
-    def sync(host: Host, ticket: object) -> SyncGroupResponse | None:
+    def sync(host: GroupHost, ticket: object) -> SyncGroupResponse | None:
         return _classic(host).sync(ticket, request, host.now_ms)
 
     try:
         access_of(gateway, caller, request).require(Kind.GROUP, request.group_id)
         check_name(request.group_id)
         _check_size(row.assignment for row in request.assignments)
-        return await gateway.state(Hosts).ask(request.group_id, sync)
+        return await gateway.state(GroupHosts).ask(request.group_id, sync)
     except Refusal as refusal:
         return SyncGroupResponse(error_code=refusal.code)
 
@@ -123,13 +123,13 @@ async def sync_group(
 async def heartbeat(
     gateway: Gateway, caller: Caller, request: HeartbeatRequest
 ) -> HeartbeatResponse:
-    def beat(host: Host, _: object) -> ErrorCode:
+    def beat(host: GroupHost, _: object) -> ErrorCode:
         return _classic(host).heartbeat(request, host.now_ms)
 
     try:
         access_of(gateway, caller, request).require(Kind.GROUP, request.group_id)
         check_name(request.group_id)
-        code = await gateway.state(Hosts).ask(request.group_id, beat)
+        code = await gateway.state(GroupHosts).ask(request.group_id, beat)
     except Refusal as refusal:
         is_for_another = refusal.code == ErrorCode.GROUP_MAX_SIZE_REACHED
         code = ErrorCode.NOT_COORDINATOR if is_for_another else refusal.code
@@ -142,7 +142,7 @@ async def leave_group(
     has_list = caller.version >= 3
     leaving = request.members if has_list else [MemberIdentity(request.member_id)]
 
-    def leave(host: Host, _: object) -> list[MemberResponse]:
+    def leave(host: GroupHost, _: object) -> list[MemberResponse]:
         group = _classic(host)
         names = [(row.member_id, row.group_instance_id) for row in leaving]
         return [MemberResponse(*name, group.leave(*name, host.now_ms)) for name in names]
@@ -152,14 +152,14 @@ async def leave_group(
         check_name(request.group_id)
         if len(leaving) > GROUP_MEMBERS_MAX:
             raise Refusal(ErrorCode.INVALID_REQUEST)
-        rows = await gateway.state(Hosts).ask(request.group_id, leave)
+        rows = await gateway.state(GroupHosts).ask(request.group_id, leave)
     except Refusal as refusal:
         return LeaveGroupResponse(error_code=refusal.code)
     return LeaveGroupResponse(error_code=0 if has_list else rows[0].error_code, members=rows)
 
 
-def _classic(host: Host) -> ClassicGroup:
-    return host.speaking(ClassicGroup, ErrorCode.UNKNOWN_MEMBER_ID)
+def _classic(host: GroupHost) -> ClassicGroup:
+    return host.require_protocol(ClassicGroup, ErrorCode.UNKNOWN_MEMBER_ID)
 
 
 def _check_join(request: JoinGroupRequest) -> None:
@@ -212,9 +212,9 @@ async def consumer_group_heartbeat(
     if joins and caller.version == 0 and not request.member_id:
         request.member_id = str(uuid.uuid4())
 
-    def beat(host: Host, _: object) -> ConsumerGroupHeartbeatResponse:
+    def beat(host: GroupHost, _: object) -> ConsumerGroupHeartbeatResponse:
         otherwise = ErrorCode.GROUP_ID_NOT_FOUND if joins else ErrorCode.UNKNOWN_MEMBER_ID
-        group = host.speaking(ConsumerGroup, otherwise)
+        group = host.require_protocol(ConsumerGroup, otherwise)
         # `access.view` decides which topics the user may see.
         return group.heartbeat(request, client_of(caller), topics.known, host.now_ms, access.view)
 
@@ -224,8 +224,8 @@ async def consumer_group_heartbeat(
             access.require(Kind.TOPIC, name)
         check_heartbeat(request)
         check_name(request.group_id)
-        await topics.renew(gateway.cluster.now() + COORDINATOR_S, now=joins)
-        return await gateway.state(Hosts).ask(request.group_id, beat)
+        await topics.renew(gateway.cluster.now() + COORDINATOR_TIMEOUT_S, now=joins)
+        return await gateway.state(GroupHosts).ask(request.group_id, beat)
     except (Refusal, AegisError) as error:
         code = error.code if isinstance(error, Refusal) else ErrorCode.NOT_COORDINATOR
         return ConsumerGroupHeartbeatResponse(error_code=code, error_message=str(error) or None)

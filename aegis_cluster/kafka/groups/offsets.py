@@ -22,7 +22,7 @@ from aegis_cluster.errors import AegisError, GroupNotEmpty, MemberFenced, Outcom
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup, topic_key
-from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
+from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S, GroupHost, GroupHosts
 from aegis_cluster.kafka.groups.protocol import CONSUMER, Sender, check_name
 from aegis_cluster.kafka.groups.topics import Topics
 from aegis_cluster.kafka.messages.groups import (
@@ -210,7 +210,7 @@ def _unknown(gateway: Gateway, partitions: Iterable[TopicPartition], code: Error
 
 async def _renew_topics(gateway: Gateway) -> None:
     """An offset for the log of a topic that was just deleted and created again would be lost."""
-    await gateway.state(Topics).renew(gateway.cluster.now() + COORDINATOR_S, now=True)
+    await gateway.state(Topics).renew(gateway.cluster.now() + COORDINATOR_TIMEOUT_S, now=True)
 
 
 async def _admit(
@@ -226,7 +226,7 @@ async def _admit(
     would skip records of the new.
     """
     known = gateway.state(Topics).known
-    hosts = gateway.state(Hosts)
+    hosts = gateway.state(GroupHosts)
     keys = (
         TopicPartition(topic_key(name, known[name][0]), number)
         for name, number in partitions
@@ -234,7 +234,7 @@ async def _admit(
     )
     commit = CommitHosted(group, "", "", 0, 0, (), *within or ())
 
-    def check(host: Host, _: object) -> tuple[CommitHosted, set[str]]:
+    def check(host: GroupHost, _: object) -> tuple[CommitHosted, set[str]]:
         if sender.epoch < 0 and not host.group.members:
             return commit, set()  # a client of KIP-848 has a name before it joins
         epoch = host.group.check_commit(sender, keys, host.now_ms, within=within is not None)
@@ -256,7 +256,7 @@ async def _commit(
     """Store offsets in the topics as they were last renewed, and return the code of each."""
     cluster = gateway.cluster
     topics = gateway.state(Topics)
-    deadline = cluster.now() + COORDINATOR_S
+    deadline = cluster.now() + COORDINATOR_TIMEOUT_S
     codes = {key: _check_offset(topics, key, offset) for key, offset in offsets.items()}
     rows = [
         NotedPosition(*key, log, **offset._asdict())
@@ -338,9 +338,11 @@ async def offset_delete(
 async def _delete(gateway: Gateway, group: str, partitions: list[TopicPartition]) -> Codes:
     """Delete offsets, except in topics that a member reads."""
     check_name(group)
-    await gateway.state(Hosts).check_release(group)
+    await gateway.state(GroupHosts).check_release(group)
     cluster = gateway.cluster
-    stored = await ask_coordinator(cluster, AskMembers(group), cluster.now() + COORDINATOR_S)
+    stored = await ask_coordinator(
+        cluster, AskMembers(group), cluster.now() + COORDINATOR_TIMEOUT_S
+    )
     if not stored.exists:
         raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND)
     # The heading has the stored fields of the whole group.
@@ -365,7 +367,7 @@ async def offset_fetch(
     gateway: Gateway, caller: Caller, request: OffsetFetchRequest
 ) -> OffsetFetchResponse:
     stable = request.require_stable
-    deadline = gateway.cluster.now() + COORDINATOR_S
+    deadline = gateway.cluster.now() + COORDINATOR_TIMEOUT_S
     access = access_of(gateway, caller, request)
     if caller.version >= 8:
         each = {group.group_id: group for group in request.groups}.values()
@@ -399,7 +401,7 @@ async def _fetch(
     member = request.member_id
     epoch = request.member_epoch
 
-    def check(host: Host, _: object) -> bool:
+    def check(host: GroupHost, _: object) -> bool:
         if isinstance(host.group, ConsumerGroup):
             host.group.check_fetch(member or "", epoch)
         return True
@@ -408,7 +410,7 @@ async def _fetch(
         access.require(Kind.GROUP, group)
         check_name(group, may_be_empty=True)
         if member and epoch >= 0:
-            await gateway.state(Hosts).ask(group, check)
+            await gateway.state(GroupHosts).ask(group, check)
         partitions = await _asked_partitions(gateway, request, deadline)
         if request.topics is None:
             partitions = [key for key in partitions if access.sees(Kind.TOPIC, key.topic)]

@@ -19,7 +19,7 @@ from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, 
 from aegis_cluster.kafka.groups import consumer_format
 from aegis_cluster.kafka.groups.classic import PREPARING, ClassicMember
 from aegis_cluster.kafka.groups.consumer import UNIFORM, ConsumerMember, id_in, name_in
-from aegis_cluster.kafka.groups.host import COORDINATOR_S
+from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S
 from aegis_cluster.kafka.groups.protocol import (
     CLASSIC,
     CONSUMER,
@@ -73,7 +73,7 @@ async def list_groups(
     brokers = gateway.brokers
     try:
         parts, _ready = await asyncio.gather(
-            coordinators.ask_all(cluster, native.ListGroups, cluster.now() + COORDINATOR_S),
+            coordinators.ask_all(cluster, native.ListGroups, cluster.now() + COORDINATOR_TIMEOUT_S),
             brokers.ready(),
         )
     except AegisError:
@@ -111,7 +111,7 @@ async def describe_groups(
     gateway: Gateway, caller: Caller, request: DescribeGroupsRequest
 ) -> DescribeGroupsResponse:
     access = access_of(gateway, caller, request)
-    deadline = gateway.cluster.now() + COORDINATOR_S
+    deadline = gateway.cluster.now() + COORDINATOR_TIMEOUT_S
 
     async def describe(name: str) -> DescribedGroup:
         try:
@@ -197,7 +197,7 @@ async def consumer_group_describe(
     gateway: Gateway, caller: Caller, request: ConsumerGroupDescribeRequest
 ) -> ConsumerGroupDescribeResponse:
     access = access_of(gateway, caller, request)
-    deadline = gateway.cluster.now() + COORDINATOR_S
+    deadline = gateway.cluster.now() + COORDINATOR_TIMEOUT_S
 
     async def describe(name: str) -> DescribedConsumerGroup:
         try:
@@ -292,7 +292,7 @@ async def _delete(gateway: Gateway, access: Access, name: str) -> ErrorCode:
         # A share group keeps its delivery state in one queue for each topic.
         await delete_queues_of(gateway, access, name)
         await coordinators.delete_group(
-            gateway.cluster, name, gateway.cluster.now() + COORDINATOR_S
+            gateway.cluster, name, gateway.cluster.now() + COORDINATOR_TIMEOUT_S
         )
     except (Refusal, AegisError) as error:
         return coordinator_code_of(error)

@@ -20,7 +20,7 @@ from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.kafka import codec
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.kafka.gateway import HangUp
+from aegis_cluster.kafka.gateway import CloseConnection
 from aegis_cluster.kafka.memory_pool import MemoryPool
 from aegis_cluster.kafka.messages.records import (
     AbortedTransaction,
@@ -39,7 +39,7 @@ from aegis_cluster.kafka.records.fetch_sessions import (
 from aegis_cluster.kafka.records.reading import READ_COMMITTED
 from aegis_cluster.kafka.records.repeated_fetch import BY_ID_SINCE, COMPARED_SINCE, RepeatedFetch
 from aegis_cluster.kafka.security.access import access_of
-from aegis_cluster.kafka.security.throttling import Pacing
+from aegis_cluster.kafka.security.throttling import GatewayThrottle
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
@@ -62,7 +62,7 @@ async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> Fetc
     except Refusal as refusal:
         return FetchResponse(error_code=refusal.code)
     # A read quota may lower the size.
-    request.max_bytes = gateway.state(Pacing).fetch_bytes(caller, request.max_bytes)
+    request.max_bytes = gateway.state(GatewayThrottle).fetch_bytes(caller, request.max_bytes)
     # `reading` has a cursor for each partition: its offset, and the batches read for this fetch.
     reading = session.reading
     now = gateway.cluster.now
@@ -96,7 +96,7 @@ def _session_for(
     sessions: FetchSessionCache, caller: Caller, request: FetchRequest
 ) -> tuple[KafkaFetchSession, FetchRequest]:
     """Return the session with the request's partitions in it, and the request, which is decoded
-    here if it has come as `caller.body`. Raises `Refusal`, `HangUp`."""
+    here if it has come as `caller.body`. Raises `Refusal`, `CloseConnection`."""
     connection_session = sessions.of_connection(caller)
     body = caller.body
     if body is not None:
@@ -130,7 +130,7 @@ def _decoded(version: int, body: bytes) -> FetchRequest:
     try:
         return codec.decode(FetchRequest, version, body, tags=FetchRequest.api.is_flexible(version))
     except PeerViolation as error:
-        raise HangUp(str(error)) from error
+        raise CloseConnection(str(error)) from error
 
 
 def _topics_of(request: FetchRequest) -> list[tuple[Topic, Sequence[FetchPartition]]]:

@@ -15,7 +15,7 @@ from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError, CorruptRecord
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.kafka.messages.records import (
     EpochEndOffset,
     ListOffsetsPartitionResponse,
@@ -67,7 +67,7 @@ class Search:
 
     def __init__(self, gateway: Gateway, peer: Peer) -> None:
         self._gateway = gateway
-        self._leaders = gateway.state(Leaders)
+        self._leaders = gateway.state(LeaderCache)
         self._peer = peer
 
     async def ends(

@@ -31,8 +31,8 @@ from aegis_cluster.errors import (
     UnknownProducer,
 )
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, leader_code_of
-from aegis_cluster.kafka.gateway import HangUp
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.gateway import CloseConnection
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.kafka.messages.records import (
     BatchIndexAndErrorMessage,
     PartitionProduceResponse,
@@ -43,7 +43,7 @@ from aegis_cluster.kafka.messages.records import (
 from aegis_cluster.kafka.records.batch_checks import BadRecords, check
 from aegis_cluster.kafka.records.plain_batches import PlainBatches
 from aegis_cluster.kafka.records.write_rules import TopicRules
-from aegis_cluster.kafka.security.access import Rules
+from aegis_cluster.kafka.security.access import GatewayAcls
 from aegis_cluster.kafka.shards import results_of, sub_requests_of
 from aegis_cluster.kafka.transactions.first_batches import FirstBatches, follows
 from aegis_cluster.security.acl.model import Kind
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.layout import BatchHeader
     from aegis_cluster.wire.protocol import Part, Reply
 
-    Done = Callable[[ProduceResponse | HangUp | None], None]
+    Done = Callable[[ProduceResponse | CloseConnection | None], None]
 
 _log = logging.getLogger(__name__)
 
@@ -136,10 +136,10 @@ class ProduceWriter:
     def __init__(self, gateway: Gateway, peer: Peer) -> None:
         self._gateway = gateway
         self._peer = peer
-        self._leaders = gateway.state(Leaders)
+        self._leaders = gateway.state(LeaderCache)
         # Each topic's limits for sizes, keys and timestamps.
         self._rules = gateway.state(TopicRules)
-        self._acl_rules = gateway.state(Rules)
+        self._acl_rules = gateway.state(GatewayAcls)
         self._access: Access | None = None
         # These keep the order of batches with and without a producer id after a failure.
         self._firsts = FirstBatches()
@@ -187,12 +187,12 @@ class ProduceWriter:
                     await asyncio.sleep(0)
                     self._checked_bytes = 0
                 self._send(write)
-            except HangUp as reason:
+            except CloseConnection as reason:
                 write.done(reason)
                 return  # it stays in the queue, so that no later write takes its place
             except Exception:  # noqa: BLE001 - the writes behind it would wait for ever
                 _log.exception("A write could not be sent.")
-                write.done(HangUp())
+                write.done(CloseConnection())
                 return
             self._waiting.popleft()
 
@@ -339,7 +339,7 @@ class ProduceWriter:
                 _finish(write)
         except Exception:  # noqa: BLE001 - the link has replies for other connections, too
             _log.exception("A write could not be answered.")
-            write.done(HangUp())
+            write.done(CloseConnection())
 
 
 def _write_of(version: int, request: ProduceRequest, done: Done) -> Write:
@@ -409,7 +409,7 @@ def _finish(write: Write) -> None:
     if failed is None:
         write.done(None)
     else:
-        write.done(HangUp(f"A write with acks=0 has failed: {failed.error_message}"))
+        write.done(CloseConnection(f"A write with acks=0 has failed: {failed.error_message}"))
 
 
 def _fail_as_shard(write: Write, item: Item, header: BatchHeader, error: AegisError) -> None:

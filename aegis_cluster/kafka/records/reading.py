@@ -35,8 +35,8 @@ from aegis_cluster.client.read.sessions import FetchSessions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
-from aegis_cluster.kafka.gateway import HangUp
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.gateway import CloseConnection
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.kafka.memory_pool import MemoryPool
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, code_of_fetch
 from aegis_cluster.kafka.records.empty_batches import (
@@ -45,7 +45,7 @@ from aegis_cluster.kafka.records.empty_batches import (
     offset_after,
     with_records_from,
 )
-from aegis_cluster.kafka.security.access import Rules
+from aegis_cluster.kafka.security.access import GatewayAcls
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
@@ -130,10 +130,10 @@ class ConsumerReads:
         self.isolation_level = isolation_level
         self._gateway = gateway
         self._peer = peer
-        self._leaders = gateway.state(Leaders)
+        self._leaders = gateway.state(LeaderCache)
         self._pool = gateway.state(MemoryPool)
         # The gateway's copy of the ACLs.
-        self._rules = gateway.state(Rules)
+        self._rules = gateway.state(GatewayAcls)
         self._sessions = self._new_sessions()
         self._due: dict[PartitionCursor, None] = {}
         """The cursors to ask for at the consumer's offset. What the shards say of them is
@@ -192,7 +192,7 @@ class ConsumerReads:
         return cursor
 
     def put_all(self, topics: Iterable[tuple[Topic, Sequence[FetchPartition]]]) -> None:
-        """Read just these partitions, in this order. Raises `HangUp`."""
+        """Read just these partitions, in this order. Raises `CloseConnection`."""
         cursors: dict[tuple[Topic, int], PartitionCursor] = {}
         ranks = self.ranks
         count = 0
@@ -202,7 +202,7 @@ class ConsumerReads:
                 cursor = cursors[topic, asked.partition] = self.put(topic, asked)
                 cursor.rank = next(ranks)
         if len(cursors) < count:
-            raise HangUp("A fetch names a partition twice.")
+            raise CloseConnection("A fetch names a partition twice.")
         if len(cursors) < len(self.cursors):
             for key in [key for key in self.cursors if key not in cursors]:
                 self.remove(*key)

@@ -16,7 +16,7 @@ from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.admin.topic_settings import write_rules
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class TopicRules:
             return
         self._gateway.tasks.once(self, self._watch)
         with contextlib.suppress(AegisError):
-            topics = await self._gateway.state(Leaders).topics(names)
+            topics = await self._gateway.state(LeaderCache).topics(names)
             self._drop_changed()
             self._rules |= {info.name: write_rules(info.settings) for info in topics}
 

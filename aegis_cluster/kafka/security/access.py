@@ -21,8 +21,8 @@ from aegis_cluster.client.admin.acls import AclCache
 from aegis_cluster.client.audit import Auditor
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.kafka.gateway import HangUp
-from aegis_cluster.kafka.security.permissions import NEEDS
+from aegis_cluster.kafka.gateway import CloseConnection
+from aegis_cluster.kafka.security.permissions import REQUIRED_PERMISSIONS
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX, USER_NAME_CHARS_MAX
 from aegis_cluster.security.acl import model
 from aegis_cluster.security.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Need, Operation
@@ -57,7 +57,7 @@ _CODES: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class TopicVisibility:
     """Decides whether a user may see a topic. It is unequal to the one before a change of rules."""
 
     authorizer: Authorizer
@@ -68,7 +68,7 @@ class View:
         return self.authorizer.sees(self.caller, Kind.TOPIC, topic)
 
 
-class Rules:
+class GatewayAcls:
     """The gateway's copy of the rules.
 
     waiting: events to set when they change.
@@ -85,11 +85,11 @@ class Rules:
         gateway.tasks.start(self.copy.follow())
 
     async def ready(self) -> None:
-        """Wait for the first copy. Raises `HangUp`, because clients take a refusal as final."""
+        """Wait for the first copy. Raises `CloseConnection`, because clients take a refusal as final."""
         try:
             await self.copy.ready(self._cluster.deadline_in(FIRST_S))
         except AegisError as error:
-            raise HangUp(f"The cluster's ACLs are not known: {error}") from error
+            raise CloseConnection(f"The cluster's ACLs are not known: {error}") from error
 
     async def renew(self) -> None:
         """Take the latest changes now, if a node answers."""
@@ -118,14 +118,14 @@ class Rules:
 
 
 def access_of(gateway: Gateway, caller: Caller, request: KafkaRequest[Any]) -> Access:
-    return gateway.state(Rules).of(caller.connection, type(request))
+    return gateway.state(GatewayAcls).of(caller.connection, type(request))
 
 
 class Access:
     """One client, in one kind of request. It always decides by the present rules."""
 
     def __init__(
-        self, rules: Rules, caller: model.Caller, request: type[KafkaRequest[Any]]
+        self, rules: GatewayAcls, caller: model.Caller, request: type[KafkaRequest[Any]]
     ) -> None:
         self.rules = rules
         self._copy = rules.copy
@@ -133,7 +133,7 @@ class Access:
         self._caller = caller
         self._request = request.__name__.removesuffix("Request")
         # A `Need` is an operation on a resource. For some requests, one on the cluster suffices.
-        self._operations, on_cluster = NEEDS[request]
+        self._operations, on_cluster = REQUIRED_PERMISSIONS[request]
         self._instead = [] if on_cluster is None else [Need(on_cluster, Kind.CLUSTER)]
         self._allowed: set[tuple[Kind, str]] = set()
         """Saves each write and fetch the decision, while the rules are at `_version`."""
@@ -226,9 +226,9 @@ class Access:
         return sum(1 << number for number in _ON[kind] if self.has(OPERATIONS[number], kind, name))
 
     @property
-    def view(self) -> View | None:
+    def view(self) -> TopicVisibility | None:
         """Return the client's view of the topics. None: no topic is hidden."""
         acls = self._copy.acls
         if acls.mode is not Mode.ENFORCE:
             return None
-        return View(self._authorizer, self._caller, acls.version)
+        return TopicVisibility(self._authorizer, self._caller, acls.version)

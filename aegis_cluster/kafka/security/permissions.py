@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.base import KafkaRequest
 
 
-class Needs(NamedTuple):
+class RequiredPermissions(NamedTuple):
     """The permissions of a request.
 
     operations: one for each kind of resource that a request names.
@@ -36,8 +36,10 @@ class Needs(NamedTuple):
     on_cluster: Operation | None = None
 
 
-def _needs(on_cluster: Operation | None = None, **operations: Operation) -> Needs:
-    return Needs({Kind(kind): operation for kind, operation in operations.items()}, on_cluster)
+def _needs(on_cluster: Operation | None = None, **operations: Operation) -> RequiredPermissions:
+    return RequiredPermissions(
+        {Kind(kind): operation for kind, operation in operations.items()}, on_cluster
+    )
 
 
 NOTHING: Final = _needs()
@@ -50,7 +52,7 @@ _DESCRIBE = Operation.DESCRIBE
 _DESCRIBE_CONFIGS = Operation.DESCRIBE_CONFIGS
 _SET = Operation.ALTER_CONFIGS
 
-NEEDS: Final[Mapping[type[KafkaRequest[Any]], Needs]] = {
+REQUIRED_PERMISSIONS: Final[Mapping[type[KafkaRequest[Any]], RequiredPermissions]] = {
     cluster.ApiVersionsRequest: NOTHING,
     security.SaslHandshakeRequest: NOTHING,
     security.SaslAuthenticateRequest: NOTHING,

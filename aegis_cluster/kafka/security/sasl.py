@@ -19,14 +19,14 @@ from weakref import WeakKeyDictionary
 
 from aegis_cluster.errors import AegisError, Unauthorized
 from aegis_cluster.kafka.errors import ErrorCode
-from aegis_cluster.kafka.gateway import HangUp
+from aegis_cluster.kafka.gateway import CloseConnection
 from aegis_cluster.kafka.messages.security import (
     SaslAuthenticateRequest,
     SaslAuthenticateResponse,
     SaslHandshakeRequest,
     SaslHandshakeResponse,
 )
-from aegis_cluster.kafka.security.access import Rules
+from aegis_cluster.kafka.security.access import GatewayAcls
 from aegis_cluster.kafka.security.sasl_mechanisms import WRONG, Challenge, read_opening, read_plain
 from aegis_cluster.limits import USER_NAME_CHARS_MAX
 from aegis_cluster.logins import passwords
@@ -82,7 +82,7 @@ class Logins:
         try:
             users = await self._cluster.users(names, self._cluster.deadline_in(USERS_ANSWER_S))
         except AegisError as error:
-            raise HangUp(f"Its credentials cannot be checked now. {error}") from error
+            raise CloseConnection(f"Its credentials cannot be checked now. {error}") from error
         credentials = [kept for user in users for kept in user.credentials]
         if mechanism == PLAIN:
             return passwords.for_plain(credentials, name, self._secret)
@@ -157,12 +157,14 @@ async def authenticate(
         peer.refusal = str(error)
         if name := error.details.get("user"):
             peer.refusal += f" The name was {name[:USER_NAME_CHARS_MAX]!r}."
-        gateway.state(Rules).record_failed_login(peer, name or "")
+        gateway.state(GatewayAcls).record_failed_login(peer, name or "")
         if gateway.brokers.stays_cut_off:  # the others may have a newer password
-            raise HangUp(f"{peer.refusal} But no majority answers this node in time.") from error
+            raise CloseConnection(
+                f"{peer.refusal} But no majority answers this node in time."
+            ) from error
         return SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
     if peer.user is not None:  # a program that starts after `aegis acl add` has its ACLs
-        await gateway.state(Rules).renew()
+        await gateway.state(GatewayAcls).renew()
     return SaslAuthenticateResponse(auth_bytes=answer)
 
 

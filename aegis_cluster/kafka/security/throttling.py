@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
 from aegis_cluster.errors import AegisError
-from aegis_cluster.kafka.gateway import HangUp
+from aegis_cluster.kafka.gateway import CloseConnection
 from aegis_cluster.kafka.memory_pool import MemoryPool
 from aegis_cluster.kafka.messages.records import FetchRequest, FetchResponse, ProduceRequest
 from aegis_cluster.kafka.messages.share import ShareFetchRequest, ShareFetchResponse
@@ -55,7 +55,7 @@ DIRECTIONS: Final[dict[type, Direction]] = {
 }
 
 
-class Pacing:
+class GatewayThrottle:
     """A gateway's copy of the quotas, and its share of their rates."""
 
     def __init__(self, gateway: Gateway) -> None:
@@ -118,14 +118,16 @@ class Pacing:
         self.keep_ticking()
 
 
-class PacedCalls:
+class ThrottledCalls:
     """The calls of one connection.
 
     start: carries one out.
     end: sends its response.
     """
 
-    def __init__(self, pacing: Pacing, start: Callable[[KafkaCall, End], None], end: End) -> None:
+    def __init__(
+        self, pacing: GatewayThrottle, start: Callable[[KafkaCall, End], None], end: End
+    ) -> None:
         self._pacing = pacing
         self._start = start
         self._end = end
@@ -195,6 +197,6 @@ def _has_stored(response: Any) -> bool:
 
     response: None for a client that expects none.
     """
-    if response is None or isinstance(response, HangUp):
+    if response is None or isinstance(response, CloseConnection):
         return response is None
     return any(not row.error_code for t in response.responses for row in t.partition_responses)

@@ -1,6 +1,6 @@
 """Forwards a share-group member's acknowledgements to the coordinator of the group's queue.
 
-The member's `Holder` knows which records it has acquired. Each acknowledged range of offsets
+The member's `ShareConsumer` knows which records it has acquired. Each acknowledged range of offsets
 becomes a `Mark`: an ack, a nack, or an extension of the lock.
 """
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
     from aegis_cluster.kafka.leaders import Route
     from aegis_cluster.kafka.messages.share import AcknowledgementBatch, ShareTopic
-    from aegis_cluster.kafka.share.holder import Holder
+    from aegis_cluster.kafka.share.holder import ShareConsumer
     from aegis_cluster.kafka.share.sessions import Partition, ShareSession
     from aegis_cluster.wire.messages.subscriptions import Mark
 
@@ -91,7 +91,7 @@ async def acknowledge(
 
 
 async def _settle(
-    session: ShareSession, holder: Holder, rows: Mapping[int, tuple[Route, Outcomes]]
+    session: ShareSession, holder: ShareConsumer, rows: Mapping[int, tuple[Route, Outcomes]]
 ) -> set[int]:
     """Return the partitions that name a record which the member does not hold. If that is known
     here, none of their records is settled. As in Kafka, those below the position do not count."""
@@ -111,7 +111,9 @@ async def _settle(
     return {at for at, some in marks.items() if some is None or rows[at][0].log in logs}
 
 
-def _marks(holder: Holder, log: LogId, outcomes: Outcomes, position: int = 0) -> list[Mark] | None:
+def _marks(
+    holder: ShareConsumer, log: LogId, outcomes: Outcomes, position: int = 0
+) -> list[Mark] | None:
     marks: list[Mark] = []
     for kind, first, end in outcomes:
         some = holder.marks(kind, log, max(first, position), end) if end > position else []

@@ -4,7 +4,7 @@ Each *round* reads ahead where the coordinator knows no more messages, offers it
 and loads their batches. Only the reading waits, so nothing is locked for a member that has gone.
 
 A share group has a queue for each topic, whose coordinator locks offsets but does not read the log.
-An `Offer` lists offsets that hold messages, a `Holder` is the member's consumer of a queue, and a
+An `Offer` lists offsets that hold messages, a `ShareConsumer` is the member's consumer of a queue, and a
 `Mark` acknowledges or releases a range of offsets. A queue's token, its id, shows whether a Kafka
 client has created it.
 """
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import limits
 from aegis_cluster.errors import AegisError, ConfigError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, fetch_code_of
-from aegis_cluster.kafka.leaders import Leaders, Route
+from aegis_cluster.kafka.leaders import LeaderCache, Route
 from aegis_cluster.kafka.memory_pool import MemoryPool
 from aegis_cluster.kafka.messages.records import FetchPartition, FetchRequest
 from aegis_cluster.kafka.records.offsets import Search
@@ -36,7 +36,7 @@ from aegis_cluster.wire.messages.subscriptions import LOST, Offer
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.share import ShareFetchRequest
-    from aegis_cluster.kafka.share.holder import Holder
+    from aegis_cluster.kafka.share.holder import ShareConsumer
     from aegis_cluster.kafka.share.sessions import Partition, ShareSession
     from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Mark
 
@@ -53,7 +53,7 @@ RECORD_LIMIT: Final = 1
 """The mode in which a member gets no more records than it asks for (KIP-1206)."""
 
 
-class Acquiring:
+class RecordAcquirer:
     """Acquires the records of one share fetch.
 
     loads: what the member gets.
@@ -165,7 +165,7 @@ class Acquiring:
             if routes and not self._session.still_reads(next(iter(routes.values())).topic):
                 self._fail(topic, list(routes), ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
-    async def _holders(self) -> dict[bytes, Holder]:
+    async def _holders(self) -> dict[bytes, ShareConsumer]:
         holders = {}
         for topic, routes in self._routes.items():
             try:
@@ -186,7 +186,9 @@ class Acquiring:
 
     # ---- reading ahead
 
-    async def _scan(self, holders: Mapping[bytes, Holder], until: float) -> dict[Partition, Offer]:
+    async def _scan(
+        self, holders: Mapping[bytes, ShareConsumer], until: float
+    ) -> dict[Partition, Offer]:
         """Read where offers are needed. It waits for records if the coordinator has none."""
         session = self._session
         reading = self._session.reading
@@ -254,7 +256,9 @@ class Acquiring:
 
     # ---- loading
 
-    async def _load(self, topic: bytes, holder: Holder, runs: Sequence[DeliveredRun]) -> None:
+    async def _load(
+        self, topic: bytes, holder: ShareConsumer, runs: Sequence[DeliveredRun]
+    ) -> None:
         """Read the batches of locked messages, and settle those that the member does not get."""
         by_log: dict[int, list[DeliveredRun]] = {}
         for run in sorted(runs, key=attrgetter("first")):
@@ -279,7 +283,7 @@ class Acquiring:
                 self._want -= sum(run.end - run.first for run in load.read)
             elif load.error is not None:
                 # Marks the route for a new lookup, if the error suggests another leader.
-                self._gateway.state(Leaders).doubt(route, load.error)
+                self._gateway.state(LeaderCache).doubt(route, load.error)
                 self._fail(topic, [number], fetch_code_of(load.error))
         await holder.settle(marks)
 

@@ -1,6 +1,6 @@
 """Answers ShareFetch and ShareAcknowledge, the requests of a session.
 
-`Acquiring` locks records for the member, and returns each partition's batches as a load.
+`RecordAcquirer` locks records for the member, and returns each partition's batches as a load.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from aegis_cluster.kafka.messages.share import (
 from aegis_cluster.kafka.names import fits
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share.acknowledging import acknowledge, batches_of
-from aegis_cluster.kafka.share.acquiring import Acquiring
+from aegis_cluster.kafka.share.acquiring import RecordAcquirer
 from aegis_cluster.kafka.share.queues import check_group
 from aegis_cluster.kafka.share.sessions import CLOSES, OPENS, ShareSessionCache
 from aegis_cluster.kafka.share.settings import DELIVERIES_MAX
@@ -59,7 +59,7 @@ async def share_fetch(
         if refusal.code == ErrorCode.SHARE_SESSION_LIMIT_REACHED:
             await asyncio.sleep(deadline - now())  # clients ask again at once
         return ShareFetchResponse(error_code=refusal.code, error_message=str(refusal))
-    acquiring = Acquiring(session, request)
+    acquiring = RecordAcquirer(session, request)
     async with session.busy:
         session.access = access
         session.renew_configs()
@@ -69,7 +69,7 @@ async def share_fetch(
     if request.share_session_epoch == CLOSES:
         await session.end()
     elif acquiring.loads:
-        gateway.tasks.once((session, "alive"), session.show_alive)
+        gateway.tasks.once((session, "alive"), session.keep_alive)
     rows = _by_topic(_fetched(session, acquiring, codes))
     topics = [ShareFetchedTopic(*row) for row in rows.items()]
     return ShareFetchResponse(acquisition_lock_timeout_ms=session.lock_ms, responses=topics)
@@ -139,7 +139,7 @@ def _change_partitions(session: ShareSession, request: ShareFetchRequest) -> Non
 
 
 def _fetched(
-    session: ShareSession, acquiring: Acquiring, acknowledged: Mapping[Partition, ErrorCode]
+    session: ShareSession, acquiring: RecordAcquirer, acknowledged: Mapping[Partition, ErrorCode]
 ) -> dict[Partition, ShareFetchedPartition]:
     """Return a row for each partition with records or acknowledgements, or with a changed code."""
     rows = {}

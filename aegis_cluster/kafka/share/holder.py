@@ -54,7 +54,7 @@ class SharedQueue:
     scans: dict[LogId, tuple[int, bool]] = field(default_factory=dict)
 
 
-class Holder:
+class ShareConsumer:
     """A member's consumer of a queue. Its calls must not overlap. They raise `AegisError`."""
 
     def __init__(self, gateway: Gateway, queue: SharedQueue, member: str, client: str) -> None:
@@ -99,7 +99,7 @@ class Holder:
     def has_locks(self) -> bool:
         return self._gateway.cluster.now() < self._locked_until and any(self._held.values())
 
-    async def show_alive(self) -> None:
+    async def keep_alive(self) -> None:
         """The coordinator lists only the consumers that it hears from."""
         await self.poll([Offer(log) for log in self._held], 0, whole=False)
 

@@ -1,6 +1,6 @@
 """Answers the heartbeats of share groups, and describes their members.
 
-A group's `Host` runs its state machine at this gateway, and `speaking` refuses a group of another
+A group's `GroupHost` runs its state machine at this gateway, and `require_protocol` refuses a group of another
 type. The stored heading holds the fields of the whole group, such as its epoch.
 """
 
@@ -12,7 +12,7 @@ from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
 from aegis_cluster.kafka.groups.consumer import JOINS, LEAVES, ConsumerMember
-from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
+from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S, GroupHost, GroupHosts
 from aegis_cluster.kafka.groups.membership import client_of
 from aegis_cluster.kafka.groups.protocol import EMPTY, STABLE
 from aegis_cluster.kafka.groups.queries import check_topics, described
@@ -43,8 +43,8 @@ async def heartbeat(
     # `JOINS` and `LEAVES` are the member epochs 0 and -1.
     joins = request.member_epoch == JOINS
 
-    def beat(host: Host, _: object) -> ShareGroupHeartbeatResponse:
-        group = host.speaking(ShareGroup, ErrorCode.GROUP_ID_NOT_FOUND)
+    def beat(host: GroupHost, _: object) -> ShareGroupHeartbeatResponse:
+        group = host.require_protocol(ShareGroup, ErrorCode.GROUP_ID_NOT_FOUND)
         return group.beat(request, client_of(caller), topics.known, host.now_ms)
 
     access = access_of(gateway, caller, request)
@@ -54,8 +54,8 @@ async def heartbeat(
             access.require(Kind.TOPIC, name)
         _check(request)
         await check_group(gateway, request.group_id)
-        await topics.renew(gateway.cluster.now() + COORDINATOR_S, now=joins)
-        return await gateway.state(Hosts).ask(request.group_id, beat)
+        await topics.renew(gateway.cluster.now() + COORDINATOR_TIMEOUT_S, now=joins)
+        return await gateway.state(GroupHosts).ask(request.group_id, beat)
     except (Refusal, AegisError) as error:
         code = error.code if isinstance(error, Refusal) else ErrorCode.NOT_COORDINATOR
         return ShareGroupHeartbeatResponse(error_code=code, error_message=str(error) or None)

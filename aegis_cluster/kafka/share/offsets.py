@@ -2,8 +2,8 @@
 
 The group keeps its delivery state in one queue (a persistent subscription) for each topic. A
 queue's token is an id that changes at each reset, and begins with `OF_GATEWAY` if a Kafka client
-has created the queue. The list of topics is changed through the group's `Host`, which runs its
-state machine; `speaking` refuses a group of another type.
+has created the queue. The list of topics is changed through the group's `GroupHost`, which runs its
+state machine; `require_protocol` refuses a group of another type.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError, SubscriptionInUse, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
-from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
+from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S, GroupHost, GroupHosts
 from aegis_cluster.kafka.groups.share import ShareGroup
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.kafka.messages.base import NO_ID
 from aegis_cluster.kafka.messages.share import (
     AlteredSharePartition,
@@ -54,16 +54,18 @@ _REFUSED: Final = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 
 async def _existing(gateway: Gateway, names: Iterable[str]) -> dict[str, TopicInfo]:
     valid = {name for name in names if is_topic_name(name) and not is_internal_topic(name)}
-    return {info.name: info for info in await gateway.state(Leaders).topics(sorted(valid))}
+    return {info.name: info for info in await gateway.state(LeaderCache).topics(sorted(valid))}
 
 
 async def _change_topics(
     gateway: Gateway, group: str, added: Iterable[str] = (), removed: Iterable[str] = ()
 ) -> None:
-    def change(host: Host, _: object) -> bool:
-        return host.speaking(ShareGroup, ErrorCode.GROUP_ID_NOT_FOUND).change_topics(added, removed)
+    def change(host: GroupHost, _: object) -> bool:
+        return host.require_protocol(ShareGroup, ErrorCode.GROUP_ID_NOT_FOUND).change_topics(
+            added, removed
+        )
 
-    await gateway.state(Hosts).ask(group, change)
+    await gateway.state(GroupHosts).ask(group, change)
 
 
 # ---- describing
@@ -120,7 +122,7 @@ async def _offsets(gateway: Gateway, topic: str, group: str) -> dict[int, ShareO
     state = await queues.state_of(gateway, topic, group)
     if state is None:
         return {}
-    ends = await list_offsets(gateway.cluster, topic, gateway.cluster.now() + COORDINATOR_S)
+    ends = await list_offsets(gateway.cluster, topic, gateway.cluster.now() + COORDINATOR_TIMEOUT_S)
     offsets = {}
     for row in (row for row in state.progress if row.partition in ends):
         start = max(row.position, ends[row.partition].log_start)

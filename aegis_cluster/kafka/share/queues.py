@@ -20,7 +20,7 @@ from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.errors import SubscriptionNotFound, TopicNotFound, Unavailable
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.kafka.groups.host import COORDINATOR_S
+from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S
 from aegis_cluster.kafka.groups.protocol import SHARE
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.share.settings import ISOLATION, START, rules_with, start_age_ms
@@ -43,7 +43,9 @@ if TYPE_CHECKING:
 R = TypeVar("R", bound=Message)
 
 
-async def ask(gateway: Gateway, request: ToCoordinator[R], seconds: float = COORDINATOR_S) -> R:
+async def ask(
+    gateway: Gateway, request: ToCoordinator[R], seconds: float = COORDINATOR_TIMEOUT_S
+) -> R:
     cluster = gateway.cluster
     return await coordinators.ask_coordinator(cluster, request, cluster.now() + seconds)
 
@@ -58,7 +60,7 @@ def new_token() -> str:
 async def are_possible(gateway: Gateway) -> bool:
     cluster = gateway.cluster
     # Share groups can be stored once the upgrade to their release is complete (finalized).
-    return await can_store(cluster, versions.SHARE_GROUPS, cluster.now() + COORDINATOR_S)
+    return await can_store(cluster, versions.SHARE_GROUPS, cluster.now() + COORDINATOR_TIMEOUT_S)
 
 
 async def check_group(gateway: Gateway, group: str) -> None:
@@ -128,7 +130,9 @@ async def create(
     cluster = gateway.cluster
     age_ms = start_age_ms(configs)
     time_ms = None if age_ms is None else max(0, round(time.time() * 1000) - age_ms)
-    by_number = await offsets_at(cluster, info.name, cluster.now() + COORDINATOR_S, time_ms=time_ms)
+    by_number = await offsets_at(
+        cluster, info.name, cluster.now() + COORDINATOR_TIMEOUT_S, time_ms=time_ms
+    )
     now = cluster.metadata.topic(info.name)
     if now.identity != info.identity:
         raise Unavailable(f"Topic {info.name!r} has just been created again.")
@@ -156,7 +160,7 @@ async def state_of(gateway: Gateway, topic: str, group: str) -> SubscriptionStat
     """Describe a queue; None if there is none."""
     calls = SubscriptionCalls(gateway.cluster, topic, group)
     with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
-        deadline = gateway.cluster.now() + COORDINATOR_S
+        deadline = gateway.cluster.now() + COORDINATOR_TIMEOUT_S
         return await calls.ask(DescribeSubscription(topic, group), deadline)
     return None
 

@@ -3,7 +3,7 @@
 A session ends when its member closes it or its connection. Others then get its records at once.
 
 A group keeps its delivery state in one queue for each topic, which a member consumes through a
-`Holder`. A queue's token is its id, and begins with `OF_GATEWAY` if a Kafka client has created it.
+`ShareConsumer`. A queue's token is its id, and begins with `OF_GATEWAY` if a Kafka client has created it.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from weakref import WeakValueDictionary
 from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, fetch_code_of
 from aegis_cluster.kafka.groups.membership import client_of
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.kafka.records.reading import ConsumerReads
 from aegis_cluster.kafka.share import queues
-from aegis_cluster.kafka.share.holder import Holder, SharedQueue
+from aegis_cluster.kafka.share.holder import ShareConsumer, SharedQueue
 from aegis_cluster.kafka.share.settings import rules_with
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.limits import KAFKA_SHARE_SESSIONS_MAX
@@ -67,7 +67,7 @@ class ShareSession:
         self.requests = 0
         self.busy = asyncio.Lock()
         self.partitions: dict[Partition, ErrorCode | None] = {}
-        self.holders: dict[bytes, Holder] = {}
+        self.holders: dict[bytes, ShareConsumer] = {}
         # The cursors with which the gateway reads ahead in the partitions.
         self.reading = ConsumerReads(gateway, caller.connection, 0)
         self.configs: dict[str, str] = {}
@@ -105,7 +105,7 @@ class ShareSession:
         refused = self.access.refused(Kind.TOPIC, names.values())
         allowed = {at for at, name in names.items() if name not in refused and self._has_queue(at)}
         known = [(topic, number) for topic, number in partitions if topic in allowed]
-        routes = await self.gateway.state(Leaders).routes([(names[t], at) for t, at in known])
+        routes = await self.gateway.state(LeaderCache).routes([(names[t], at) for t, at in known])
         answers: dict[Partition, Route | ErrorCode] = {
             key: ErrorCode.TOPIC_AUTHORIZATION_FAILED
             for key in partitions
@@ -131,7 +131,7 @@ class ShareSession:
             return True
         return self.access.has(Operation.READ, Kind.QUEUE, self.group)
 
-    async def holder_of(self, info: TopicInfo) -> Holder:
+    async def holder_of(self, info: TopicInfo) -> ShareConsumer:
         """Return the consumer of a topic's queue, which is created if the group follows the topic.
         Raises `AegisError`, `Refusal`."""
         holder = self.holders.get(topic_id(info))
@@ -151,10 +151,10 @@ class ShareSession:
         queue = known.setdefault(
             (info.name, group, opened.token), SharedQueue(info.name, group, opened)
         )
-        holder = Holder(gateway, queue, self.member, str(client_of(self.caller)))
+        holder = ShareConsumer(gateway, queue, self.member, str(client_of(self.caller)))
         return self.holders.setdefault(topic_id(info), holder)
 
-    async def show_alive(self) -> None:
+    async def keep_alive(self) -> None:
         """Stay a consumer of the queues in which the member holds records."""
         while working := [holder for holder in self.holders.values() if holder.has_locks]:
             requests = self.requests
@@ -163,7 +163,7 @@ class ShareSession:
                 for holder in working:
                     if requests == self.requests and holder.has_locks:
                         with contextlib.suppress(AegisError):
-                            await holder.show_alive()
+                            await holder.keep_alive()
 
     async def end(self) -> None:
         async with self.busy:

@@ -22,7 +22,7 @@ from aegis_cluster.kafka.messages.transactions import (
     TopicData,
     TransactionState,
 )
-from aegis_cluster.kafka.offsets_topic import kafkas_name
+from aegis_cluster.kafka.offsets_topic import kafka_topic_name
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.transactions.steps import TRANSACTION_STEP_S, is_valid_id
 from aegis_cluster.security.acl.model import Kind
@@ -77,7 +77,7 @@ async def _describe(
         return refused(coordinator_code_of(error))
     topics: defaultdict[str, list[int]] = defaultdict(list)
     for part in state.parts:
-        if not part.ended and access.sees(Kind.TOPIC, kafkas_name(part.topic)):
+        if not part.ended and access.sees(Kind.TOPIC, kafka_topic_name(part.topic)):
             topics[part.topic].append(part.partition)
     # `past` has the latest finished transactions, the newest last.
     committed = state.past[-1].committed if state.past and state.serial != 0 else None

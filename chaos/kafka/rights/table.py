@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import security
 from aegis_cluster.kafka.security.acls import creation_of
-from aegis_cluster.kafka.security.permissions import NEEDS
+from aegis_cluster.kafka.security.permissions import REQUIRED_PERMISSIONS
 from aegis_cluster.security.acl.model import (
     ANY,
     CLUSTER_NAME,
@@ -96,7 +96,7 @@ class Row(NamedTuple):
 
 
 def roles_of(sample: Sample) -> Iterator[Role]:
-    operations, on_cluster = NEEDS[sample.request]
+    operations, on_cluster = REQUIRED_PERMISSIONS[sample.request]
     exact = frozenset((kind, operations[kind]) for kind in sample.kinds)
     instead = [] if on_cluster is None else [(Kind.CLUSTER, on_cluster)]
     if exact == {(Kind.CLUSTER, Operation.IDEMPOTENT_WRITE)}:

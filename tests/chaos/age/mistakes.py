@@ -21,7 +21,7 @@ from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK
 from aegis_cluster.errors import Unavailable
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.storage import store
 from aegis_cluster.storage.files.manifest import write_manifest
 from aegis_cluster.storage.files.reserve import Reserve
@@ -164,7 +164,7 @@ def a_producer_keeps_the_lanes_of_deleted_topics(patch):
 
 
 def a_gateway_keeps_the_leaders_of_deleted_topics(patch):
-    patch.setattr(Leaders, "_forget_deleted", lambda _: None)
+    patch.setattr(LeaderCache, "_forget_deleted", lambda _: None)
 
 
 def each_reader_leaves_a_task(patch):

@@ -12,7 +12,7 @@ from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import NotLeader, Unavailable
 from aegis_cluster.kafka.brokers import Broker, Brokers
 from aegis_cluster.kafka.gateway import Gateway, Peer
-from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.testing import simulated
 
@@ -33,14 +33,14 @@ def new_gateway(world):
 
 async def route_anew(world):
     gateway = new_gateway(world)
-    (route,) = await gateway.state(Leaders).routes(PARTITIONS)
+    (route,) = await gateway.state(LeaderCache).routes(PARTITIONS)
     await gateway.close()
     await gateway.cluster.close()
     return route
 
 
 async def compare(world, engine, gateway, change, way):
-    leaders, names, peer = gateway.state(Leaders), gateway.state(TopicNames), Peer()
+    leaders, names, peer = gateway.state(LeaderCache), gateway.state(TopicNames), Peer()
     await leaders.look(["t"])
     await names.renew()
     (old,) = await leaders.routes(PARTITIONS)

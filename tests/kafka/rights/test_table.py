@@ -11,20 +11,24 @@ from aegis_cluster.kafka.connection import BEFORE_LOGIN
 from aegis_cluster.kafka.handlers import HANDLERS
 from aegis_cluster.kafka.messages.cluster import DescribeClusterRequest
 from aegis_cluster.kafka.messages.records import ProduceRequest
-from aegis_cluster.kafka.security.permissions import NEEDS
+from aegis_cluster.kafka.security.permissions import REQUIRED_PERMISSIONS
 from chaos.kafka.rights.samples import SAMPLES
 from chaos.kafka.rights.table import faults, play
 from tests.kafka.recorded.answers import STALE, oldest_and_newest, recorded
 
 
 def test_every_request_declares_what_it_needs():
-    assert set(NEEDS) == {*HANDLERS, ProduceRequest}
-    free = {request for request, needs in NEEDS.items() if not needs.operations}
+    assert set(REQUIRED_PERMISSIONS) == {*HANDLERS, ProduceRequest}
+    free = {request for request, needs in REQUIRED_PERMISSIONS.items() if not needs.operations}
     assert free == {*BEFORE_LOGIN, DescribeClusterRequest}
 
 
 def test_the_table_has_everything_that_is_declared():
-    declared = {(request, kind) for request, needs in NEEDS.items() for kind in needs.operations}
+    declared = {
+        (request, kind)
+        for request, needs in REQUIRED_PERMISSIONS.items()
+        for kind in needs.operations
+    }
     assert {(sample.request, kind) for sample in SAMPLES for kind in sample.kinds} == declared
 
 
