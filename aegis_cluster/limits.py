@@ -132,10 +132,10 @@ EVENT_READS_WAITING_MAX: Final = 1_000
 """Reads of streams that may wait in one shard until its index has the requested events."""
 
 # Delayed messages
-LATER_DELAY_MS_MAX: Final = 10 * 366 * 24 * 3_600_000
-LATER_CANCELLED_KEPT_MS: Final = 24 * 3_600_000
+MESSAGE_DELAY_MS_MAX: Final = 10 * 366 * 24 * 3_600_000
+DELAYED_CANCELLED_KEPT_MS: Final = 24 * 3_600_000
 """For so long after its time, it is remembered that a message was cancelled."""
-LATER_LIST_MAX: Final = 1_000
+DELAYED_LIST_MAX: Final = 1_000
 """Messages in one page of a list."""
 
 # Persistent subscriptions
@@ -183,11 +183,11 @@ TASK_PROGRESS_BYTES_MAX: Final = 256 * KIB
 TASKS_AT_ONCE_MAX: Final = 1_000
 """The tasks that one request names."""
 TASK_RESULT_MS_DEFAULT: Final = 24 * 3_600_000
-TASK_KEPT_MS_MAX: Final = LATER_DELAY_MS_MAX
+TASK_KEPT_MS_MAX: Final = MESSAGE_DELAY_MS_MAX
 TASK_NAME_KEPT_MS: Final = 366 * 24 * 3_600_000
 """How long the name of a task is known if its topic keeps messages for ever."""
 TASK_PURGES_KEPT: Final = 100
-TASK_UNFILED_BYTES_MAX: Final = 32 * MIB
+TASK_UNFLUSHED_BYTES_MAX: Final = 32 * MIB
 """Results of one topic that wait in memory for their way to disk. Above it, no task begins."""
 TASK_UNIQUE_NAMES_MAX: Final = 200_000
 """The unique names of one topic that have an unfinished task."""
@@ -203,7 +203,7 @@ READ_AHEAD_BYTES_TOTAL_MAX: Final = 256 * MIB
 """The limit of one listener. Above it, the connection with the most bytes is closed."""
 READ_AHEAD_SHARE_MIN: Final = 1 / 10
 """A node with little memory keeps this part of it, which holds two of the largest batches."""
-READ_AHEAD_LOOK_MS: Final = 20
+READ_AHEAD_CHECK_MS: Final = 20
 
 # A shard
 CONNECTIONS_MAX: Final = 10_000
@@ -322,7 +322,7 @@ SHARD_START_STUCK_MS: Final = 60_000
 logs."""
 RESTART_BACKOFF_MS_MIN: Final = 100
 RESTART_BACKOFF_MS_MAX: Final = 5_000
-RESTART_CALM_MS: Final = 30_000
+RESTART_BACKOFF_RESET_MS: Final = 30_000
 """After this time without a crash, the back-off of a shard starts again at its minimum."""
 RESTART_CONFIG_TRIES_MAX: Final = 10
 """Restarts in a row of a shard that reports wrong settings or ports."""
@@ -537,5 +537,7 @@ invariant(
     "two heartbeats may be lost",
 )
 invariant(RAFT_ELECTION_TICKS_MIN < RAFT_ELECTION_TICKS_MAX, "elections need spread")
-invariant(RESTART_BACKOFF_MS_MIN < RESTART_BACKOFF_MS_MAX < RESTART_CALM_MS, "back-off can end")
+invariant(
+    RESTART_BACKOFF_MS_MIN < RESTART_BACKOFF_MS_MAX < RESTART_BACKOFF_RESET_MS, "back-off can end"
+)
 invariant(STEP_ASIDE_MS + SHARD_STOP_MS < NODE_STOP_MS, "a node is killed after its shards")

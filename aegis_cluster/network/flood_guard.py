@@ -24,7 +24,7 @@ from zmq.utils.monitor import recv_monitor_message
 from aegis_cluster.limits import (
     READ_AHEAD_BYTES_MAX,
     READ_AHEAD_BYTES_TOTAL_MAX,
-    READ_AHEAD_LOOK_MS,
+    READ_AHEAD_CHECK_MS,
     READ_AHEAD_SHARE_MIN,
 )
 from aegis_cluster.network.closing import end_connections
@@ -247,7 +247,7 @@ class ReadAhead:
             self._closed.clear()
         self._cut = {origin: until for origin, until in self._cut.items() if now_s < until}
         # With many connections, check less often: it takes about a microsecond for each.
-        self._look_due_s = now_s + max(READ_AHEAD_LOOK_MS, len(self._connections) / 4) / 1_000
+        self._look_due_s = now_s + max(READ_AHEAD_CHECK_MS, len(self._connections) / 4) / 1_000
         total = 0
         for descriptor, connection in list(self._connections.items()):
             if connection.parts:

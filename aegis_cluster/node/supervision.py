@@ -53,8 +53,8 @@ _SIGNALS: Final = {
 RESTARTS: Final = Backoff(
     limits.RESTART_BACKOFF_MS_MIN / 1_000, limits.RESTART_BACKOFF_MS_MAX / 1_000, jitter=0
 )
-# The backoff is reset once a process has run for `RESTART_CALM_MS`.
-new_restarts: Final = partial(RestartBackoff, RESTARTS, limits.RESTART_CALM_MS / 1_000)
+# The backoff is reset once a process has run for `RESTART_BACKOFF_RESET_MS`.
+new_restarts: Final = partial(RestartBackoff, RESTARTS, limits.RESTART_BACKOFF_RESET_MS / 1_000)
 
 
 class Phase(Enum):
@@ -211,7 +211,7 @@ class Supervision:
 
     def _crashed(self, shard: ShardId, state: _Shard, code: int, now_ms: int) -> None:
         lived_ms = now_ms - state.started_ms
-        if lived_ms >= limits.RESTART_CALM_MS:
+        if lived_ms >= limits.RESTART_BACKOFF_RESET_MS:
             state.config_failures = 0
         state.config_failures = state.config_failures + 1 if code == EXIT_CONFIG else 0
         if self._is_hopeless(state):

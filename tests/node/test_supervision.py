@@ -113,8 +113,8 @@ def test_a_long_run_without_a_crash_resets_the_back_off() -> None:
     core = started()
     core.exited(S0, 1, 0)
     core.tick(100)
-    core.exited(S0, 1, 100 + limits.RESTART_CALM_MS)
-    assert core.due_in_ms(100 + limits.RESTART_CALM_MS) == limits.RESTART_BACKOFF_MS_MIN
+    core.exited(S0, 1, 100 + limits.RESTART_BACKOFF_RESET_MS)
+    assert core.due_in_ms(100 + limits.RESTART_BACKOFF_RESET_MS) == limits.RESTART_BACKOFF_MS_MIN
 
 
 def test_a_shard_whose_disk_failed_is_restarted() -> None:

@@ -45,7 +45,7 @@ from aegis_cluster.broker.index_file import IndexDamaged, IndexFile, IndexUnavai
 from aegis_cluster.broker.replica.log_time import OFF_MS
 from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
-from aegis_cluster.limits import KIB, LATER_CANCELLED_KEPT_MS
+from aegis_cluster.limits import DELAYED_CANCELLED_KEPT_MS, KIB
 from aegis_cluster.wire.batch import decode_columns
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.frame import (
@@ -392,7 +392,7 @@ class Timetable:
         db.execute(
             f"DELETE FROM messages WHERE id IN (SELECT id FROM messages WHERE state = {CANCELLED}"
             f" AND due < ? LIMIT {FORGOTTEN_AT_ONCE})",
-            (lived_ms - LATER_CANCELLED_KEPT_MS,),
+            (lived_ms - DELAYED_CANCELLED_KEPT_MS,),
         )
         if forgotten := task_rows.due(db, lived_ms):
             task_rows.forget(db, self._filed(forgotten))

@@ -32,7 +32,7 @@ from aegis_cluster.broker.subscriptions.turns import RoundRobinQueue
 from aegis_cluster.limits import (
     SUBSCRIPTION_READY_MAX,
     SUBSCRIPTION_STARTS_MAX,
-    TASK_UNFILED_BYTES_MAX,
+    TASK_UNFLUSHED_BYTES_MAX,
 )
 from aegis_cluster.wire.task_header import HIGH, LOW, key_in, max_deliveries_in
 
@@ -168,7 +168,7 @@ class TaskDispatcher(Dispatcher):
     @property
     def _has_many_results(self) -> bool:
         # Too many results wait in memory to be flushed.
-        return self.task_table is not None and self.task_table.size >= TASK_UNFILED_BYTES_MAX
+        return self.task_table is not None and self.task_table.size >= TASK_UNFLUSHED_BYTES_MAX
 
     @property
     def can_deliver(self) -> bool:

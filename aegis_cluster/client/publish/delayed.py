@@ -24,7 +24,7 @@ from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.pending import Pending
 from aegis_cluster.errors import AegisError, CorruptRecord, KeyRequired, MessageTooLarge, Misuse
 from aegis_cluster.ids import DELAYED_TOPIC
-from aegis_cluster.limits import LATER_DELAY_MS_MAX, LATER_LIST_MAX
+from aegis_cluster.limits import DELAYED_LIST_MAX, MESSAGE_DELAY_MS_MAX
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.messages.delayed import (
     SCHEDULE,
@@ -72,8 +72,8 @@ class DeliveryTime:
                 raise Misuse("at needs a time zone; use datetime.now(UTC) or .astimezone().")
             at_ms = max(0, -((EPOCH - at) // _MILLISECOND))
             when = cls(max(0, at_ms - now_ms()), at_ms)
-        if when.delay_ms > LATER_DELAY_MS_MAX:
-            years = LATER_DELAY_MS_MAX // (366 * 86_400_000)
+        if when.delay_ms > MESSAGE_DELAY_MS_MAX:
+            years = MESSAGE_DELAY_MS_MAX // (366 * 86_400_000)
             raise Misuse(f"A message waits for {years} years at most; give an earlier time.")
         return when
 
@@ -85,7 +85,7 @@ def _delay_ms(delay: Any) -> int:
         raise Misuse(f"delay is {delay}; give 0 or more.")
     if isinstance(delay, str):  # `arguments.seconds` cuts it to a year
         return parse_duration(delay)
-    return math.ceil(min(delay * 1_000, LATER_DELAY_MS_MAX + 1))
+    return math.ceil(min(delay * 1_000, MESSAGE_DELAY_MS_MAX + 1))
 
 
 class LaterReceipt(Receipt):
@@ -298,7 +298,7 @@ async def list_waiting(
     listed: list[WaitingMessage] = []
     after = None
     while len(listed) < limit and DELAYED_TOPIC in cluster.metadata.topics:
-        request = ListLater(topic, min(limit - len(listed), LATER_LIST_MAX), after)
+        request = ListLater(topic, min(limit - len(listed), DELAYED_LIST_MAX), after)
         page = await coordinators.ask_coordinator(cluster, request, deadline)
         if not page.messages:
             break

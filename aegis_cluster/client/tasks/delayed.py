@@ -11,7 +11,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.connection.coordinators import ask_coordinator
-from aegis_cluster.limits import LATER_LIST_MAX
+from aegis_cluster.limits import DELAYED_LIST_MAX
 from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelLater, ListLater
 from aegis_cluster.wire.messages.tasks import name_in
 from aegis_cluster.wire.task_header import header_in
@@ -86,7 +86,7 @@ async def pages(
     while (found := await page(calls, after, count, deadline)).last is not None:
         yield found
         after = found.last
-        count = min(8 * count, LATER_LIST_MAX)
+        count = min(8 * count, DELAYED_LIST_MAX)
 
 
 async def now_ms(calls: TaskClient, deadline: float) -> int:

@@ -18,12 +18,12 @@ from aegis_cluster.basics.options import (
 )
 from aegis_cluster.basics.quantities import Seconds  # noqa: TC001 - editors resolve the keys
 from aegis_cluster.client.message import to_ms
-from aegis_cluster.limits import LATER_DELAY_MS_MAX, NACK_DELAY_MS_MAX
+from aegis_cluster.limits import MESSAGE_DELAY_MS_MAX, NACK_DELAY_MS_MAX
 from aegis_cluster.wire.task_header import DELIVERIES_MAX, PRIORITIES, TaskHeader, Terms
 
 Priority: TypeAlias = Literal["high", "normal", "low"]
 
-_SPAN: Final = duration(1, LATER_DELAY_MS_MAX)
+_SPAN: Final = duration(1, MESSAGE_DELAY_MS_MAX)
 
 
 def _expiry(value: object) -> object:

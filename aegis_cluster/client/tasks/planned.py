@@ -21,7 +21,7 @@ from aegis_cluster.client.tasks.ids import id_named
 from aegis_cluster.client.tasks.options import TaskConfig
 from aegis_cluster.client.tasks.task import Task
 from aegis_cluster.errors import AegisError, MessageTooLarge, ResultTimeout, UnsupportedPayload
-from aegis_cluster.limits import LATER_DELAY_MS_MAX, TASK_VALUE_BYTES_MAX
+from aegis_cluster.limits import MESSAGE_DELAY_MS_MAX, TASK_VALUE_BYTES_MAX
 from aegis_cluster.wire.messages.delayed import Time  # noqa: TC001 - msgspec reads it
 from aegis_cluster.wire.payload import TASK_HEADER
 from aegis_cluster.wire.task_header import TaskHeader, header_in
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.types import Key
 
-Delay = Annotated[int, msgspec.Meta(ge=0, le=LATER_DELAY_MS_MAX)]
+Delay = Annotated[int, msgspec.Meta(ge=0, le=MESSAGE_DELAY_MS_MAX)]
 
 ARRIVAL: Final = Backoff(0.02, 0.5)
 """The pauses between two polls for a task that the cluster does not know yet."""

@@ -40,7 +40,7 @@ from aegis_cluster.integrations.celery.envelope import (
 )
 from aegis_cluster.integrations.celery.revocations import Revocations
 from aegis_cluster.integrations.topics import ensure_topic, topic_exists
-from aegis_cluster.limits import LATER_DELAY_MS_MAX, MESSAGE_BYTES_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
+from aegis_cluster.limits import MESSAGE_BYTES_MAX, MESSAGE_DELAY_MS_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from aegis_cluster.integrations.celery.large_values import LargeValues
 
 SUBSCRIPTION: Final = "celery"
-DELAY_MAX: Final = timedelta(milliseconds=LATER_DELAY_MS_MAX, days=-1)
+DELAY_MAX: Final = timedelta(milliseconds=MESSAGE_DELAY_MS_MAX, days=-1)
 """A worker holds a task for the rest of a longer delay."""
 DUE_KEY: Final = "due"
 """With a key of their own, due tasks take turns with other tasks of high priority."""

@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 
 from aegis_cluster import versions
 from aegis_cluster.ids import DELAYED_TOPIC
-from aegis_cluster.limits import LATER_DELAY_MS_MAX, LATER_LIST_MAX
+from aegis_cluster.limits import DELAYED_LIST_MAX, MESSAGE_DELAY_MS_MAX
 from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.base import (
     ListRequest,
@@ -44,7 +44,7 @@ class Schedule(Command, frozen=True, tag="at"):
     """
 
     log: Log
-    delay_ms: Annotated[int, Meta(ge=0, le=LATER_DELAY_MS_MAX)]
+    delay_ms: Annotated[int, Meta(ge=0, le=MESSAGE_DELAY_MS_MAX)]
     at_ms: Time | None
     timestamp_ms: Time | None
     key: bytes | None
@@ -125,7 +125,7 @@ class ListLater(AboutLater[WaitingPage]):
 
     api = Api.LATER_LIST
     is_read = True
-    count: Annotated[int, Meta(ge=1, le=LATER_LIST_MAX)]
+    count: Annotated[int, Meta(ge=1, le=DELAYED_LIST_MAX)]
     after: tuple[Number, Number] | None = None
 
 

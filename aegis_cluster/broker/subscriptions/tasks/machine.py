@@ -36,7 +36,7 @@ from aegis_cluster.limits import (
     TASK_KEPT_MS_MAX,
     TASK_NAME_KEPT_MS,
     TASK_RESULT_MS_DEFAULT,
-    TASK_UNFILED_BYTES_MAX,
+    TASK_UNFLUSHED_BYTES_MAX,
     TASK_UNIQUE_NAMES_MAX,
 )
 from aegis_cluster.wire.messages.tasks import (
@@ -341,7 +341,7 @@ class TaskMachine:
 
     def check_capacity(self) -> None:
         """Raise `Throttled` while too many records wait in memory."""
-        if self._table.size >= TASK_UNFILED_BYTES_MAX:
+        if self._table.size >= TASK_UNFLUSHED_BYTES_MAX:
             raise Throttled(f"The states of the tasks of {self._table.topic} wait for their disk.")
 
     def note_progress(self, position: Position, value: bytes) -> None:
