@@ -30,7 +30,7 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.removal.commands import connector_at, remove_capture, remove_mirror
 from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
 from aegis_cluster.errors import RequestTimeout, SourceError
-from aegis_cluster.monitoring.explain.findings import counted, seconds
+from aegis_cluster.monitoring.explain.findings import pluralize, seconds
 from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ def _described(entry: dict[str, Any]) -> str:
     from aegis_cluster.cdc.commands import SILENT_S
 
     parts = [
-        f"{counted(entry['records'], 'record')} in {counted(entry['partitions'], 'partition')}"
+        f"{pluralize(entry['records'], 'record')} in {pluralize(entry['partitions'], 'partition')}"
     ]
     role = entry["role"]
     if role == "unknown":

@@ -13,7 +13,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cli.output.terminal import note, say
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc import TableComparison, VerifyProgress, VerifyReport
@@ -63,7 +63,7 @@ def show_report(report: VerifyReport, *, is_repair: bool) -> None:
         if table.differences and (more := table.wrong + table.unsettled - len(table.differences)):
             say(f"  and {more:,} more")
     note(*report.warnings)
-    rows = counted(report.wrong, "row")
+    rows = pluralize(report.wrong, "row")
     advice = "" if is_repair else "; --repair sends them again"
     verdicts = {
         "equal": "equal",
@@ -78,6 +78,6 @@ def _described(table: TableComparison) -> str:
     name = table.table if table.copy == "feed" else f"{table.table} in {table.copy}"
     counts = [f"{count:,} {kind}" for kind in _KINDS if (count := getattr(table, kind))]
     if table.rows or table.reason is None:
-        counts.insert(0, counted(table.rows, "row"))
+        counts.insert(0, pluralize(table.rows, "row"))
     text = f"{name}: {table.verdict}" + (f" ({', '.join(counts)})" if counts else "")
     return text if table.reason is None else f"{text}. {table.reason}"

@@ -26,7 +26,7 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import control_endpoint, load_streaming_config
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.host import system
-from aegis_cluster.monitoring.explain.findings import listed
+from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.node.directory.identity import IDENTITY_NAME
 from aegis_cluster.node.local_cluster.discovery import (
     LocalAddresses,
@@ -232,7 +232,7 @@ def resolve_cluster(bootstrap: str | None) -> LocalAddresses:
         if not folders or has_nodes_here():
             raise
         raise ConfigError(
-            f"There is no cluster here, but data of an application in {listed(folders)}. `aegis"
+            f"There is no cluster here, but data of an application in {join_names(folders)}. `aegis"
             f" topic list --bootstrap {folders[0]}` shows its topics; all commands use it with"
             f" {BOOTSTRAP_VARIABLE}={folders[0]}. `aegis cluster up --from {folders[0]}` makes a"
             " cluster of it."

@@ -25,7 +25,7 @@ from aegis_cluster.event import (
     StreamInfo,
 )
 from aegis_cluster.event.event_json import event_to_json, shown
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.wire.exact_json import keeping_digits, number, text_of
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ async def append(
     versions = f"versions {done.first_version} to {done.version}"
     if len(events) == 1:
         versions = f"version {done.version}"
-    return asdict(done), f"Appended {counted(len(events), 'event')} to {stream}: {versions}."
+    return asdict(done), f"Appended {pluralize(len(events), 'event')} to {stream}: {versions}."
 
 
 @event.command()

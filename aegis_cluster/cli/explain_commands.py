@@ -45,7 +45,7 @@ async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
       aegis explain group order-processor
     """
     explaining = gather.group(engine, status_now, name, watch_ms / 1000)
-    return _output(await lookup.completed(explaining, lookup.take(engine, name)))
+    return _output(await lookup.with_monitoring_state(explaining, lookup.take(engine, name)))
 
 
 @explain.command()
@@ -74,7 +74,7 @@ async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Out
       aegis explain subscription orders/billing
     """
     explaining = gather.subscription(engine, status_now, name, watch_ms / 1000)
-    return _output(await lookup.completed(explaining, lookup.take(engine, name)))
+    return _output(await lookup.with_monitoring_state(explaining, lookup.take(engine, name)))
 
 
 @explain.command()
@@ -88,7 +88,7 @@ async def topic(engine: StreamingEngine, name: str) -> Output:
       aegis explain topic orders
     """
     explaining = gather.topic(engine, status_now, name)
-    return _output(await lookup.completed(explaining, lookup.take(engine, name)))
+    return _output(await lookup.with_monitoring_state(explaining, lookup.take(engine, name)))
 
 
 @explain.command()

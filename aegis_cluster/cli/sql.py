@@ -18,7 +18,7 @@ from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.bars import ProgressLine
 from aegis_cluster.cli.output.terminal import note, write_data
 from aegis_cluster.cli.paths import UserPath
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.query.calls import answer
 from aegis_cluster.query.results import WRITERS, names_of, rows_of, text_of
 
@@ -110,7 +110,7 @@ async def sql(
         _remark(remarks)
         _hand_over(temporary, target, is_replaced=is_replaced)
     if output is not None:
-        note(f"{counted(count, 'row')} in {output}.")
+        note(f"{pluralize(count, 'row')} in {output}.")
 
 
 def _remark(remarks: list[str]) -> None:

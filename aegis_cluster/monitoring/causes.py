@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
-from aegis_cluster.monitoring.explain.findings import Finding, counted, explanation, seconds
+from aegis_cluster.monitoring.explain.findings import Finding, explanation, pluralize, seconds
 from aegis_cluster.monitoring.states import expiry_in_words, waiting_in_words
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def remarks(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Ite
             "starved",
             f"The input of the {consumer.label} depends on {topic}, and the {writer.label} that"
             f" writes it {state_in_words(writer)}. {writer.why}",
-            f"`{explaining(writer)}` says more.",
+            f"`{explain_command(writer)}` says more.",
             who=(writer.name,),
         )
 
@@ -82,11 +82,11 @@ def summary(consumer: ConsumerSummary) -> Finding:
     return replace(_state(consumer), code="state", do="", blocks=False)
 
 
-def explaining(consumer: ConsumerSummary) -> str:
+def explain_command(consumer: ConsumerSummary) -> str:
     return f"aegis explain {consumer.kind} {shlex.quote(consumer.name)}"
 
 
-def retiring(consumer: ConsumerSummary) -> str:
+def forget_command(consumer: ConsumerSummary) -> str:
     """The command that removes a consumer from the monitoring."""
     topic, _, name = consumer.name.partition("/")
     # Outbox relays and writers of Debezium's format each have a consumer group.
@@ -109,7 +109,7 @@ def reader_of(topic: str, consumer: ConsumerSummary) -> Finding:
     return Finding(
         "reader_behind" if part.lag else "reader",
         f"{consumer.kind.capitalize()} {consumer.name} {state_in_words(consumer)}, and {waiting}.",
-        f"`{explaining(consumer)}` says why." if consumer.needs_attention else "",
+        f"`{explain_command(consumer)}` says why." if consumer.needs_attention else "",
         who=(consumer.name,),
     )
 
@@ -130,7 +130,7 @@ def _state(consumer: ConsumerSummary) -> Finding:
     elif consumer.state == "stopped":
         advice = (
             "Start it, or see in its log why its process ends. If it is retired, run"
-            f" `{retiring(consumer)}`."
+            f" `{forget_command(consumer)}`."
         )
         if consumer.kind == "group":
             advice += f" {EXPIRING}"
@@ -156,8 +156,8 @@ def given_up(consumer: ConsumerSummary) -> Iterator[Finding]:
     if (tasks := consumer.tasks) and (tasks.parked or tasks.dead):
         yield Finding(
             "given_up",
-            f"It has {counted(tasks.parked, 'parked task')} and"
-            f" {counted(tasks.dead or 0, 'dead letter')}.",
+            f"It has {pluralize(tasks.parked, 'parked task')} and"
+            f" {pluralize(tasks.dead or 0, 'dead letter')}.",
             f"`{_queue_command(consumer, 'replay')}` runs them again.",
         )
 

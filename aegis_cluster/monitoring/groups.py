@@ -41,7 +41,7 @@ NOT_ASKED: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class GroupFigures:
+class GroupMetrics:
     """A group.
 
     type: None if it has not answered.
@@ -63,7 +63,7 @@ class Groups(NamedTuple):
     unknown: why there may be others.
     """
 
-    by_name: Mapping[str, GroupFigures]
+    by_name: Mapping[str, GroupMetrics]
     unknown: str | None = None
 
 
@@ -172,11 +172,11 @@ class GroupCollector:
         if group and self._session.cluster.now() - group.asked_at > FIGURES_OLD_S_MAX:
             del self._groups[name]
 
-    async def _figures(self, name: str, snapshot: StatusSnapshot, deadline: float) -> GroupFigures:
+    async def _figures(self, name: str, snapshot: StatusSnapshot, deadline: float) -> GroupMetrics:
         members = self._members.get(name, 0)
         if (group := self._groups.get(name)) is None:
             why = NOT_ASKED if name in self._not_asked else SILENT
-            return GroupFigures(members, GroupLag({}, why))
+            return GroupMetrics(members, GroupLag({}, why))
         await asyncio.sleep(0)  # thousands of groups must not let other requests time out
         lag = group_lag(group.described, group.queues, snapshot.bounds)
         ages = {}
@@ -186,4 +186,4 @@ class GroupCollector:
             elif row.lag == 0 and row.offset >= 0:
                 ages[source] = 0.0
         age_s = self._session.cluster.now() - group.asked_at
-        return GroupFigures(members, lag, group.described.type, ages, age_s, group.described)
+        return GroupMetrics(members, lag, group.described.type, ages, age_s, group.described)

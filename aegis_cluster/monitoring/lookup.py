@@ -22,7 +22,7 @@ from aegis_cluster.errors import AegisError, Misuse, Unavailable, UnsupportedVer
 from aegis_cluster.monitoring import causes
 from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.explain import gather
-from aegis_cluster.monitoring.explain.findings import listed
+from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.monitoring.model import kind_of, name_of
 from aegis_cluster.monitoring.states import summary_of
 from aegis_cluster.wire.messages.reports import IN_GROUP, ForgetReports, Subject
@@ -40,7 +40,7 @@ monitoring does.
 _SAME: Final = {"view": "processor", "subscription": "queue"}
 
 
-def named(found: ConsumerList, name: str, kind: str | None = None) -> ObservedConsumer:
+def find_consumer(found: ConsumerList, name: str, kind: str | None = None) -> ObservedConsumer:
     """Find a consumer by its whole name, or by a part that only one has: `balances` for
     `events/balances@views.sqlite`. Raises `Misuse` and `Unavailable`."""
     wanted = _SAME.get(kind or "", kind)
@@ -68,7 +68,9 @@ def _parts(name: str) -> set[str]:
 
 
 def _labels(observed: Sequence[ObservedConsumer]) -> str:
-    return listed((f"{kind_of(consumer)} {name_of(consumer.subject)}" for consumer in observed), 10)
+    return join_names(
+        (f"{kind_of(consumer)} {name_of(consumer.subject)}" for consumer in observed), 10
+    )
 
 
 async def explain(
@@ -81,7 +83,7 @@ async def explain(
     # The engine is the cluster's client, and its session has the connections.
     async with collector_of(engine.session) as collector:
         found = await _look_for(collector, name, kind)
-        first = summary_of(named(found, name, kind))
+        first = summary_of(find_consumer(found, name, kind))
         if first.state == "running" and first.lag:
             await asyncio.sleep(watch_s)
             found = await _look_for(collector, name, kind)
@@ -92,7 +94,7 @@ async def _look_for(collector: ConsumerCollector, name: str, kind: str | None) -
     """Find the consumers that bear on this one, or all if the error has to name them."""
     found = await collector.take(partial(_may_mean, name))
     try:
-        named(found, name, kind)
+        find_consumer(found, name, kind)
     except Unavailable:
         pass
     except Misuse:
@@ -107,7 +109,7 @@ def _may_mean(name: str, group: str) -> bool:
 def explain_in(
     found: ConsumerList, name: str, kind: str | None, stuck_s: float | None = None
 ) -> dict[str, Any]:
-    consumer = summary_of(named(found, name, kind), stuck_s)
+    consumer = summary_of(find_consumer(found, name, kind), stuck_s)
     explained = causes.explain_consumer(consumer, list(map(summary_of, found.observed)))
     return explained.as_json() | {"consumer": msgspec.to_builtins(consumer)}
 
@@ -121,7 +123,7 @@ async def take(engine: StreamingEngine, name: str | None = None) -> ConsumerList
         return await collector.take(None if name is None else partial(_may_mean, name))
 
 
-async def completed(
+async def with_monitoring_state(
     explaining: Awaitable[Explanation], taking: Coroutine[Any, Any, ConsumerList]
 ) -> dict[str, Any]:
     """Add what the monitoring knows to the explanation of a group, a subscription or a topic. That
@@ -184,7 +186,7 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consum
     """Remove a retired consumer from the monitoring. Raises `Misuse` if it runs, or if it would
     stay because the cluster has its offsets."""
     async with collector_of(engine.session) as collector:
-        observed = named(await _look_for(collector, name, kind), name, kind)
+        observed = find_consumer(await _look_for(collector, name, kind), name, kind)
     consumer = summary_of(observed)
     subject = observed.subject
     if consumer.processes:
@@ -194,7 +196,7 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consum
     if observed.is_stored:
         raise Misuse(
             f"The cluster stores the position of the {consumer.label}. To delete that too, run"
-            f" `{causes.retiring(consumer)}`."
+            f" `{causes.forget_command(consumer)}`."
         )
     with suppress(UnsupportedVersion):  # a node of release 0.4 has no reports
         await ask_coordinator(engine.cluster, ForgetReports(subject), engine.deadline(None))

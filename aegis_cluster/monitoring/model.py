@@ -28,7 +28,7 @@ STATES: Final = ("running", "starting", "stuck", "failed", "stopped", "unknown")
 HIDDEN: Final = "It reads topics that this user may not describe."
 
 
-class Behind(NamedTuple):
+class PartitionBacklog(NamedTuple):
     """How far a consumer is behind in one partition; None: unknown.
 
     seconds: the age of the first record that waits.
@@ -77,7 +77,7 @@ class ObservedConsumer:
     subject: Subject
     reported: Reported | None = None
     members: int | None = None
-    behind: tuple[Behind, ...] = ()
+    behind: tuple[PartitionBacklog, ...] = ()
     reads: tuple[str, ...] = ()
     writes: tuple[str, ...] = ()
     tasks: Tasks | None = None

@@ -1,6 +1,6 @@
 """Measures the lag of consumer groups, of queues, and of readers that store their own offsets.
 
-A `Subject` identifies a consumer, and `Reported` has its last status report. `Behind` is its lag in
+A `Subject` identifies a consumer, and `Reported` has its last status report. `PartitionBacklog` is its lag in
 one partition: `still_s` is the time without progress, and `is_overtaken` means that retention has
 deleted its position. A queue's `ahead` counts the tasks that are done beyond its position, and a
 parked task has failed and is kept for a replay.
@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.monitoring.model import HIDDEN, Behind, ObservedConsumer, Tasks
+from aegis_cluster.monitoring.model import HIDDEN, ObservedConsumer, PartitionBacklog, Tasks
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
     from aegis_cluster.client.read.group_description import GroupDescription
     from aegis_cluster.monitoring.ages import Ages
-    from aegis_cluster.monitoring.groups import GroupFigures
+    from aegis_cluster.monitoring.groups import GroupMetrics
     from aegis_cluster.monitoring.stalls import StallTracker
     from aegis_cluster.wire.messages.reports import Reported, Subject
     from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
@@ -43,17 +43,17 @@ class LagMeter:
         self._stalls = stalls
         self._deadline = deadline
 
-    async def _behind(self, at: TopicPartition, position: int, still_s: float) -> Behind:
+    async def _behind(self, at: TopicPartition, position: int, still_s: float) -> PartitionBacklog:
         row = self._snapshot.topics[at.topic][at.partition]
         # `report` is the leader's status of the partition.
         if row.report is None or (bounds := row.bounds) is None:
-            return Behind(*at, None, None, still_s, "no_leader")
+            return PartitionBacklog(*at, None, None, still_s, "no_leader")
         if not (lag := bounds.lag(position)):
-            return Behind(*at, 0, 0.0, still_s)
+            return PartitionBacklog(*at, 0, 0.0, still_s)
         age = await self._ages.of(self._snapshot, at, position, self._deadline)
         is_held = row.report.last_stable <= age.offset
         seconds = None if age.is_bound and age.seconds < 1 else age.seconds
-        return Behind(*at, lag, seconds, still_s, "transaction" if is_held else "")
+        return PartitionBacklog(*at, lag, seconds, still_s, "transaction" if is_held else "")
 
     def _is_deleted(self, at: TopicPartition, position: int) -> bool:
         bounds = self._snapshot.topics[at.topic][at.partition].bounds
@@ -65,7 +65,7 @@ class LagMeter:
     # ---- groups
 
     async def of_group(
-        self, subject: Subject, row: Reported | None, group: GroupFigures | None
+        self, subject: Subject, row: Reported | None, group: GroupMetrics | None
     ) -> ObservedConsumer:
         """Measure a group, or a consumer that uses one, such as a stream processor.
 
@@ -78,7 +78,9 @@ class LagMeter:
         named = report.reads or (subject.topic,) if report else ()
         topics = [*dict.fromkeys((*named, *self._followed(described, is_declared=bool(report))))]
         positions = described.positions if described else {}
-        behind = [Behind(t, 0, None, None, 0, "no_topic") for t in named if self._is_missing(t)]
+        behind = [
+            PartitionBacklog(t, 0, None, None, 0, "no_topic") for t in named if self._is_missing(t)
+        ]
         for at in (at for topic in topics for at in self._partitions(topic)):
             position = positions.get(at, -1)
             reported_s = self._commit_s(described, at)
@@ -88,7 +90,7 @@ class LagMeter:
             still_s = max(reported_s, self._stalls.of((subject, at), position).seconds)
             found = await self._behind(at, position, still_s)
             if position < 0 and found.records and not report:  # only its member knows its start
-                found = Behind(*at, None, None, 0, "not_committed")
+                found = PartitionBacklog(*at, None, None, 0, "not_committed")
             behind.append(found._replace(is_overtaken=self._is_deleted(at, position)))
         is_hidden = HIDDEN_TOPIC in named or bool(described and described.has_hidden_topics)
         commits = (self._commit_s(described, at) for at in positions)
@@ -144,7 +146,7 @@ class LagMeter:
             for at in self._partitions(topic)
             if report and not obstacle and (at.partition in offsets or not report.is_partial)
         ]
-        unknown = Behind(topic, 0, None, None, 0, obstacle)
+        unknown = PartitionBacklog(topic, 0, None, None, 0, obstacle)
         return ObservedConsumer(row.subject, row, behind=tuple(behind or [unknown]), reads=(topic,))
 
     def _is_beyond(self, row: Reported, offsets: Mapping[int, int]) -> bool:
@@ -222,7 +224,7 @@ class LagMeter:
         self,
         topic: str,
         state: SubscriptionState,
-        behind: list[Behind],
+        behind: list[PartitionBacklog],
         oldest_letter_ms: int | None,
     ) -> list[_Expiry]:
         """Return when the oldest work of a queue expires, in each partition and in its dead
@@ -250,7 +252,9 @@ class LagMeter:
         return expiries
 
 
-def _by_member(behind: list[Behind], group: GroupDescription | None) -> list[Behind]:
+def _by_member(
+    behind: list[PartitionBacklog], group: GroupDescription | None
+) -> list[PartitionBacklog]:
     """A member that catches up may leave one of its partitions for later. It stands still only if
     all of them do."""
     holders = {at: m.member_id for m in (group.members if group else ()) for at in m.assigned}

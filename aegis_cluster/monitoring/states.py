@@ -1,6 +1,6 @@
 """Decides the state of a consumer, by the same rules for all kinds.
 
-The inputs are the consumer's own status report and its lag in each partition (`Behind`), where
+The inputs are the consumer's own status report and its lag in each partition (`PartitionBacklog`), where
 `still_s` is the time without progress. A parked task has failed and is kept for a replay, and a
 tick is one due run of a schedule.
 """
@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
 from aegis_cluster.monitoring.groups import NOT_ASKED
 from aegis_cluster.monitoring.model import ConsumerSummary, LastError, TopicLag, kind_of, name_of
 from aegis_cluster.wire.messages.reports import SILENT, Report
 
 if TYPE_CHECKING:
-    from aegis_cluster.monitoring.model import Behind, ObservedConsumer, Tasks
+    from aegis_cluster.monitoring.model import ObservedConsumer, PartitionBacklog, Tasks
 
 STUCK_S = 30.0
 """A consumer is stuck if it has not moved for this long, while a record has waited."""
@@ -99,7 +99,7 @@ def waiting_in_words(kind: str, lag: int | None, lag_s: float | None) -> str:
     if not lag:
         return "nothing waits"
     age = f", the oldest for {seconds(round(1000 * lag_s))}" if lag_s else ""
-    return counted(lag, _WAITING.get(kind, "record"), "wait") + age
+    return pluralize(lag, _WAITING.get(kind, "record"), "wait") + age
 
 
 def expiry_in_words(tasks: Tasks | None) -> str:
@@ -111,7 +111,9 @@ def expiry_in_words(tasks: Tasks | None) -> str:
     return f"loses work to retention {f'in {seconds(left_ms)}' if left_ms else 'now'}"
 
 
-def _lag(rows: Sequence[Behind], *, is_partial: bool = False) -> tuple[int | None, float | None]:
+def _lag(
+    rows: Sequence[PartitionBacklog], *, is_partial: bool = False
+) -> tuple[int | None, float | None]:
     """The lag in records and in seconds. A lower bound of 0 is no answer."""
     records = [row.records for row in rows]
     ages = [row.seconds for row in rows]
@@ -129,7 +131,7 @@ def _why_unknown(observed: ObservedConsumer) -> str | None:
     return observed.missing or next(map(_obstacle, unknown), None)
 
 
-def _obstacle(row: Behind) -> str:
+def _obstacle(row: PartitionBacklog) -> str:
     return OBSTACLES[row.obstacle].format(f"{row.topic}/{row.partition}")
 
 
@@ -174,9 +176,9 @@ def _verdict(
     )
 
 
-def _lost(rows: Sequence[Behind]) -> str:
+def _lost(rows: Sequence[PartitionBacklog]) -> str:
     lost = [f"{row.topic}/{row.partition}" for row in rows if row.is_overtaken]
-    return f"retention has deleted its position in {listed(lost)}" if lost else ""
+    return f"retention has deleted its position in {join_names(lost)}" if lost else ""
 
 
 def _has_crashed(observed: ObservedConsumer, within_s: float) -> bool:

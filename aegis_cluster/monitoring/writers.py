@@ -1,7 +1,7 @@
 """Measures the lag of the sources of records: schedules and CDC connectors.
 
 A tick is one due run of a schedule, and a feed is a connector's topic. A `Subject` identifies the
-source, `Reported` has its last status report, and `Behind` is its lag in records and seconds.
+source, `Reported` has its last status report, and `PartitionBacklog` is its lag in records and seconds.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cdc.control_topic import sent_at
 from aegis_cluster.client.reporter import fault_of
 from aegis_cluster.limits import CONNECTOR_SILENT_S
-from aegis_cluster.monitoring.model import Behind, ObservedConsumer
+from aegis_cluster.monitoring.model import ObservedConsumer, PartitionBacklog
 from aegis_cluster.wire.messages.reports import Fault, Report, Reported, Subject
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def of_schedule(
     ticks = int(late_s > 0)
     if state and late_s:
         ticks += len([*islice(state.timing.between(state.next_ms, now_ms), TICKS_MAX - 1)])
-    behind = (Behind(subject.topic, 0, ticks, late_s, late_s),) if due_ms else ()
+    behind = (PartitionBacklog(subject.topic, 0, ticks, late_s, late_s),) if due_ms else ()
     # A process of an earlier release does not report, and shows only by its ticks.
     members = None if report else int(not late_s)
     return ObservedConsumer(
@@ -61,7 +61,7 @@ def of_connector(row: Reported) -> ObservedConsumer:
         row.subject,
         row,
         None,
-        (Behind(feed, 0, 0 if lag_ms == 0 else None, seconds),),
+        (PartitionBacklog(feed, 0, 0 if lag_ms == 0 else None, seconds),),
         writes=(feed,),
     )
 

@@ -17,7 +17,7 @@ from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.errors import Unavailable, UnsupportedVersion
 from aegis_cluster.monitoring import lookup
-from aegis_cluster.monitoring.causes import retiring
+from aegis_cluster.monitoring.causes import forget_command
 from aegis_cluster.monitoring.states import summary_of
 from aegis_cluster.removal.plan import Artifact, Removal
 from aegis_cluster.stream.topology import Topology
@@ -116,4 +116,4 @@ def _removing(subject: Subject, summary: ConsumerSummary) -> str:
     if subject.kind == "mirror" and summary.sinks:
         words = ["remove-mirror", summary.sinks[0], "--feed", subject.topic]
         return shlex.join(["aegis", "cdc", *words])
-    return retiring(summary)
+    return forget_command(summary)

@@ -18,7 +18,7 @@ from aegis_cluster.http.metrics.text import Metric, render
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring import ages, consumer_collector, groups
 from aegis_cluster.monitoring.append_times import POINTS_MAX, AppendTimes
-from aegis_cluster.monitoring.groups import GroupFigures, Groups
+from aegis_cluster.monitoring.groups import GroupMetrics, Groups
 from aegis_cluster.wire.messages.records import DeleteRecords
 from tests.client.reports import LOG, replica, shard, snapshot_of
 from tests.http.in_process_gateway import doors
@@ -38,7 +38,7 @@ def test_what_has_no_offset_does_not_count_in_the_lag():
     lag = GroupLag({TopicPartition("t", number): row for number, row in enumerate(rows)})
     snapshot = snapshot_of(shard(replica("leader", in_sync=[1, 2])), shard(replica()))
     snapshot.topics = {"t": [snapshot.partition(LOG, [2, 1, 3])]}
-    figures = ClusterFigures(snapshot, Groups({"g": GroupFigures(1, lag, "consumer")}), 0.1)
+    figures = ClusterFigures(snapshot, Groups({"g": GroupMetrics(1, lag, "consumer")}), 0.1)
     lines = render(cluster_metrics(figures)).splitlines()
     assert 'kafka_consumergroup_lag{consumergroup="g",topic="t",partition="1"} -1' in lines
     assert 'kafka_consumergroup_lag_sum{consumergroup="g",topic="t"} 3' in lines

@@ -25,7 +25,7 @@ from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.errors import CorruptLog, UnsupportedVersion
 from aegis_cluster.host.mounts import file_system_of
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -191,7 +191,7 @@ def _remove(
             f"No space is freed while backup {number_of(name)} cannot be read, because any file"
             f" may belong to it. Remove it with `aegis backup delete {archive} {name}`."
         )
-    backups = counted(len(plan.removed), "backup")
+    backups = pluralize(len(plan.removed), "backup")
     freed = tables.size(plan.freed_bytes)
     lines = [f"removed {backups}, and freed {freed}"]
     if dry_run:

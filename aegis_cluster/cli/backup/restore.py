@@ -33,7 +33,7 @@ from aegis_cluster.cli.output.tables import size
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.host import owners
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.node.directory.identity import RESTORE_NAME
 from aegis_cluster.node.local_cluster.node_files import Wanted
 from aegis_cluster.node_config import own_node_config
@@ -208,17 +208,17 @@ def _new_cluster(
     nodes = restored.nodes
     summary = restored.summary
     note(*_about_security(restored, is_embedded=is_embedded, is_node=options["waiting_node"]))
-    holder = "an embedded engine" if is_embedded else counted(nodes, "node")
+    holder = "an embedded engine" if is_embedded else pluralize(nodes, "node")
     lines = [
-        f"Restored {what}: {counted(summary.topics, 'topic')} for {holder}, as the new cluster"
+        f"Restored {what}: {pluralize(summary.topics, 'topic')} for {holder}, as the new cluster"
         f" {cluster_id}."
     ]
     if restored.resumed_bytes:
         lines.append(f"Resumed: {size(restored.resumed_bytes)} were read by an earlier attempt.")
     if summary.aborted:
-        lines.append(f"Aborted what was open then: {counted(summary.aborted, 'transaction')}.")
+        lines.append(f"Aborted what was open then: {pluralize(summary.aborted, 'transaction')}.")
     for (had, has), count in sorted(Counter(summary.resized.values()).items()):
-        lines.append(f"{counted(has, 'replica')} instead of {had}: {counted(count, 'topic')}.")
+        lines.append(f"{pluralize(has, 'replica')} instead of {had}: {pluralize(count, 'topic')}.")
     lines.append(next_step)
     return {
         "cluster_id": cluster_id,
@@ -329,5 +329,5 @@ async def _one_topic(
         finally:
             archive.stop_retries()  # the loop waits for its threads, also after Ctrl-C
     what, value = _described(backup)
-    line = f"Restored {source} from {what} as {name}: {counted(records, 'record')}."
+    line = f"Restored {source} from {what} as {name}: {pluralize(records, 'record')}."
     return value | {"topic": name, "records": records}, [line]

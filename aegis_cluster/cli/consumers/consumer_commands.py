@@ -24,7 +24,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import causes, lookup
 from aegis_cluster.monitoring.consumer_collector import INCOMPLETE, ConsumerList, collector_of
-from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
 from aegis_cluster.monitoring.model import KINDS, ConsumerSummary
 from aegis_cluster.monitoring.states import expiry_in_words, summary_of
 
@@ -124,7 +124,7 @@ def _consumers_in(view: dict[str, Any]) -> list[ConsumerSummary]:
 def consumer_problems(view: dict[str, Any]) -> Iterator[str]:
     """Yield the consumers' problems, for the first line of the status."""
     if with_problems := [consumer for consumer in _consumers_in(view) if consumer.needs_attention]:
-        yield listed(map(_problem, with_problems), 4)
+        yield join_names(map(_problem, with_problems), 4)
 
 
 def _problem(consumer: ConsumerSummary) -> str:
@@ -139,7 +139,7 @@ def _given_up(consumer: ConsumerSummary) -> str:
     )
     if not (consumer.tasks and is_well and (consumer.tasks.parked or consumer.tasks.dead)):
         return ""
-    return f"has given up {counted(consumer.tasks.parked + (consumer.tasks.dead or 0), 'task')}"
+    return f"has given up {pluralize(consumer.tasks.parked + (consumer.tasks.dead or 0), 'task')}"
 
 
 def show_consumers(view: dict[str, Any]) -> None:
@@ -185,7 +185,7 @@ def _show(
         error = (
             f" Last error: {str(queue.last_error).removesuffix('.')}." if queue.last_error else ""
         )
-        say(f"{queue.name}: {why}{error} See `{causes.explaining(queue)}`.", colour="yellow")
+        say(f"{queue.name}: {why}{error} See `{causes.explain_command(queue)}`.", colour="yellow")
 
 
 def _row(consumer: ConsumerSummary) -> tuple[object, ...]:

@@ -35,7 +35,7 @@ from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS, limit_in_words
 from aegis_cluster.client.subscriptions.parked import each_parked
 from aegis_cluster.errors import AegisError
-from aegis_cluster.monitoring.explain.findings import are, counted
+from aegis_cluster.monitoring.explain.findings import is_or_are, pluralize
 from aegis_cluster.wire.exact_json import keeping_digits
 
 if TYPE_CHECKING:
@@ -213,7 +213,7 @@ async def purge(
     handle = engine.persistent_subscription(topic, name)
     if not yes:
         state = await handle.describe()
-        waiting = counted(max(0, sum(state.lag.values()) - state.held), "waiting message")
+        waiting = pluralize(max(0, sum(state.lag.values()) - state.held), "waiting message")
         delayed = "" if keep_delayed else ", and its delayed ones"
         confirm(f"Drop about {waiting} of the queue {name} of {topic}{delayed}?")
     count = await handle.purge(delayed=not keep_delayed)
@@ -322,12 +322,12 @@ def _show(state: SubscriptionDescription) -> None:
         (state.parked, "parked"),
     )
     lag = sum(state.lag.values())
-    some = "".join(f"; {count:,} {are(count)} {where}" for count, where in counts if count)
+    some = "".join(f"; {count:,} {is_or_are(count)} {where}" for count, where in counts if count)
     say(
         f"{state.name} of {state.topic}, coordinator {state.coordinator}",
         f"{sharing}{order}.",
         again,
-        f"{counted(lag, 'message')} {are(lag)} not done{some}.",
+        f"{pluralize(lag, 'message')} {is_or_are(lag)} not done{some}.",
     )
     if limits := [
         f"{option} {getattr(config, option)}" for option in LIMIT_OPTIONS if getattr(config, option)
@@ -338,7 +338,7 @@ def _show(state: SubscriptionDescription) -> None:
     if config.keep_unfinished:
         say("Retention by age spares its unfinished and failed messages.")
     if state.lost:
-        say(f"Lost to retention: {counted(state.lost, 'message')}, {state.skipped:,} skipped.")
+        say(f"Lost to retention: {pluralize(state.lost, 'message')}, {state.skipped:,} skipped.")
     say(*(limit_in_words(name)[0] for name in state.limits), "")
     consumers = [(c.name[:8], c.client, c.holds, c.scouts) for c in state.consumers]
     show(("consumer", "client", "holds", "reads ahead in"), consumers)

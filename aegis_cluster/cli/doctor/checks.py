@@ -9,7 +9,7 @@ from aegis_cluster.cli.output.tables import size
 from aegis_cluster.config import HostPort
 from aegis_cluster.limits import MIB
 from aegis_cluster.monitoring.explain import deaths
-from aegis_cluster.monitoring.explain.findings import counted, seconds
+from aegis_cluster.monitoring.explain.findings import pluralize, seconds
 from aegis_cluster.security.acl.open_listeners import open_listeners
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def _limits(diagnostics: Diagnostics, replicas: int) -> Iterator[Check]:
         do = f"Raise it to {advised:,} or more: `LimitNOFILE=` of its service, or `ulimit -Hn`."
         yield Check("limits", "problem" if limit < needed else "warning", "few_files", what, do)
     if diagnostics.get("shards", 1) > diagnostics["cores"]:
-        what = f"{diagnostics['shards']} shards share {counted(diagnostics['cores'], 'core')}."
+        what = f"{diagnostics['shards']} shards share {pluralize(diagnostics['cores'], 'core')}."
         yield Check(
             "limits", "warning", "few_cores", what, "Lower `shards` in the configuration file."
         )

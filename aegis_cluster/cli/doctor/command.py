@@ -23,7 +23,7 @@ from aegis_cluster.config import variable_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.host import system
 from aegis_cluster.ids import NodeId
-from aegis_cluster.monitoring.explain.findings import counted, listed
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 from aegis_cluster.node_config import own_node_config
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def doctor(
         write_json({"problems": problems, "warnings": warnings, "checks": rows})
     else:
         _show(checks, with_ok=with_ok)
-        verdict = f"{counted(problems, 'problem')} and {counted(warnings, 'warning')}"
+        verdict = f"{pluralize(problems, 'problem')} and {pluralize(warnings, 'warning')}"
         say(f"{verdict} in {len(levels)} checks.")
     return FAILED if problems or (strict and warnings) else 0
 
@@ -103,7 +103,7 @@ def _show(checks: Mapping[str, list[Check]], *, with_ok: bool) -> None:
     for check in sorted(nodes, key=lambda each: (order.index(each.level), AREAS.index(each.area))):
         if with_ok or check.level != "ok":
             area = "listeners" if check.area == "doors" else check.area  # JSON keeps "doors"
-            line = f"{check.level}: {area} of {listed(nodes[check])}: {check.what}"
+            line = f"{check.level}: {area} of {join_names(nodes[check])}: {check.what}"
             say(line, colour=_COLOURS[check.level])
             say(*([f"  What to do: {check.do}"] if check.do else []))
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.cli.doctor.checks import Check, check_diagnostics, skew
 from aegis_cluster.client.admin.status import ask_shard
 from aegis_cluster.errors import AegisError
-from aegis_cluster.monitoring.explain.findings import listed
+from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.wire.messages.users import AskKeys
 
 if TYPE_CHECKING:
@@ -41,10 +41,10 @@ async def check_nodes(
         if node.shards:
             linked = {node.info.node, *node.shards[0].linked}
             if missing := [name for number, name in alive.items() if number not in linked]:
-                what = f"It has no link to {listed(missing)}, though that runs."
+                what = f"It has no link to {join_names(missing)}, though that runs."
                 node.checks.append(Check("ports", "problem", "no_link", what, _OPEN))
         elif others := [other.info.name for other in nodes if other.has_link_to(node.info)]:
-            what = f"This machine gets no answer from it, but {listed(others)} can reach it."
+            what = f"This machine gets no answer from it, but {join_names(others)} can reach it."
             node.checks = [Check("ports", "problem", "no_answer", what, _ONLY_HERE)]
     return {node.info.name: node.checks for node in nodes}
 
@@ -71,7 +71,9 @@ class _Node:
         self.shards = list(filter(None, answers))
         silent = [at for at, answer in zip(endpoints, answers, strict=True) if answer is None]
         if silent:
-            what = f"It does not answer at {listed(at.removeprefix('tcp://') for at in silent)}."
+            what = (
+                f"It does not answer at {join_names(at.removeprefix('tcp://') for at in silent)}."
+            )
             do = _OPEN if self.shards else f"Start it. If it runs: {_OPEN}"
             self.checks.append(Check("ports", "problem", "no_answer", what, do))
         else:

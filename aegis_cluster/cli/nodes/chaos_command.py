@@ -16,7 +16,7 @@ from aegis_cluster.cli.app import FAILED, INTERRUPTED, CommandFailed
 from aegis_cluster.cli.connection import connect, duration, json_option, timeout_option
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.host import system
-from aegis_cluster.monitoring.explain.findings import counted, listed
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.node_files import load_nodes
 from aegis_cluster.testing.local_chaos.schedule import FAULT_KINDS, planned_faults
@@ -79,7 +79,7 @@ def chaos(
     faults = planned_faults(seed, kinds or FAULT_KINDS, outages=allow_outage)
     seconds = duration_ms / 1000
     stop = asyncio.Event()
-    note(f"Causing faults in {listed(nodes)} for {seconds:g} s, with --seed {seed}.")
+    note(f"Causing faults in {join_names(nodes)} for {seconds:g} s, with --seed {seed}.")
     try:
         report = asyncio.run(_run(nodes, faults, stop, seconds, timeout_ms / 1000, as_json))
     except asyncio.CancelledError:
@@ -99,10 +99,10 @@ def _running_nodes(allow_outage: bool) -> list[str]:
     system.require_nodes()
     nodes = load_nodes(Path.cwd())
     if stopped := [node.name for node in nodes if running_mark(node.config.data) is None]:
-        raise CommandFailed(f"Start {listed(stopped)} first, with `aegis cluster up`.")
+        raise CommandFailed(f"Start {join_names(stopped)} first, with `aegis cluster up`.")
     if len(nodes) < 3 and not allow_outage:
         raise CommandFailed(
-            f"A cluster of {counted(len(nodes), 'node')} loses its majority with any fault. Accept"
+            f"A cluster of {pluralize(len(nodes), 'node')} loses its majority with any fault. Accept"
             " that with --allow-outage, or grow it to three with `aegis node add --wait`."
         )
     return [node.name for node in nodes]
@@ -168,16 +168,16 @@ def _as_json(report: ChaosReport, seed: int, *, is_interrupted: bool) -> dict[st
 
 
 def _print_verdict(report: ChaosReport, seed: int) -> None:
-    summary = counted(report.faults, "fault")
+    summary = pluralize(report.faults, "fault")
     if (records := report.records) is not None:
         say(
             f"Longest pause: {report.longest_write_pause:.2f} s for writes,"
             f" {report.longest_read_pause:.2f} s for deliveries."
-            f" {counted(records.unacknowledged, 'write')} failed, and the group got"
-            f" {counted(records.redelivered, 'record')} again."
+            f" {pluralize(records.unacknowledged, 'write')} failed, and the group got"
+            f" {pluralize(records.redelivered, 'record')} again."
         )
         summary += (
-            f", {counted(records.acknowledged, 'acknowledged record')}, {records.lost:,} lost,"
+            f", {pluralize(records.acknowledged, 'acknowledged record')}, {records.lost:,} lost,"
             f" {records.duplicated:,} stored twice"
         )
     if not report.problems:

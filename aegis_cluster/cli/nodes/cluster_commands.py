@@ -39,7 +39,7 @@ from aegis_cluster.cli.nodes.replicate_command import replicate
 from aegis_cluster.cli.output.terminal import note, write_json
 from aegis_cluster.cli.recover.commands import recover_cluster
 from aegis_cluster.errors import ConfigError, Unavailable
-from aegis_cluster.monitoring.explain.findings import counted, listed
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.control import LocalCluster
 from aegis_cluster.node.local_cluster.node_files import (
@@ -133,10 +133,10 @@ def _what_runs() -> str:
     parts = []
     if running:
         verb, them = ("runs", "it") if len(running) == 1 else ("run", "them")
-        parts.append(f"{listed(running)} still {verb} (`aegis cluster down` stops {them})")
+        parts.append(f"{join_names(running)} still {verb} (`aegis cluster down` stops {them})")
     if stopped:
         verb, them = ("does", "it") if len(stopped) == 1 else ("do", "them")
-        parts.append(f"{listed(stopped)} {verb} not run (`aegis cluster up` starts {them})")
+        parts.append(f"{join_names(stopped)} {verb} not run (`aegis cluster up` starts {them})")
     return f"{', '.join(parts)}."
 
 
@@ -197,7 +197,7 @@ def up(
         {"name": node.name, "endpoint": node.config.endpoint, "data": str(node.config.data)}
         for node in running
     ]
-    text = [f"{counted(len(running), 'node', 'serve')}: {addresses}"]
+    text = [f"{pluralize(len(running), 'node', 'serve')}: {addresses}"]
     urls = http_urls(running)
     text += http_lines(running)
     return {"bootstrap": addresses, "nodes": listed, "http": urls}, text
@@ -230,7 +230,7 @@ def init_command(bootstrap: str | None, timeout_ms: int) -> Output:
     done = asyncio.run(send_request(work))
     value = {"cluster_id": done.cluster_id, "new": done.is_new, "nodes": done.nodes}
     if done.is_new:
-        return value, f"Founded the cluster {done.cluster_id}, of {listed(done.nodes, 7)}."
+        return value, f"Founded the cluster {done.cluster_id}, of {join_names(done.nodes, 7)}."
     return value, f"The cluster {done.cluster_id} exists already. Nothing was changed."
 
 
@@ -245,7 +245,7 @@ def down() -> Output:
     """
     with interruptible():
         names = [node.name for node in local_cluster().down()]
-    return {"stopped": names}, f"{counted(len(names), 'node')} stopped"
+    return {"stopped": names}, f"{pluralize(len(names), 'node')} stopped"
 
 
 @cluster.command()

@@ -23,7 +23,7 @@ from aegis_cluster.client.admin.joining import add_node
 from aegis_cluster.client.admin.status import client_for, cluster_status
 from aegis_cluster.errors import ConfigError, RequestTimeout, Unavailable, WrongCluster
 from aegis_cluster.ids import METADATA_TOPIC, NodeId
-from aegis_cluster.monitoring.explain.findings import listed
+from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.node.directory import adding
 from aegis_cluster.node.directory.identity import Identity
 from aegis_cluster.node.local_cluster.catching_up import CatchingUp
@@ -100,7 +100,7 @@ class Cluster:
                 ]
                 if few and len(client.metadata.nodes) >= REPLICAS:
                     note(
-                        f"New nodes do not add replicas to {listed(sorted(few))}. `aegis cluster"
+                        f"New nodes do not add replicas to {join_names(sorted(few))}. `aegis cluster"
                         f" replicate` raises all topics to {REPLICAS}."
                     )
 
@@ -160,7 +160,7 @@ class Cluster:
                     return
                 if client.now() >= report_at:
                     report_at = client.now() + 10 * STUCK_S
-                    note(f"{name} is not in sync yet: {listed(missing, 5)}.")
+                    note(f"{name} is not in sync yet: {join_names(missing, 5)}.")
                 await asyncio.sleep(moves.LOOK_EVERY_S)
         raise RequestTimeout(f"{name} is not in sync yet; `aegis cluster status` says why.")
 

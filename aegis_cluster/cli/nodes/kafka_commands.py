@@ -24,7 +24,7 @@ from aegis_cluster.cli.nodes.cluster_commands import (
 )
 from aegis_cluster.cli.nodes.from_directory import from_option
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.kafka_probe import serves
 from aegis_cluster.node.local_cluster.node_files import (
@@ -104,7 +104,7 @@ def up(
     running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
     addresses = ",".join(map(str, _served_at(running)))
     already = " already" if ran_before else ""
-    lines = [f"{counted(len(running), 'broker', 'run')}{already}: bootstrap.servers={addresses}"]
+    lines = [f"{pluralize(len(running), 'broker', 'run')}{already}: bootstrap.servers={addresses}"]
     lines += http_lines(running)
     lines.append(f"Try it: kcat -b {_served_at(running)[0]} -L")
     return {"bootstrap": addresses, "started": not ran_before, "http": http_urls(running)}, lines
@@ -122,7 +122,7 @@ def down() -> Output:
     _check_nodes_exist()
     with interruptible():
         names = [node.name for node in local_cluster().down()]
-    return {"stopped": names}, f"{counted(len(names), 'broker')} stopped"
+    return {"stopped": names}, f"{pluralize(len(names), 'broker')} stopped"
 
 
 @kafka.command()

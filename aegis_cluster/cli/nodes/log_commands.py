@@ -25,7 +25,7 @@ from aegis_cluster.cli.nodes.log_report import print_report
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.errors import Corruption
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.node import log_files
 from aegis_cluster.node.log_files import Loss, Target
 from aegis_cluster.wire.exact_json import keeping_digits
@@ -277,7 +277,7 @@ def _print_tally(tally: _Tally, *, as_json: bool, on_stderr: bool) -> None:
         counts = asdict(tally) | {"lost": [loss._asdict() for loss in tally.lost]}
         write_json(counts, err=on_stderr)
         return
-    lines = [f"saved {counted(tally.records, 'record')} of {tally.topic}/{tally.partition}"]
+    lines = [f"saved {pluralize(tally.records, 'record')} of {tally.topic}/{tally.partition}"]
     if tally.undecodable:
         lines.append(f"{tally.undecodable:,} of them cannot be decoded and were saved as bytes")
     lost = [*map(_lost, tally.lost), *tally.bad_batches]

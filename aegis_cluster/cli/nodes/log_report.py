@@ -11,7 +11,7 @@ from typing import Any
 
 from aegis_cluster.cli.output.tables import number
 from aegis_cluster.cli.output.terminal import say
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 
 _BAD = {"damaged": "red", "torn tail": "yellow", "mendable": "yellow"}
 
@@ -60,11 +60,11 @@ def _partition(report: dict[str, Any]) -> None:
     offsets = _offsets(report["start_offset"], report["end_offset"])
     indexes = f"index {number(report['first_index'])} to {number(report['last_index'])}"
     durable = f"synced up to index {report['durable_index']}"
-    say(f"  {counted(report['records'], 'record')}, {offsets}; {indexes}, {durable}")
+    say(f"  {pluralize(report['records'], 'record')}, {offsets}; {indexes}, {durable}")
     journal = report["journal"]
     if journal["frames"]:
         span = f"index {journal['first_index']} to {journal['last_index']}"
-        say(f"  the journal holds {counted(journal['frames'], 'frame')} more or again: {span}")
+        say(f"  the journal holds {pluralize(journal['frames'], 'frame')} more or again: {span}")
     if report["snapshot"]:
         say(f"  snapshot at index {report['snapshot']['index']}")
     for problem in report["problems"]:
@@ -78,7 +78,7 @@ def _segments(segments: list[dict[str, Any]]) -> None:
         offsets = _offsets(segment["base_offset"], segment["end_offset"])
         terms = "terms " + (" ".join(map(str, segment["terms"])) or "-")
         counts = ", ".join(
-            counted(segment[f"{what}s"], what) for what in ("byte", "frame", "record")
+            pluralize(segment[f"{what}s"], what) for what in ("byte", "frame", "record")
         )
         if segment.get("compactions"):
             counts += f", {segment['rewritten']} of them compacted"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cli.output.tables import AlertCell, format_count, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.errors import AegisError
-from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import NodeId
@@ -80,7 +80,7 @@ def extent(planned: Planned) -> str:
     """How much a plan moves, as the end of a sentence."""
     if not planned.count:
         return "nothing has to move"
-    return f"{counted(planned.count, 'partition', 'move')}, with {size(planned.left)} to copy"
+    return f"{pluralize(planned.count, 'partition', 'move')}, with {size(planned.left)} to copy"
 
 
 def show_rows(rows: Sequence[MoveRow], names: Names, *, are_running: bool) -> None:
@@ -136,7 +136,7 @@ _TRANSITIONAL_STATES: Final = ("joining", "draining", "leaving")
 
 
 def _summary(moves: Moves) -> str:
-    running = counted(sum(bool(row.target) for row in moves.moves), "partition", "move")
+    running = pluralize(sum(bool(row.target) for row in moves.moves), "partition", "move")
     waiting = f", {format_count(moves.waiting)} more to come" if moves.waiting else ""
     return f"{running}{waiting}; {size(_left(moves))} to copy"
 
@@ -192,5 +192,5 @@ def _problems(moves: Moves) -> dict[str, str]:
     for row in moves.moves:
         if row.stuck:
             stuck.setdefault(row.stuck, []).append(f"{row.topic}/{row.partition}")
-    sentences = {why: f"Stuck: {listed(names)}: {why}." for why, names in stuck.items()}
+    sentences = {why: f"Stuck: {join_names(names)}: {why}." for why, names in stuck.items()}
     return sentences | {sentence: sentence for sentence in _waits(moves)}

@@ -24,7 +24,7 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import system
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.node.local_cluster.discovery import runs_here
 from aegis_cluster.node.local_cluster.node_files import added_node, load_nodes
 from aegis_cluster.node_config import NodeConfig, own_node_config
@@ -138,7 +138,7 @@ def _dry_run(cluster: Cluster, config: NodeConfig, added: Added, value: dict[str
     def show() -> None:
         move_report.show_rows(planned.moves, names, are_running=False)
         internal_replicas = (
-            f"The cluster's own logs would have {counted(added.internal_replicas, 'replica')}."
+            f"The cluster's own logs would have {pluralize(added.internal_replicas, 'replica')}."
         )
         say(
             *planned.notes,

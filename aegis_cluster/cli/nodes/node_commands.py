@@ -23,7 +23,7 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import SECRET_VARIABLE, variable_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import ShardId
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.node.directory.formatting import format_files
 from aegis_cluster.node.log import LOG_NAME, stuck_line
 from aegis_cluster.node_config import NodeConfig, own_node_config
@@ -158,7 +158,7 @@ def health(config_file: Path | None, timeout_ms: int) -> None:
             raise
         if why := status["identity"].get("no_majority"):
             raise CommandFailed(why)
-    say(f"{config.name} serves with {counted(config.shards, 'shard')}")
+    say(f"{config.name} serves with {pluralize(config.shards, 'shard')}")
 
 
 @node.command("format")

@@ -9,7 +9,7 @@ import click
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, cluster_command
 from aegis_cluster.cli.nodes.from_directory import REPLICAS
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -41,5 +41,5 @@ async def replicate(engine: StreamingEngine) -> Output:
     raised = [name for name in names if metadata.topics[name].replication_factor < REPLICAS]
     with progress("replicated") as show:
         await replicate_all(engine.cluster, REPLICAS, engine.request_timeout, show)
-    text = f"{counted(len(raised), 'topic')} got more replicas; all have {REPLICAS} in sync."
+    text = f"{pluralize(len(raised), 'topic')} got more replicas; all have {REPLICAS} in sync."
     return {"replicas": REPLICAS, "topics": raised}, text

@@ -28,7 +28,7 @@ from aegis_cluster.cli.topics.topic_report import (
 )
 from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_TOPIC
 from aegis_cluster.monitoring.explain import deaths
-from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
 from aegis_cluster.monitoring.explain.gather import metadata_topic
 
 
@@ -58,7 +58,7 @@ def print_status(
     if backup := view.get("last_backup"):
         say(f"The last backup was taken {seconds(1_000 * backup['age_seconds'])} ago.")
     if failed := view.get("failed_backups"):
-        say(f"{counted(failed, 'backup')} failed, and none has finished since.", colour="yellow")
+        say(f"{pluralize(failed, 'backup')} failed, and none has finished since.", colour="yellow")
     way_back = view.get("release", {}).get("way_back")
     if way_back:
         say(f"Nodes may go back to release {way_back} until `aegis cluster finalize`.")
@@ -74,7 +74,7 @@ def print_status(
             show_topics(shown)
     note_hidden(len(view["topics"]) - len(topics))
     if hidden := len(view.get("hidden", ())):
-        note(f"The first line also covers {counted(hidden, 'partition')} that ACLs hide.")
+        note(f"The first line also covers {pluralize(hidden, 'partition')} that ACLs hide.")
     show_consumers(view)
 
 
@@ -82,7 +82,7 @@ def _reduced(view: dict[str, Any]) -> Iterator[str]:
     """Report replicas that a recovery has given up. No wait would end this, unlike `problems`."""
     if count := view.get("reduced_topics"):
         yield (
-            f"a recovery or restore has left {counted(count, 'topic')} with fewer replicas"
+            f"a recovery or restore has left {pluralize(count, 'topic')} with fewer replicas"
             " (run `aegis node add`, or accept it with `aegis topic alter NAME"
             " --replication-factor N`)"
         )
@@ -97,7 +97,7 @@ def _few_replicas(view: dict[str, Any]) -> Iterator[str]:
     ]
     if names and len(view["nodes"]) >= REPLICAS:
         yield (
-            f"With fewer than {REPLICAS} replicas, {listed(names)} cannot survive the loss of a"
+            f"With fewer than {REPLICAS} replicas, {join_names(names)} cannot survive the loss of a"
             " node. `aegis cluster replicate` adds replicas."
         )
 
@@ -105,7 +105,7 @@ def _few_replicas(view: dict[str, Any]) -> Iterator[str]:
 def _short_of_memory(view: dict[str, Any]) -> Iterator[str]:
     """Report recent kills. The processes run again, so this is none of the `problems`."""
     if names := [n["name"] for n in view["nodes"] if deaths.lacks_memory(n.get("deaths", ()))]:
-        yield f"processes of {listed(names)} were killed for lack of memory"
+        yield f"processes of {join_names(names)} were killed for lack of memory"
 
 
 def _deaths(nodes: list[dict[str, Any]]) -> Iterator[str]:
@@ -124,7 +124,7 @@ def _network_partition_caveat(nodes: list[dict[str, Any]]) -> Iterator[str]:
     ]
     if 2 * len(lost) > len(nodes):
         yield (
-            f"This is the view from this machine. If {listed(lost)} run behind a network cut, or"
+            f"This is the view from this machine. If {join_names(lost)} run behind a network cut, or"
             " with other keys than this command, they may have leaders and serve other clients."
         )
 
@@ -139,11 +139,11 @@ def _is_stuck(node: dict[str, Any]) -> bool:
 
 def _out_of_reach(node: dict[str, Any], view: dict[str, Any]) -> str:
     name = node["name"]
-    others = f"{listed(node['reached_by'])} can"
+    others = f"{join_names(node['reached_by'])} can"
     led = [p for p in _partitions(view).values() if is_led_elsewhere(p) and p["leader"] == name]
     if not led:
         return f"this machine cannot reach {name}, though {others}"
-    count = counted(len(led), "partition")
+    count = pluralize(len(led), "partition")
     return f"{name} leads {count}, and this machine cannot reach it, though {others}"
 
 
@@ -178,9 +178,9 @@ def _own_logs(view: dict[str, Any]) -> str:
     metadata_status = view["metadata"]
     voters = metadata_status["replicas"]
     alive = {node["name"] for node in view["nodes"] if node["alive"]}
-    where = f"{METADATA_TOPIC} is on {listed(voters, 7)}"
+    where = f"{METADATA_TOPIC} is on {join_names(voters, 7)}"
     if set(metadata_status["wanted"]) != set(voters):
-        where += f" (soon on {listed(metadata_status['wanted'], 7)})"
+        where += f" (soon on {join_names(metadata_status['wanted'], 7)})"
     if metadata_status["leader"] is None:
         needed = len(voters) // 2 + 1
         have = len(alive.intersection(voters))
@@ -190,7 +190,7 @@ def _own_logs(view: dict[str, Any]) -> str:
         *(p for t in view["topics"] if t["name"] in INTERNAL_TOPICS for p in t["partitions"]),
     ]
     spare = min(len(holders(log)) - len(log["replicas"]) // 2 - 1 for log in logs)
-    tolerated = counted(spare, "node") if spare > 0 else "no node"
+    tolerated = pluralize(spare, "node") if spare > 0 else "no node"
     return f"{where}; the cluster's own state bears the loss of {tolerated}."
 
 
@@ -222,36 +222,36 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
     hidden = view.get("hidden", ())
     behind = list(filter(is_behind, (*partitions.values(), *hidden)))
     if silent:
-        yield f"{listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
+        yield f"{join_names(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
     if waiting:
-        yield f"{listed(waiting)} {'waits' if len(waiting) == 1 else 'wait'} with an empty disk"
+        yield f"{join_names(waiting)} {'waits' if len(waiting) == 1 else 'wait'} with an empty disk"
     if stuck:
-        yield f"{listed(stuck)} {'has' if len(stuck) == 1 else 'have'} a stuck shard"
+        yield f"{join_names(stuck)} {'has' if len(stuck) == 1 else 'have'} a stuck shard"
     if full := [node["name"] for node in view["nodes"] if _is_full(node)]:
-        yield f"{listed(full)} {'takes' if len(full) == 1 else 'take'} no messages, for a full disk"
+        yield f"{join_names(full)} {'takes' if len(full) == 1 else 'take'} no messages, for a full disk"
     yield from (_out_of_reach(node, view) for node in others if node.get("reached_by"))
     if absent:
-        yield f"{listed(absent)} {'has' if len(absent) == 1 else 'have'} not joined the cluster yet"
+        yield f"{join_names(absent)} {'has' if len(absent) == 1 else 'have'} not joined the cluster yet"
     elif not known:
         yield "no node has joined the cluster yet"
     if _lacks_controller(view):
         yield "there is no controller, so topics cannot be changed and new clients may wait"
     if leaderless:
-        yield f"no leader for {listed(leaderless, 3)}"
+        yield f"no leader for {join_names(leaderless, 3)}"
     if count := sum(partition["leader"] is None for partition in hidden):
-        yield f"no leader for {counted(count, 'partition')} of topics that this user may not see"
+        yield f"no leader for {pluralize(count, 'partition')} of topics that this user may not see"
     if view.get("unknown"):
         yield f"some partitions may be missing here, because {view['unknown']}"
     if behind:
-        yield f"replicas out of sync in {counted(len(behind), 'partition')}{why_behind(behind)}"
+        yield f"replicas out of sync in {pluralize(len(behind), 'partition')}{why_behind(behind)}"
     if any(_details(view["nodes"])):
         yield "see below"
 
 
 def _whole(view: dict[str, Any], shown: list[dict[str, Any]]) -> str:
-    serving = counted(len(view["nodes"]), "node", "serve")
+    serving = pluralize(len(view["nodes"]), "node", "serve")
     count = sum(len(topic["partitions"]) for topic in shown)
-    return f"{serving}, {counted(count, 'partition')} in sync" if count else serving
+    return f"{serving}, {pluralize(count, 'partition')} in sync" if count else serving
 
 
 def _details(nodes: list[dict[str, Any]]) -> list[str]:

@@ -22,7 +22,7 @@ from aegis_cluster.cli.runner.program import SIGNALLED, Program
 from aegis_cluster.errors import Misuse
 from aegis_cluster.event import EventStore, PostgresTarget, Projection, ProjectionRunner
 from aegis_cluster.event.projection import ProjectionService, log
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -100,7 +100,7 @@ class ProjectionsProgram(Program):
             runner = service.runner
             applied[name] = runner.applied
             skipped = f", {runner.skipped:,} skipped" if runner.skipped else ""
-            count = counted(runner.applied - runner.skipped, "event")
+            count = pluralize(runner.applied - runner.skipped, "event")
             lines.append(f"{name}: {count} applied{skipped}.")
         print_output((applied, lines), as_json=self._options.as_json)
 

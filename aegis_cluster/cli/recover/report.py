@@ -20,7 +20,7 @@ from aegis_cluster.ids import (
     TRANSACTIONS_TOPIC,
     is_internal_topic,
 )
-from aegis_cluster.monitoring.explain.findings import counted, listed
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster.cluster.recovery_plan import RecoveryPlan, RecoveryStep
@@ -83,7 +83,7 @@ def as_lines(plan: RecoveryPlan) -> Iterator[str]:
             risk = (
                 consequence if any(step.choice.may_lose for step in steps) else "Nothing is lost."
             )
-            yield f"{topic} goes on in {counted(len(steps), 'partition')}. {risk}"
+            yield f"{topic} goes on in {pluralize(len(steps), 'partition')}. {risk}"
             if empty := sum(step.is_empty for step in steps):
                 yield f"No replica is left of {empty} of them: ALL that those held is lost."
     if any(step.choice.may_lose for step in users):
@@ -101,13 +101,13 @@ def about_left(plan: RecoveryPlan) -> Iterator[str]:
 
 
 def afterwards(plan: RecoveryPlan) -> Iterator[str]:
-    what = "The cluster" if plan.start else counted(len(plan.steps), "partition")
+    what = "The cluster" if plan.start else pluralize(len(plan.steps), "partition")
     yield f"{what} {'serves' if plan.start or len(plan.steps) == 1 else 'serve'} again."
     answering = {member.node for member in plan.survivors.nodes}
     if plan.start and plan.start.given_up:
         yield "Add nodes with `aegis node add`; topics then get their replicas back automatically."
     elif silent := [info.name for node, info in plan.table.nodes.items() if node not in answering]:
-        yield f"For its other replicas, replace or decommission {listed(silent)}."
+        yield f"For its other replicas, replace or decommission {join_names(silent)}."
 
 
 def _about_metadata(plan: RecoveryPlan) -> Iterator[str]:
@@ -118,14 +118,14 @@ def _about_metadata(plan: RecoveryPlan) -> Iterator[str]:
     )
     if names := [plan.table.nodes[node].name for node in plan.start.given_up]:
         yield (
-            f"Removed permanently: {listed(names, len(names))}. Make sure that no process of"
+            f"Removed permanently: {join_names(names, len(names))}. Make sure that no process of"
             f" {'it' if len(names) == 1 else 'them'} runs anywhere."
         )
         for node, state in sorted(plan.table.states.items()):
             if state is NodeState.LEAVING and node not in plan.start.given_up:
                 yield f"The decommission of {plan.table.nodes[node].name} is cancelled."
     if plan.forgotten:
-        yield f"The metadata does not know {listed(map(str, plan.forgotten))}, which are removed."
+        yield f"The metadata does not know {join_names(map(str, plan.forgotten))}, which are removed."
 
 
 def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:
@@ -134,7 +134,7 @@ def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:
     if step.is_empty:
         text = f"{step.name} begins again on {node}: ALL of its records are lost."
     elif choice.may_lose:
-        missing = listed(_name(plan, member) for member in step.missing) or "other nodes"
+        missing = join_names(_name(plan, member) for member in step.missing) or "other nodes"
         time = datetime.fromtimestamp(step.time_ms / 1000, UTC)
         when = f" (after {time:%Y-%m-%d %H:%M:%S} UTC)" if step.time_ms else ""
         text = (

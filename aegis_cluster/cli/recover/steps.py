@@ -33,7 +33,7 @@ from aegis_cluster.errors import (
     WrongCluster,
 )
 from aegis_cluster.ids import METADATA_LOG, METADATA_TOPIC
-from aegis_cluster.monitoring.explain.findings import listed
+from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.wire.descriptions import node_from_fields
 from aegis_cluster.wire.messages.bootstrap import EMPTY_DISK
@@ -273,6 +273,6 @@ class RecoveryRun:
             await pauses.wait()
         if waiting:
             raise RequestTimeout(
-                f"The recovery is decided, but {listed(name for name, _ in waiting.values())} had"
+                f"The recovery is decided, but {join_names(name for name, _ in waiting.values())} had"
                 " no leader in time. The nodes go on automatically; see `aegis cluster status`."
             )

@@ -27,7 +27,7 @@ from aegis_cluster.client.subscriptions.settling import (
     settle_without_consumer,
 )
 from aegis_cluster.errors import AegisError, ConfigError
-from aegis_cluster.monitoring.explain.findings import listed
+from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.wire.messages.reports import Subject
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class ParentAcknowledger:
             reporter = (await self._opened()).session.reporter
             for queue in queues:
                 queue_jobs = [str(job) for job in jobs if job.queue.key == queue.key]
-                during = f", while it ran {listed(queue_jobs)}" if queue_jobs else ""
+                during = f", while it ran {join_names(queue_jobs)}" if queue_jobs else ""
                 crash = ChildProcessError(f"Its process {how}{during}.")
                 reporter.error(Subject("queue", queue.topic, queue.name), crash, is_fatal=True)
 

@@ -18,7 +18,7 @@ from aegis_cluster.cli.positions import SINCE_HELP, parse_position, parse_since,
 from aegis_cluster.client.read import comparisons
 from aegis_cluster.client.read.search import Conditions, Searcher, search_of
 from aegis_cluster.errors import Misuse
-from aegis_cluster.monitoring.explain.findings import counted
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.schemas.payloads import Payloads
 from aegis_cluster.wire.exact_json import keeping_digits
 
@@ -170,7 +170,7 @@ async def print_found(
                     break
     if not printed and where.get("offset") is None:
         note(
-            f"No message of {topic} matches, in {counted(progress.done, 'offset')}.",
+            f"No message of {topic} matches, in {pluralize(progress.done, 'offset')}.",
             *searcher.remarks(),
         )
     return printed

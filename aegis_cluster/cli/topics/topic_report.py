@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 from aegis_cluster.cli.output.tables import AlertCell, format_count, offsets, show, size
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin.status_snapshot import REASONS
-from aegis_cluster.monitoring.explain.findings import counted, listed
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 
 Topic: TypeAlias = dict[str, Any]
 Partition: TypeAlias = dict[str, Any]
@@ -35,7 +35,7 @@ def why_behind(partitions: Iterable[Partition]) -> str:
     """The reasons why their replicas are out of sync, in brackets; empty if none is known."""
     lags = {(lag["node"], lag["reason"]) for p in partitions for lag in p.get("out_of_sync", ())}
     reasons = [f"{node} {REASONS[reason]}" for node, reason in sorted(lags)]
-    return f" ({listed(reasons, 3)})" if reasons else ""
+    return f" ({join_names(reasons, 3)})" if reasons else ""
 
 
 def problem_of(topic: Topic) -> str:
@@ -53,7 +53,7 @@ def problem_of(topic: Topic) -> str:
 def note_hidden(count: int) -> None:
     """Say that a table leaves out so many topics."""
     if count:
-        note(f"--all also shows {counted(count, 'internal topic')}.")
+        note(f"--all also shows {pluralize(count, 'internal topic')}.")
 
 
 def show_topics(topics: Sequence[Topic], *, empty: str = "") -> None:

@@ -44,16 +44,16 @@ async def explain(watch: ClusterMonitor, call: HttpCall) -> dict[str, Any]:
     match kind:
         case "topic":
             explaining = gather.topic(engine, get_status, name)
-            return await lookup.completed(explaining, visible(watch, call))
+            return await lookup.with_monitoring_state(explaining, visible(watch, call))
         case "partition":
             await call.topic(name.partition("/")[0])  # or the error would list all topics
             explanation = await gather.partition(get_status, name)
         case "group":
             explaining = gather.group(engine, get_status, name, WATCH_S)
-            return await lookup.completed(explaining, visible_with(watch, call, name))
+            return await lookup.with_monitoring_state(explaining, visible_with(watch, call, name))
         case "subscription":
             explaining = gather.subscription(engine, get_status, name, WATCH_S)
-            return await lookup.completed(explaining, visible(watch, call))
+            return await lookup.with_monitoring_state(explaining, visible(watch, call))
         case "txn":
             explanation = await gather.transaction(engine, get_status, name)
         case _ if kind in KINDS:

@@ -24,7 +24,7 @@ class Finding:
     who: tuple[str, ...] = ()
 
 
-def blocking(code: str, what: str, do: str = "", who: tuple[str, ...] = ()) -> Finding:
+def blocking_finding(code: str, what: str, do: str = "", who: tuple[str, ...] = ()) -> Finding:
     """A finding that stops at least a part of the progress."""
     return Finding(code, what, do, blocks=True, who=who)
 
@@ -56,7 +56,7 @@ def explanation(kind: str, name: str, findings: Iterable[Finding]) -> Explanatio
     return Explanation(kind, name, tuple(sorted(findings, key=lambda finding: not finding.blocks)))
 
 
-def listed(names: Iterable[str], at_most: int = 5) -> str:
+def join_names(names: Iterable[str], at_most: int = 5) -> str:
     """Join names as "a", "a and b", "a, b and c", or "a, b and 7 more"."""
     shown = list(names)
     if len(shown) > at_most:
@@ -66,14 +66,14 @@ def listed(names: Iterable[str], at_most: int = 5) -> str:
     return f"{', '.join(shown[:-1])} and {shown[-1]}"
 
 
-def counted(count: int, what: str, verb: str = "") -> str:
+def pluralize(count: int, what: str, verb: str = "") -> str:
     """Write a count as in "1 message waits" and "2 messages wait"."""
     if count == 1:
         return f"1 {what} {verb}s" if verb else f"1 {what}"
     return f"{count:,} {what}s {verb}" if verb else f"{count:,} {what}s"
 
 
-def are(count: int) -> str:
+def is_or_are(count: int) -> str:
     """The verb for a count."""
     return "is" if count == 1 else "are"
 

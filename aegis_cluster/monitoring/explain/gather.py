@@ -33,7 +33,7 @@ from aegis_cluster.ids import (
     TRANSACTIONS_TOPIC,
     TopicPartition,
 )
-from aegis_cluster.monitoring.explain.findings import Explanation, Finding, counted, explanation
+from aegis_cluster.monitoring.explain.findings import Explanation, Finding, explanation, pluralize
 from aegis_cluster.monitoring.explain.groups import (
     ObservedGroup,
     ObservedProgress,
@@ -269,7 +269,7 @@ async def _share_group(
         )
     except (Forbidden, SubscriptionNotFound, TopicNotFound) as error:
         reader = ObservedReader("group", group.name, len(group.members), lag.total, lag.unknown)
-        what = f"Share group {group.name} has {counted(reader.consumers, 'member')}"
+        what = f"Share group {group.name} has {pluralize(reader.consumers, 'member')}"
         do = f"Its queues would say more. {error}"
         is_stuck = bool(lag.total) and not group.members
         return [Finding("share_group", f"{what}, and {reader.waiting}", do, is_stuck)]

@@ -8,7 +8,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
-from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted, listed, seconds
+from aegis_cluster.monitoring.explain.findings import (
+    Finding,
+    blocking_finding,
+    join_names,
+    pluralize,
+    seconds,
+)
 from aegis_cluster.monitoring.explain.partitions import behind_transaction, without_leader
 
 if TYPE_CHECKING:
@@ -130,12 +136,12 @@ def unknown_lag(group: str, why: str | None) -> Iterator[Finding]:
 
 def _waiting(reads: Collection[ObservedProgress]) -> str:
     is_bound = any(read.lag and read.position is None for read in reads)
-    return "up to " * is_bound + counted(sum(read.lag for read in reads), "message", "wait")
+    return "up to " * is_bound + pluralize(sum(read.lag for read in reads), "message", "wait")
 
 
 def _well(observed: ObservedGroup) -> Finding:
     held = len(observed.holders)
-    who = f"{counted(len(observed.members), 'member', 'hold')} {counted(held, 'partition')}"
+    who = f"{pluralize(len(observed.members), 'member', 'hold')} {pluralize(held, 'partition')}"
     if not observed.members:
         return Finding("idle", f"Group {observed.name} has no members, and nothing waits for it.")
     if observed.lag == 0:
@@ -164,9 +170,9 @@ def _unreported(observed: ObservedGroup) -> Iterator[Finding]:
         if read.partition is None and read.source in observed.holders
     ]
     if held:
-        yield blocking(
+        yield blocking_finding(
             "not_reported",
-            f"No node that answers reports on {listed(map(str, held))}, so it is unknown whether"
+            f"No node that answers reports on {join_names(map(str, held))}, so it is unknown whether"
             " messages wait there.",
             "Ask again in a moment; if that does not help, look at `aegis cluster status`.",
         )
@@ -186,7 +192,7 @@ def _lost_positions(observed: ObservedGroup) -> Iterator[Finding]:
             where = f"beyond its end, {end}"
         else:
             continue
-        yield blocking(
+        yield blocking_finding(
             code,
             f"The group's position in {read.source}, {read.position}, is {where}: readers get"
             " OffsetOutOfRange.",
@@ -201,19 +207,19 @@ def _without_members(observed: ObservedGroup) -> Iterator[Finding]:
     # The member that has left last, if it never acknowledged a message.
     last = observed.group.last
     if last is not None:
-        yield blocking(
+        yield blocking_finding(
             "nothing_acknowledged",
             f"{_described(last)}, the last one of group {observed.name}, got"
-            f" {counted(last.unacknowledged, 'message')} and acknowledged none, so the next member"
+            f" {pluralize(last.unacknowledged, 'message')} and acknowledged none, so the next member"
             " gets them again.",
             HOW_TO_ACKNOWLEDGE,
             who=(last.member_id,),
         )
     behind = [read for read in observed.progress if read.lag]
-    yield blocking(
+    yield blocking_finding(
         "no_members",
         f"Nobody reads: group {observed.name} has no members, and"
-        f" {_waiting(observed.progress)} in {counted(len(behind), 'partition')}.",
+        f" {_waiting(observed.progress)} in {pluralize(len(behind), 'partition')}.",
         f'Start a consumer with group_id="{observed.name}".',
     )
 
@@ -227,7 +233,7 @@ def _missing_topics(observed: ObservedGroup) -> Iterator[Finding]:
     for topic, names in sorted(wanted.items()):
         yield Finding(
             "no_such_topic",
-            f"{listed(names)} subscribed to topic {topic}, which does not exist.",
+            f"{join_names(names)} subscribed to topic {topic}, which does not exist.",
             f"Create it (`aegis topic create {topic}`), or correct the name in the application.",
             blocks=not observed.progress,
             who=tuple(names),
@@ -242,7 +248,7 @@ def _dying_members(observed: ObservedGroup) -> Iterator[Finding]:
         yield Finding(
             "member_expiring",
             f"{_described(member)} {why} and counts as dead in {seconds(member.silent_until_ms)};"
-            f" then its {counted(len(member.assigned), 'partition')} go to others.",
+            f" then its {pluralize(len(member.assigned), 'partition')} go to others.",
             "If its process is gone, wait. If it runs, check its connection to the cluster.",
             blocks=bool(member.assigned),
             who=(member.member_id,),
@@ -260,10 +266,10 @@ def _moving(observed: ObservedGroup) -> Iterator[Finding]:
         if not member.revoking:
             continue
         to = sorted({takers[p].member_id for p in member.revoking if p in takers})
-        yield blocking(
+        yield blocking_finding(
             "moving",
-            f"{_described(member)} is giving up {listed(map(str, member.revoking))}"
-            f"{f' for {listed(to)}' if to else ''}, once its handler has finished its messages.",
+            f"{_described(member)} is giving up {join_names(map(str, member.revoking))}"
+            f"{f' for {join_names(to)}' if to else ''}, once its handler has finished its messages.",
             f"It has {REBALANCE_MINUTES} minutes; if its handler hangs, restart that process.",
             who=(member.member_id, *to),
         )
@@ -279,9 +285,9 @@ def _unheld(observed: ObservedGroup) -> Iterator[Finding]:
         if read.lag and read.source not in observed.holders and read.source.topic in followed
     ]
     if free:
-        yield blocking(
+        yield blocking_finding(
             "unheld",
-            f"No member reads {listed(str(read.source) for read in free)} at this moment, where"
+            f"No member reads {join_names(str(read.source) for read in free)} at this moment, where"
             f" {_waiting(free)}.",
             "Assigning partitions takes a heartbeat or two; ask again.",
         )
@@ -289,7 +295,7 @@ def _unheld(observed: ObservedGroup) -> Iterator[Finding]:
     if left:
         yield Finding(
             "not_followed",
-            f"No member subscribes to {listed(left)} any more, where the group has positions.",
+            f"No member subscribes to {join_names(left)} any more, where the group has positions.",
             "If that is not intended, start a consumer that does.",
         )
 
@@ -321,13 +327,13 @@ def _not_committing(member: MemberDescription, held: list[ObservedProgress]) -> 
     )
     if member.unacknowledged:
         why = (
-            f"and got {counted(member.unacknowledged, 'message')} and acknowledged none: it still"
+            f"and got {pluralize(member.unacknowledged, 'message')} and acknowledged none: it still"
             " handles the first ones, or never calls ack()"
         )
         do = f"{HOW_TO_ACKNOWLEDGE} {do}"
-    return blocking(
+    return blocking_finding(
         "not_committing",
-        f"{_described(member)} holds {listed(str(read.source) for read in held)} and has committed"
+        f"{_described(member)} holds {join_names(str(read.source) for read in held)} and has committed"
         f" nothing there {since}, while"
         f" {_waiting(held)}. It is alive, {why}.",
         do,
@@ -362,9 +368,9 @@ def _idle(observed: ObservedGroup) -> Iterator[Finding]:
     if idle and observed.progress:
         yield Finding(
             "idle_members",
-            f"{listed(idle)} {'has' if len(idle) == 1 else 'have'} nothing to read:"
-            f" {counted(len(observed.members), 'member', 'share')}"
-            f" {counted(len(observed.holders), 'partition')}.",
+            f"{join_names(idle)} {'has' if len(idle) == 1 else 'have'} nothing to read:"
+            f" {pluralize(len(observed.members), 'member', 'share')}"
+            f" {pluralize(len(observed.holders), 'partition')}.",
             "They are a reserve; with more partitions they would have work.",
             who=tuple(idle),
         )

@@ -9,7 +9,12 @@ from typing import Final
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.admin.status_snapshot import OffsetBounds
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX, STREAMS_PER_PARTITION_MAX
-from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted, listed
+from aegis_cluster.monitoring.explain.findings import (
+    Finding,
+    blocking_finding,
+    join_names,
+    pluralize,
+)
 
 LIMITS: Final = {
     "transactions": (
@@ -90,7 +95,7 @@ def _serves(observed: ObservedPartition) -> Finding:
     return Finding(
         "serves",
         f"{observed.name} takes writes and reads: {observed.leader} leads, {held} of"
-        f" {counted(len(observed.replicas), 'replica')} hold all that is committed, offsets"
+        f" {pluralize(len(observed.replicas), 'replica')} hold all that is committed, offsets"
         f" {observed.log_start} to {observed.high_watermark}.",
         who=(observed.leader or "",),
     )
@@ -101,9 +106,9 @@ def _without_leader(observed: ObservedPartition) -> Iterator[Finding]:
     damaged = [copy for copy in observed.replicas if copy.alive and copy.damage is not None]
     able = len(observed.replicas) - len(dead) - len(damaged)
     if observed.lost is not None:
-        yield blocking("disks_lost", observed.lost)
+        yield blocking_finding("disks_lost", observed.lost)
     elif len(observed.replicas) == 1 and damaged:
-        yield blocking(
+        yield blocking_finding(
             "damaged",
             f"{observed.name} is stopped: its only replica, on {damaged[0].node}, is damaged:"
             f" {damaged[0].damage}",
@@ -113,10 +118,10 @@ def _without_leader(observed: ObservedPartition) -> Iterator[Finding]:
     elif able < observed.majority:
         yield _no_quorum(observed, dead, damaged)
     else:
-        yield blocking(
+        yield blocking_finding(
             "electing",
             f"{observed.name} has no leader at this moment, and {able} of"
-            f" {counted(len(observed.replicas), 'replica')} could elect one.",
+            f" {pluralize(len(observed.replicas), 'replica')} could elect one.",
             "An election takes about a second; ask again. If it fails, look at the nodes' logs.",
             who=tuple(replica.node for replica in observed.replicas if replica.alive),
         )
@@ -128,7 +133,7 @@ def _no_quorum(
     reasons = []
     do = "Damaged copies are rebuilt; see `aegis cluster status`."
     if dead:
-        names = listed(replica.node for replica in dead)
+        names = join_names(replica.node for replica in dead)
         verb = "does" if len(dead) == 1 else "do"
         reasons.append(f"{names} {verb} not answer")
         needs_cluster_recovery = observed.no_majority or is_internal_topic(
@@ -145,12 +150,14 @@ def _no_quorum(
         )
     if damaged:
         verb = "is" if len(damaged) == 1 else "are"
-        reasons.append(f"the copy on {listed(replica.node for replica in damaged)} {verb} damaged")
+        reasons.append(
+            f"the copy on {join_names(replica.node for replica in damaged)} {verb} damaged"
+        )
     able = len(observed.replicas) - len(dead) - len(damaged)
-    return blocking(
+    return blocking_finding(
         "no_quorum",
         f"{observed.name} has no leader and cannot elect one: it needs {observed.majority} of"
-        f" {counted(len(observed.replicas), 'replica')} and has {able}, because"
+        f" {pluralize(len(observed.replicas), 'replica')} and has {able}, because"
         f" {' and '.join(reasons)}. Nothing is lost.",
         do,
         who=tuple(replica.node for replica in (*dead, *damaged)),
@@ -159,7 +166,7 @@ def _no_quorum(
 
 def _with_leader(observed: ObservedPartition) -> Iterator[Finding]:
     if observed.no_majority is not None:
-        yield blocking(
+        yield blocking_finding(
             "no_majority",
             f"{observed.name} is led by {observed.leader}, but new clients may be unable to use it:"
             f" {observed.no_majority}",
@@ -167,12 +174,12 @@ def _with_leader(observed: ObservedPartition) -> Iterator[Finding]:
         )
     for name in observed.limits:
         what, do = LIMITS.get(name, (f"reached its limit {name!r}.", ""))
-        yield blocking(f"limit_{name}", f"{observed.name} has {what}", do)
+        yield blocking_finding(f"limit_{name}", f"{observed.name} has {what}", do)
     leader = next(
         (replica for replica in observed.replicas if replica.node == observed.leader), None
     )
     if leader is not None and leader.out_of_reach:
-        yield blocking(
+        yield blocking_finding(
             "leader_out_of_reach",
             f"{observed.leader} leads {observed.name}, and this machine cannot reach it. The other"
             " nodes"
@@ -183,15 +190,15 @@ def _with_leader(observed: ObservedPartition) -> Iterator[Finding]:
             who=(leader.node,),
         )
     if leader is not None and leader.disk is not None:
-        yield blocking("disk_full", leader.disk, who=(leader.node,))
+        yield blocking_finding("disk_full", leader.disk, who=(leader.node,))
     held = [replica for replica in observed.replicas if replica.in_sync]
     if len(held) < observed.majority:
         missing = [replica for replica in observed.replicas if not replica.in_sync]
-        yield blocking(
+        yield blocking_finding(
             "catching_up",
             f"{observed.name} is led by {observed.leader}, but only {len(held)} of"
-            f" {counted(len(observed.replicas), 'replica')} hold all that is committed, so new"
-            f" writes wait for {listed(replica.node for replica in missing)}.",
+            f" {pluralize(len(observed.replicas), 'replica')} hold all that is committed, so new"
+            f" writes wait for {join_names(replica.node for replica in missing)}.",
             _about(missing),
             who=tuple(replica.node for replica in missing),
         )
@@ -214,7 +221,7 @@ def _start(nodes: str) -> str:
 def _about(missing: list[ObservedReplica]) -> str:
     dead = [replica.node for replica in missing if not replica.alive]
     if dead:
-        return _start(listed(dead))
+        return _start(join_names(dead))
     return "They are alive and catch up automatically; if they do not, look at their logs."
 
 
@@ -264,7 +271,7 @@ def _open_transaction(observed: ObservedPartition) -> Iterator[Finding]:
             "open_transaction",
             f"A transaction that begins at offset {stable} of {observed.name} is still open."
             " Readers"
-            f" of committed records stop there, and {counted(end - stable, 'offset', 'wait')}.",
+            f" of committed records stop there, and {pluralize(end - stable, 'offset', 'wait')}.",
             "It ends when its producer ends it, or by its timeout; `aegis txn list` shows it.",
         )
 
@@ -284,13 +291,13 @@ def without_coordinator(
     coordinator: the partition whose leader it is, if that partition is known.
     """
     for reason in without_leader([coordinator]):
-        return blocking(
+        return blocking_finding(
             "no_coordinator",
             f"Nobody coordinates {what}: {reason.what}{consequence}",
             reason.do,
             who=reason.who,
         )
-    return blocking(
+    return blocking_finding(
         "no_answer",
         f"The coordinator of {what} did not answer in time.",
         "Ask again in a moment; if that does not help, look at `aegis cluster status`.",

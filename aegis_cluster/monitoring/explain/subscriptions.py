@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS, limit_in_words
 from aegis_cluster.monitoring.explain.findings import (
     Finding,
-    are,
-    blocking,
-    counted,
-    listed,
+    blocking_finding,
+    is_or_are,
+    join_names,
+    pluralize,
     seconds,
 )
 from aegis_cluster.monitoring.explain.partitions import behind_transaction, without_leader
@@ -79,15 +79,15 @@ def explain_subscription(observed: ObservedSubscription) -> list[Finding]:
 
 
 def _well(observed: ObservedSubscription) -> Finding:
-    consumers = counted(len(observed.state.consumers), "consumer")
+    consumers = pluralize(len(observed.state.consumers), "consumer")
     if observed.lag == 0:
         return Finding(
             "keeps_up", f"The {observed.label} keeps up: {consumers}, and nothing waits."
         )
     return Finding(
         "moves",
-        f"The {observed.label} has {consumers}; {counted(observed.lag, 'message')}"
-        f" {are(observed.lag)}"
+        f"The {observed.label} has {consumers}; {pluralize(observed.lag, 'message')}"
+        f" {is_or_are(observed.lag)}"
         f" not settled yet, of which consumers hold {observed.state.held}.",
     )
 
@@ -107,8 +107,8 @@ def _lost(observed: ObservedSubscription) -> Iterator[Finding]:
         skip = " A consumer with lost='skip' skips them; parked ones after a replay."
         yield Finding(
             "lost",
-            f"Retention has removed {counted(state.lost, 'message')} that the {observed.label} had"
-            f" not handled; {state.skipped:,} of them {are(state.skipped)} skipped.",
+            f"Retention has removed {pluralize(state.lost, 'message')} that the {observed.label} had"
+            f" not handled; {state.skipped:,} of them {is_or_are(state.skipped)} skipped.",
             f"Raise the retention of {state.topic}.{skip if waiting else ''}",
             blocks=waiting > state.parked,
         )
@@ -123,10 +123,10 @@ def _behind_transactions(observed: ObservedSubscription) -> Iterator[Finding]:
 
 def _without_consumers(observed: ObservedSubscription) -> Iterator[Finding]:
     if observed.lag and not observed.state.consumers:
-        yield blocking(
+        yield blocking_finding(
             "no_consumers",
             f"The {observed.label} has no consumers, and"
-            f" {counted(observed.lag, 'message', 'wait')}.",
+            f" {pluralize(observed.lag, 'message', 'wait')}.",
             "Start a consumer: `async with engine.persistent_subscription(…)`.",
         )
 
@@ -134,12 +134,12 @@ def _without_consumers(observed: ObservedSubscription) -> Iterator[Finding]:
 def _busy(observed: ObservedSubscription) -> Iterator[Finding]:
     consumers = observed.state.consumers
     if consumers and all(consumer.holds for consumer in consumers) and observed.settled == 0:
-        holders = listed(f"{c.name} ({c.client}) holds {c.holds}" for c in consumers)
-        yield blocking(
+        holders = join_names(f"{c.name} ({c.client}) holds {c.holds}" for c in consumers)
+        yield blocking_finding(
             "not_settling",
             f"The consumers of the {observed.label} settled no messages: {holders}. Their handlers"
             " are"
-            f" slow or stuck, or do not call ack(). {counted(observed.lag, 'message', 'wait')}.",
+            f" slow or stuck, or do not call ack(). {pluralize(observed.lag, 'message', 'wait')}.",
             f"Messages go to another consumer {seconds(observed.state.config.ack_timeout_ms)} after"
             " their delivery. Add consumers, or raise max_in_flight, the limit of each.",
             who=tuple(consumer.name for consumer in consumers),
@@ -150,17 +150,17 @@ def _waiting(state: SubscriptionDescription) -> Iterator[Finding]:
     if state.delayed:
         yield Finding(
             "delayed",
-            f"{counted(state.delayed, 'message', 'wait')} for the delay that a nack asked for.",
+            f"{pluralize(state.delayed, 'message', 'wait')} for the delay that a nack asked for.",
         )
     if state.to_bury:
         yield Finding(
             "to_bury",
-            f"{counted(state.to_bury, 'message')} will be written to the dead letters.",
+            f"{pluralize(state.to_bury, 'message')} will be written to the dead letters.",
         )
     if state.parked:
         yield Finding(
             "parked",
-            f"{counted(state.parked, 'message')} {are(state.parked)} parked, and not delivered"
+            f"{pluralize(state.parked, 'message')} {is_or_are(state.parked)} parked, and not delivered"
             " until a replay.",
             f"`aegis queue replay {state.topic} {state.name}` delivers them again.",
         )

@@ -8,7 +8,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.quantities import duration_text, size_text
-from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted, listed
+from aegis_cluster.monitoring.explain.findings import (
+    Finding,
+    blocking_finding,
+    join_names,
+    pluralize,
+)
 from aegis_cluster.monitoring.explain.partitions import explain_partition
 
 if TYPE_CHECKING:
@@ -33,7 +38,7 @@ class ObservedReader:
 
     @property
     def waiting(self) -> str:
-        known = counted(self.lag, "message", "wait") if self.lag else "nothing waits"
+        known = pluralize(self.lag, "message", "wait") if self.lag else "nothing waits"
         if self.unknown:
             return f"{f'at least {known}' if self.lag else 'its lag is unknown'}. {self.unknown}"
         return f"{known}."
@@ -59,7 +64,7 @@ def explain_topic(observed: ObservedTopic) -> list[Finding]:
     if not observed.partitions:
         what = f"No node that answers reports on the partitions of {observed.name}."
         do = "Ask again in a moment; if that does not help, look at `aegis cluster status`."
-        return [blocking("not_reported", what, do)]
+        return [blocking_finding("not_reported", what, do)]
     problems = list(_problems(observed))
     works = [] if any(finding.blocks for finding in problems) else [_serves(observed)]
     return [*works, *problems, *_settings(observed), *_readers(observed)]
@@ -69,12 +74,12 @@ def _serves(observed: ObservedTopic) -> Finding:
     leaders = Counter(partition.leader or "" for partition in observed.partitions)
     messages = sum((p.high_watermark or 0) - (p.log_start or 0) for p in observed.partitions)
     copies = max(len(partition.replicas) for partition in observed.partitions)
-    leading = listed(f"{name} ({count})" for name, count in sorted(leaders.items()))
+    leading = join_names(f"{name} ({count})" for name, count in sorted(leaders.items()))
     return Finding(
         "serves",
-        f"{observed.name} takes writes and reads: {counted(len(observed.partitions), 'partition')}"
+        f"{observed.name} takes writes and reads: {pluralize(len(observed.partitions), 'partition')}"
         " with"
-        f" {counted(copies, 'replica')} each, {counted(messages, 'offset')}. Leaders: {leading}.",
+        f" {pluralize(copies, 'replica')} each, {pluralize(messages, 'offset')}. Leaders: {leading}.",
         who=tuple(sorted(leaders)),
     )
 
@@ -89,7 +94,7 @@ def _problems(observed: ObservedTopic) -> Iterator[Finding]:
     for same in by_code.values():
         more = len(same) - 1
         command = f"aegis explain partition {observed.name}"
-        hint = f" {counted(more, 'more finding')} like this: `{command}`."
+        hint = f" {pluralize(more, 'more finding')} like this: `{command}`."
         yield replace(same[0], what=same[0].what + (hint if more else ""))
 
 
@@ -110,7 +115,7 @@ def _readers(observed: ObservedTopic) -> Iterator[Finding]:
         seen = " that this user may see" * observed.has_acls
         yield Finding("no_readers", f"No consumer group and no queue{seen} reads it.")
     for reader in sorted(observed.readers or (), key=lambda r: (-(r.lag or 0), r.kind, r.name)):
-        consumers = counted(reader.consumers, "consumer") if reader.consumers else "no consumers"
+        consumers = pluralize(reader.consumers, "consumer") if reader.consumers else "no consumers"
         name = reader.name if reader.kind == "group" else f"{observed.name}/{reader.name}"
         yield Finding(
             "reader_behind" if reader.lag else "reader",

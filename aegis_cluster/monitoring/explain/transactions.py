@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted, listed, seconds
+from aegis_cluster.monitoring.explain.findings import (
+    Finding,
+    blocking_finding,
+    join_names,
+    pluralize,
+    seconds,
+)
 from aegis_cluster.monitoring.explain.partitions import without_leader
 
 if TYPE_CHECKING:
@@ -41,7 +47,7 @@ def _idle(state: TransactionDescription) -> Finding:
 
 def _open(state: TransactionDescription) -> Finding:
     name = state.transactional_id
-    where = f" in {listed(map(str, state.partitions))}" if state.partitions else ""
+    where = f" in {join_names(map(str, state.partitions))}" if state.partitions else ""
     left = seconds(round(max(0.0, state.timeout_seconds - state.open_seconds) * 1000))
     return Finding(
         "open",
@@ -59,10 +65,10 @@ def _ending(state: TransactionDescription) -> Finding:
     name = f"The transaction of {state.transactional_id}"
     if not state.waiting:
         return Finding("ended", f"{name} is {word}, and every partition knows it.")
-    return blocking(
+    return blocking_finding(
         "markers_missing",
-        f"{name} is {word}, but {counted(len(state.waiting), 'partition')} of"
-        f" {len(state.partitions)} have not applied that: {listed(map(str, state.waiting))}."
+        f"{name} is {word}, but {pluralize(len(state.waiting), 'partition')} of"
+        f" {len(state.partitions)} have not applied that: {join_names(map(str, state.waiting))}."
         " Readers of committed records wait there.",
         "The coordinator retries; other findings say what prevents it.",
         who=tuple(map(str, state.waiting)),

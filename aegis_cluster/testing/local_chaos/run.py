@@ -21,7 +21,7 @@ from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.admin.readiness import not_ready
 from aegis_cluster.client.admin.status import SHARD_TIMEOUT_S, take_status_snapshot
 from aegis_cluster.errors import AegisError, NotReady, Unavailable
-from aegis_cluster.monitoring.explain.findings import listed
+from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.testing.local_chaos.workload import (
     ScratchWorkload,
     now_us,
@@ -136,7 +136,7 @@ class ChaosRun:
         ]
         if fragile and len(self._nodes) >= FAULT_TOLERANT_REPLICAS:
             self._warn(
-                f"With fewer than three replicas, {listed(fragile)} will be unavailable during some"
+                f"With fewer than three replicas, {join_names(fragile)} will be unavailable during some"
                 " faults. `aegis cluster replicate` adds replicas."
             )
 
@@ -163,17 +163,17 @@ class ChaosRun:
         leaders = {name: self._leaders[name] for name in preferred if name in self._leaders}
         nodes = fault.targets(self._nodes, leaders)
         led = [name for name, leader in self._leaders.items() if leader in nodes]
-        role = f", leader of {listed(led, 4)}" if led and len(nodes) == 1 else ""
+        role = f", leader of {join_names(led, 4)}" if led and len(nodes) == 1 else ""
         self._workload.take_pauses()
         self._report.faults += 1
-        self._add(fault.kind, listed(nodes) + role, nodes=nodes, partitions=led)
+        self._add(fault.kind, join_names(nodes) + role, nodes=nodes, partitions=led)
         async with background_tasks(self._injector.inject(fault.kind, nodes, fault.seconds)) as (
             task,
         ):
             while not task.done():
                 await self._observe(down=nodes)
             task.result()
-        self._add("resume" if fault.kind == "pause" else "start", listed(nodes), nodes=nodes)
+        self._add("resume" if fault.kind == "pause" else "start", join_names(nodes), nodes=nodes)
 
     async def _recover(self) -> None:
         if reasons := await self._wait_until_healthy():
@@ -200,7 +200,7 @@ class ChaosRun:
             reasons = await self._observe()
             stalled = self._workload.stalled_partitions(since_us)
             if stalled and not self._report.problems:  # a failed client passes no records
-                partitions = listed(f"{SCRATCH}/{number}" for number in stalled)
+                partitions = join_names(f"{SCRATCH}/{number}" for number in stalled)
                 reasons.append(f"no new record has passed through {partitions}")
             if not reasons or time.monotonic() > deadline or (stop and stop.is_set()):
                 return reasons
@@ -244,7 +244,7 @@ class ChaosRun:
                 if leader != before.get(partition, leader):
                     moved[leader].append(partition)
         for node, partitions in sorted(moved.items()):
-            text = f"{node} now leads {listed(partitions, 4)}"
+            text = f"{node} now leads {join_names(partitions, 4)}"
             self._add("leader", text, nodes=[node], partitions=partitions)
 
     def _add(self, event: str, text: str, **details: Any) -> None:

@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster import PersistentConfig, SubscriptionDescription
 from aegis_cluster.client.subscriptions.persistent import SubscriptionConsumer
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
 from aegis_cluster.monitoring.explain.partitions import ObservedPartition, ObservedReplica
 from aegis_cluster.monitoring.explain.subscriptions import (
     ObservedSubscription,
@@ -91,14 +91,14 @@ def test_each_case_gives_its_findings(case: str) -> None:
 
 
 def test_lists_counts_and_durations_are_put_into_words() -> None:
-    assert [listed("abcdefg"[:n]) for n in (0, 1, 2, 3, 7)] == [
+    assert [join_names("abcdefg"[:n]) for n in (0, 1, 2, 3, 7)] == [
         "",
         "a",
         "a and b",
         "a, b and c",
         "a, b, c, d and 3 more",
     ]
-    assert (counted(1, "node"), counted(0, "node")) == ("1 node", "0 nodes")
+    assert (pluralize(1, "node"), pluralize(0, "node")) == ("1 node", "0 nodes")
     assert [seconds(ms) for ms in (1_234, 64_000, 300_000, 9_000_000)] == [
         "1.2 s",
         "64 s",
