@@ -1,6 +1,6 @@
 """Asks the worker processes (shards) of an HTTP gateway's own node for their status.
 
-No metadata and no other node is needed. The `ShardBoard` is shared memory that shows whether a
+No metadata and no other node is needed. The `ShardHeartbeats` is shared memory that shows whether a
 shard's event loop has stalled.
 """
 
@@ -14,7 +14,7 @@ from aegis_cluster.client.admin.status import ask_shard
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import NodeId
-    from aegis_cluster.network.shard_board import ShardBoard
+    from aegis_cluster.network.shard_board import ShardHeartbeats
     from aegis_cluster.wire.messages.records import Status
 
 
@@ -27,7 +27,7 @@ class OwnNode(NamedTuple):
 
     id: NodeId
     shards: tuple[str, ...]
-    board: ShardBoard | None = None
+    board: ShardHeartbeats | None = None
     certificate: str = ""
 
     def stuck_ms(self) -> list[int]:

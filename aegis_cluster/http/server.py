@@ -2,7 +2,7 @@
 
 The `AccessControl` checks logins and ACLs, for each listening address (`GatewayListener`). The
 `Examiner` parses schemas in worker processes, the `ClusterMonitor` collects the dashboard's figures, and the
-`ShardBoard` shows which of the node's processes have stalled.
+`ShardHeartbeats` shows which of the node's processes have stalled.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import HAS_LEFT, REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
-from aegis_cluster.network.shard_board import ShardBoard
+from aegis_cluster.network.shard_board import ShardHeartbeats
 from aegis_cluster.schemas.examiner import Examiner
 from aegis_cluster.schemas.workers import Workers
 
@@ -108,7 +108,7 @@ class HttpGateway:
         self.gate = AccessControl(session)
         self._has_users = given.users
         self._proxy = Proxy(given.public_url, given.allowed_origins, given.trusted_proxies)
-        board = ShardBoard(given.board) if given.board else None
+        board = ShardHeartbeats(given.board) if given.board else None
         node = OwnNode(given.node, given.shards, board, given.certificate)
         self._routes = routes(session, node, examiner, self.gate.logins.table_sizes)
         self._close: list[Callable[[], Awaitable[None]]] = [self.gate.close]

@@ -8,7 +8,7 @@ messages are dropped.
 The rule it protects: memory is limited in bytes whatever other machines send, and they cannot end
 the process. ZeroMQ's own limit is not enough. It counts messages, so that a message with any number
 of parts passes, and reaching it can abort the process (`zeromq`). So every socket that accepts
-connections from others has RCVHWM 0 and a `ReadAhead`.
+connections from others has RCVHWM 0 and a `FloodGuard`.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class _GuardedConnection:
         return self.looked_s - self.heard_s >= SILENT_S
 
 
-class ReadAhead:
+class FloodGuard:
     """Checks the connections of one ROUTER that is bound to a `tcp://` address. Only the thread
     that owns the socket may use it.
 

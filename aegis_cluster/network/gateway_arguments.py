@@ -21,7 +21,7 @@ EXIT_CONFIG: Final = 3
 """The exit code of a gateway whose settings are wrong, as that of a shard."""
 
 
-class Listening(NamedTuple):
+class ListeningSocket(NamedTuple):
     """Another listening socket of a gateway."""
 
     name: str
@@ -47,7 +47,7 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     gateway starts again, and no other program can take the port meanwhile."""
     advertised: HostPort = HostPort("", 0)
     """The address at which clients reach it."""
-    others: tuple[Listening, ...] = ()
+    others: tuple[ListeningSocket, ...] = ()
     """The sockets of `kafka_listeners`, or that of `http_metrics`."""
     only_metrics: bool = False
     """Whether `listener` is that of `http_metrics`, because the node has no `http`."""

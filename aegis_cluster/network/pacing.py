@@ -79,7 +79,7 @@ class RateTracker(Generic[B]):
 
 
 @dataclass(slots=True, eq=False)
-class Turn:
+class ThrottledTransfer:
     """Bytes that wait.
 
     go: is called when they may pass, or at `until_ms`. It gets the milliseconds that are still owed
@@ -107,8 +107,8 @@ class _Account:
     booked: int = 0
     unanswered: int = 0
     due_ms: int = 0
-    turns: deque[Turn] = field(default_factory=deque)
-    after_all: list[Turn] = field(default_factory=list)
+    turns: deque[ThrottledTransfer] = field(default_factory=deque)
+    after_all: list[ThrottledTransfer] = field(default_factory=list)
     wanted: int = 0
     wake: Callable[[], None] | None = None
 
@@ -121,7 +121,7 @@ class _Account:
         return self.credit + self.share
 
 
-class Pacer(Generic[B]):
+class RateLimiter(Generic[B]):
     """The budgets of one process. Call `tick` often while `is_busy`, and now and then otherwise.
 
     book: asks the rate tracker for bytes, and calls back once: with the wait, or None if no answer
@@ -147,13 +147,13 @@ class Pacer(Generic[B]):
         self.spend(budget, size, now_ms)
         return True
 
-    def wait(self, budget: B, turn: Turn, now_ms: int) -> None:
+    def wait(self, budget: B, turn: ThrottledTransfer, now_ms: int) -> None:
         """Let bytes pass after all that wait already."""
         account = self._account(budget, now_ms)
         account.turns.append(turn)
         self._step(budget, account, now_ms)
 
-    def wait_for_all(self, budget: B, turn: Turn, now_ms: int) -> None:
+    def wait_for_all(self, budget: B, turn: ThrottledTransfer, now_ms: int) -> None:
         """Call `go` once all is paid for that any process has booked so far."""
         account = self._account(budget, now_ms)
         account.after_all.append(turn)

@@ -29,7 +29,7 @@ _WORDS: Final = 8
 _WORD_BYTES: Final = 8
 
 
-class Started(NamedTuple):
+class StartedProcess(NamedTuple):
     """The process of a shard.
 
     since_ms: its start, by the wall clock.
@@ -40,7 +40,7 @@ class Started(NamedTuple):
     since_ms: int
 
 
-class ShardBoard:
+class ShardHeartbeats:
     """One process's access to the board. Children inherit `descriptor`."""
 
     def __init__(self, descriptor: int) -> None:
@@ -51,7 +51,7 @@ class ShardBoard:
         self.shards = range(len(self._words) // _WORDS)
 
     @classmethod
-    def create(cls, shards: int) -> ShardBoard:
+    def create(cls, shards: int) -> ShardHeartbeats:
         descriptor = system.anonymous_file()
         os.write(descriptor, bytes(shards * _WORDS * _WORD_BYTES))
         return cls(descriptor)
@@ -85,11 +85,13 @@ class ShardBoard:
 
     # ---- for all
 
-    def process(self, shard: int) -> Started | None:
+    def process(self, shard: int) -> StartedProcess | None:
         row = shard * _WORDS
         if not (pid := self._words[row + _PID]):
             return None
-        return Started(pid, self._memory[_boot_id_of(shard)].decode(), self._words[row + _SINCE_MS])
+        return StartedProcess(
+            pid, self._memory[_boot_id_of(shard)].decode(), self._words[row + _SINCE_MS]
+        )
 
     def stuck_ms(self, shard: int) -> int:
         """The time for which a shard's loop has stood still; 0 unless that is too long."""

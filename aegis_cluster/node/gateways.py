@@ -20,7 +20,7 @@ from aegis_cluster.config import HostPort, control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import children
 from aegis_cluster.ids import ShardId
-from aegis_cluster.network.gateway_arguments import GatewayArguments, Listening
+from aegis_cluster.network.gateway_arguments import GatewayArguments, ListeningSocket
 from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.side_process import SideProcess
 from aegis_cluster.security.keys import load_pair
@@ -152,7 +152,9 @@ class GatewayProcess(SideProcess):
         with ExitStack() as opened:
             first = opened.enter_context(_listen(gateway.name, gateway.listens_at))
             others = tuple(
-                Listening(name, opened.enter_context(_listen(name, address)).fileno(), reached_at)
+                ListeningSocket(
+                    name, opened.enter_context(_listen(name, address)).fileno(), reached_at
+                )
                 for name, address, reached_at in gateway.others
             )
             self._ports = opened.pop_all()

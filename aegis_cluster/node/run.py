@@ -25,7 +25,7 @@ from aegis_cluster.config import SECRET_VARIABLE, variable_of
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.host import children, sizing, system
 from aegis_cluster.limits import MIB
-from aegis_cluster.network.shard_board import ShardBoard
+from aegis_cluster.network.shard_board import ShardHeartbeats
 from aegis_cluster.node.deaths import Deaths
 from aegis_cluster.node.directory.copies import settle
 from aegis_cluster.node.directory.identity import (
@@ -160,7 +160,7 @@ def run_node(
         links = operator_links(config)
         prepare_node_dir(disk, directory, config.shards)
         # Shared memory with the heartbeats of the shards, the node's worker processes.
-        board = ShardBoard.create(config.shards)
+        board = ShardHeartbeats.create(config.shards)
         stack.callback(board.close)
         for warning in warnings_of(config):
             say(f"WARNING {warning}")
@@ -283,7 +283,7 @@ def _config_option(config_file: Path | None) -> list[str]:
 
 
 def view_command(
-    config_file: Path | None, identity: Identity, boot_id: str, board: ShardBoard
+    config_file: Path | None, identity: Identity, boot_id: str, board: ShardHeartbeats
 ) -> list[str]:
     """Return the command line of the view's process, without the descriptor of its socket."""
     return [

@@ -38,7 +38,7 @@ from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.ids import ShardId
 from aegis_cluster.limits import TAIL_CACHE_BYTES
 from aegis_cluster.network.plain_link import is_plain
-from aegis_cluster.network.shard_board import ShardBoard
+from aegis_cluster.network.shard_board import ShardHeartbeats
 from aegis_cluster.node.compaction_child import ChildCompactor
 from aegis_cluster.node.diagnostics import node_diagnostics
 from aegis_cluster.node.directory.address_file import read_book, write_book
@@ -188,7 +188,7 @@ def run(
     boot_id: str,
     supervisor: SupervisorChannel | None,
     operator: PublicKey | None = None,
-    board: ShardBoard | None = None,
+    board: ShardHeartbeats | None = None,
 ) -> None:
     """Serve until SIGTERM.
 
@@ -253,7 +253,7 @@ def main(arguments: list[str] | None = None) -> int:
     try:
         # `identified` adds the node id that the data directory stores.
         config = identified(own_node_config(options.config))
-        board = None if options.board_fd is None else ShardBoard(options.board_fd)
+        board = None if options.board_fd is None else ShardHeartbeats(options.board_fd)
         if board is not None:  # "auto" may mean another number by now
             config = replace(config, shards=len(board.shards))
         run(

@@ -27,7 +27,7 @@ from aegis_cluster.node.side_process import end_all
 from aegis_cluster.node.supervision import EXIT_LEFT, EXIT_REMOVED, Phase, Supervision
 
 if TYPE_CHECKING:
-    from aegis_cluster.network.shard_board import ShardBoard
+    from aegis_cluster.network.shard_board import ShardHeartbeats
     from aegis_cluster.node.deaths import Deaths
     from aegis_cluster.node.gateways import GatewayProcess
     from aegis_cluster.node.log import NodeLog
@@ -64,7 +64,7 @@ class Supervisor:
         command: Callable[[ShardId, str], list[str]],
         step_aside: Callable[[ShardId, float], None],
         log: NodeLog,
-        board: ShardBoard | None = None,
+        board: ShardHeartbeats | None = None,
         view: ViewProcess | None = None,
         gateways: Sequence[GatewayProcess] = (),
         holds_files: Callable[[], bool] = lambda: True,

@@ -32,7 +32,7 @@ from aegis_cluster.errors import AegisError, InvariantBroken, NotReady, PeerViol
 from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.ids import METADATA_VOTERS
 from aegis_cluster.network.packet_channel import PacketChannel
-from aegis_cluster.network.shard_board import ShardBoard, Started
+from aegis_cluster.network.shard_board import ShardHeartbeats, StartedProcess
 from aegis_cluster.node.directory.address_file import read_book
 from aegis_cluster.node.directory.identity import identified, read_identity
 from aegis_cluster.node.load import machine_load, process_load
@@ -74,7 +74,12 @@ class ViewHost:
     """
 
     def __init__(
-        self, who: HostedNode, line: PacketChannel, board: ShardBoard, *, log: Callable[[str], None]
+        self,
+        who: HostedNode,
+        line: PacketChannel,
+        board: ShardHeartbeats,
+        *,
+        log: Callable[[str], None],
     ) -> None:
         self._config = config = who.config
         self._node = who.node
@@ -95,7 +100,7 @@ class ViewHost:
             self._who["kafka_listeners"] = {name: tuple(at) for name, at in listeners.items()}
         self._stopping = False
         self._view: View | None = None
-        self._processes: dict[Started, psutil.Process] = {}
+        self._processes: dict[StartedProcess, psutil.Process] = {}
         """Each measures the use of processors since it was last asked."""
         self._stuck: list[int] = []
         self._probed_at = self._read_at = 0.0
@@ -280,7 +285,7 @@ def main() -> None:
     host = ViewHost(
         HostedNode(config, given.node, given.cluster_id, given.boot_id, given.since_ms),
         PacketChannel(socket.socket(fileno=given.line)),
-        ShardBoard(given.board_fd),
+        ShardHeartbeats(given.board_fd),
         log=partial(logging.getLogger(__name__).info, "%s"),
     )
     signal.signal(signal.SIGTERM, lambda *_: host.stop())

@@ -9,7 +9,7 @@ import zmq
 
 from aegis_cluster.broker.network.connections import Connections
 from aegis_cluster.broker.network.readiness import Readiness
-from aegis_cluster.network.flood_guard import ReadAhead
+from aegis_cluster.network.flood_guard import FloodGuard
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def test_a_message_on_the_descriptor_of_an_open_connection_does_not_replace_it(
     (name,) = listener.heard
     (descriptor,) = listener.descriptors
     other = listener.client()
-    monkeypatch.setattr(ReadAhead, "heard", lambda *_: descriptor)
+    monkeypatch.setattr(FloodGuard, "heard", lambda *_: descriptor)
     listener.until_heard(2)
     listener.until_gone(1)
     assert set(listener.gone) == listener.heard - {name}

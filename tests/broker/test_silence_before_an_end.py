@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 import zmq
 
-from aegis_cluster.network.flood_guard import ReadAhead
+from aegis_cluster.network.flood_guard import FloodGuard
 from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ class SilentConnection:
         self._context = zmq.Context()
         self._router = self._context.socket(zmq.ROUTER)
         port = self._router.bind_to_random_port("tcp://127.0.0.1")
-        self.read_ahead = ReadAhead(self._router, encrypted=False, now_s=0.0)
+        self.read_ahead = FloodGuard(self._router, encrypted=False, now_s=0.0)
         self.client = self._context.socket(zmq.DEALER)
         self.client.set(zmq.LINGER, 1_000)
         self.client.connect(f"tcp://127.0.0.1:{port}")

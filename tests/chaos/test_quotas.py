@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.client.connection.delays import QuotaDelays
-from aegis_cluster.network.pacing import Pacer
+from aegis_cluster.network.pacing import RateLimiter
 from chaos.quotas import Run
 from tests.planted import find
 
@@ -20,13 +20,13 @@ def test_a_user_gets_its_quota_and_the_others_do_not_wait(seed):
 
 
 def each_shard_has_the_whole_quota(patch):
-    book = Pacer._book_more
+    book = RateLimiter._book_more
 
     def alone(pacer, budget, account, now_ms):
         pacer._alone_until_ms = now_ms + 1
         book(pacer, budget, account, now_ms)
 
-    patch.setattr(Pacer, "_book_more", alone)
+    patch.setattr(RateLimiter, "_book_more", alone)
 
 
 def deadlines_run_while_a_quota_delays(patch):

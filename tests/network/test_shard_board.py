@@ -7,12 +7,12 @@ import pytest
 
 from aegis_cluster import limits
 from aegis_cluster.network import shard_board
-from aegis_cluster.network.shard_board import ShardBoard
+from aegis_cluster.network.shard_board import ShardHeartbeats
 
 
 @pytest.fixture
 def board():
-    with closing(ShardBoard.create(2)) as board:
+    with closing(ShardHeartbeats.create(2)) as board:
         yield board
 
 
@@ -24,7 +24,7 @@ def clock(monkeypatch):
 
 
 def test_another_process_sees_which_process_runs_a_shard(board):
-    with closing(ShardBoard(os.dup(board.descriptor))) as other:
+    with closing(ShardHeartbeats(os.dup(board.descriptor))) as other:
         board.started(1, 77, "b" * 32)
         assert other.process(0) is None
         assert other.process(1)[:2] == (77, "b" * 32)

@@ -12,7 +12,7 @@ import pytest
 from aegis_cluster.errors import NotReady, invariant
 from aegis_cluster.ids import NodeId
 from aegis_cluster.network.packet_channel import PacketChannel
-from aegis_cluster.network.shard_board import ShardBoard
+from aegis_cluster.network.shard_board import ShardHeartbeats
 from aegis_cluster.node.local_cluster.node_files import Wanted, ensure_nodes
 from aegis_cluster.node.view_host import HostedNode, ViewHost
 from aegis_cluster.node.view_lines import numbered, split
@@ -29,7 +29,7 @@ def hosted(directory, reported):
     """Run a host in a thread, and yield the supervisor's end of its line."""
     (node,) = ensure_nodes(directory, Wanted(nodes=1))
     ours, theirs = socket.socketpair()
-    with ours, theirs, closing(ShardBoard.create(1)) as board:
+    with ours, theirs, closing(ShardHeartbeats.create(1)) as board:
         who = HostedNode(node.config, NodeId(1), "cluster", "boot", 0)
         host = ViewHost(who, PacketChannel(theirs), board, log=reported.append)
         thread = threading.Thread(target=host.run)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from aegis_cluster.network.flood_guard import ReadAhead
+from aegis_cluster.network.flood_guard import FloodGuard
 from aegis_cluster.wire.protocol import encode_probe
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class Connections:
         self._silent: set[bytes] = set()
         """The disconnected clients that had sent nothing for a while before."""
         # Limits what libzmq buffers for each connection, and closes ("cuts") those above the limit.
-        self.read_ahead = ReadAhead(socket, encrypted=encrypted, now_s=time.monotonic())
+        self.read_ahead = FloodGuard(socket, encrypted=encrypted, now_s=time.monotonic())
         self.monitor = self.read_ahead.monitor
         if watch_ends:
             readiness.register(self.monitor)

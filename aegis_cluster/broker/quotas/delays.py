@@ -9,8 +9,8 @@ The rule it protects: a quota causes no error. A client is notified while its an
 stops its deadlines. One of an earlier release cannot, and is answered in time even beyond its
 quota.
 
-A `Budget` identifies one quota. The `Pacer` is the rate limiter, which pays for bytes by booking
-them at the controller, and a `Turn` is a callback that waits in its queue.
+A `Budget` identifies one quota. The `RateLimiter` is the rate limiter, which pays for bytes by booking
+them at the controller, and a `ThrottledTransfer` is a callback that waits in its queue.
 
 A shard is one of a node's broker processes.
 """
@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import limits, versions
 from aegis_cluster.broker.quotas.bookings import QuotaReservations
 from aegis_cluster.errors import Throttled
-from aegis_cluster.network.pacing import Pacer, Turn
+from aegis_cluster.network.pacing import RateLimiter, ThrottledTransfer
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, TRANSACTIONAL_BIT, batch_header
 from aegis_cluster.wire.messages.quotas import (
     NOTICE,
@@ -59,7 +59,7 @@ class QuotaThrottle:
     def __init__(self, env: Environment, clients: Clients) -> None:
         self._env = env
         self._clients = clients
-        self.pacer: Pacer[Budget] = Pacer(QuotaReservations(env).book)
+        self.pacer: RateLimiter[Budget] = RateLimiter(QuotaReservations(env).book)
         self._held: dict[Client, _DelayedAnswers] = {}
         self._index = 0
         env.registry.register(tick=self._tick, on_metadata=self._quotas_changed)
@@ -118,12 +118,12 @@ class QuotaThrottle:
             env.transport.reply(client.listener, client.origin, message)
 
         if is_end:
-            self.pacer.wait_for_all(budget, Turn(0, go), env.now_ms)
+            self.pacer.wait_for_all(budget, ThrottledTransfer(0, go), env.now_ms)
         elif pays_at_end:
-            turn = Turn(size, go, env.now_ms + TRANSACTIONAL_MS, math.inf)
+            turn = ThrottledTransfer(size, go, env.now_ms + TRANSACTIONAL_MS, math.inf)
             self.pacer.wait(budget, turn, env.now_ms)
         else:
-            self.pacer.wait(budget, Turn(size, go, until_ms), env.now_ms)
+            self.pacer.wait(budget, ThrottledTransfer(size, go, until_ms), env.now_ms)
 
     def notify(self, client: Client, requests: list[int]) -> None:
         """Notify a client that the answers to these requests wait; none: its long polls do."""

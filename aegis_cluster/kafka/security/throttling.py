@@ -5,8 +5,8 @@ still owed then is in its `throttle_time_ms`, and delays the connection's next w
 
 The rule it protects: a quota causes no error, and closes no connection.
 
-A budget is a quota's rate together with the clients that share it. The `Pacer` is a rate limiter
-that books (reserves) bytes of a budget at the controller, and a `Turn` is one entry in its queue.
+A budget is a quota's rate together with the clients that share it. The `RateLimiter` is a rate limiter
+that books (reserves) bytes of a budget at the controller, and a `ThrottledTransfer` is one entry in its queue.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from aegis_cluster.kafka.gateway import CloseConnection
 from aegis_cluster.kafka.memory_pool import MemoryPool
 from aegis_cluster.kafka.messages.records import FetchRequest, FetchResponse, ProduceRequest
 from aegis_cluster.kafka.messages.share import ShareFetchRequest, ShareFetchResponse
-from aegis_cluster.network.pacing import BURST_MS, Pacer, Turn
+from aegis_cluster.network.pacing import BURST_MS, RateLimiter, ThrottledTransfer
 from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.wire.messages.quotas import (
     BOOK_MS,
@@ -60,7 +60,7 @@ class GatewayThrottle:
 
     def __init__(self, gateway: Gateway) -> None:
         self.quotas: dict[Entity, Quota] = {}
-        self.pacer: Pacer[Budget] = Pacer(self._book)
+        self.pacer: RateLimiter[Budget] = RateLimiter(self._book)
         self.pool = gateway.state(MemoryPool)
         self._cluster = gateway.cluster
         self._tasks = gateway.tasks
@@ -177,7 +177,9 @@ class ThrottledCalls:
             self._end(call, response)
 
         pacing.pool.count(kept, kept)
-        pacing.pacer.wait(budget, Turn(size, go, since_ms + hold_ms, OWED_MS_MAX), since_ms)
+        pacing.pacer.wait(
+            budget, ThrottledTransfer(size, go, since_ms + hold_ms, OWED_MS_MAX), since_ms
+        )
         pacing.keep_ticking()
 
 

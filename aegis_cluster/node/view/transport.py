@@ -29,7 +29,7 @@ from pysyncobj.transport import Transport
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.network.dialer import Dialer
-from aegis_cluster.network.flood_guard import ReadAhead
+from aegis_cluster.network.flood_guard import FloodGuard
 from aegis_cluster.network.link_socket import LinkSocket
 from aegis_cluster.network.zeromq import has_input, listen
 from aegis_cluster.node.view import frames
@@ -148,7 +148,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         self._endpoints = dict(setup.voters)
         self._router: zmq.Socket[bytes] | None = None
         # Limits what libzmq buffers, and closes ("cuts") connections above the limit.
-        self._ahead: ReadAhead | None = None
+        self._ahead: FloodGuard | None = None
         if endpoint := setup.listen or setup.voters.get(setup.me):
             keys = setup.keys
             size_max = _ViewSocket.part_bytes_max
@@ -157,7 +157,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             self._router = listen(
                 context, endpoint, size_max, keys, PEERS_DOMAIN, heartbeat_ms=beat_ms
             )
-            self._ahead = ReadAhead(
+            self._ahead = FloodGuard(
                 self._router, encrypted=keys is not None, now_s=time.monotonic(), unused_s=UNUSED_S
             )
         self.dropped = 0
