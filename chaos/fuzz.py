@@ -20,7 +20,7 @@ from pathlib import Path
 from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.node.local_cluster.control import LocalCluster
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import Wanted, bootstrap_of
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, bootstrap_of
 from chaos.decoders import DECODERS, SECONDS_MAX, try_one
 from chaos.decoders.coverage import unreached_parsers
 from chaos.fuzz_live import Siege
@@ -81,7 +81,7 @@ def live(seed: int, seconds: float, keys: bool) -> int:
     with tempfile.TemporaryDirectory() as name, using_keys(Path(name), keys):
         local = LocalCluster(Path(name), probe=cluster_status, notify=print)
         try:
-            running = local.up(Wanted(3, 1, free_base_port(), secure=keys), seconds=60)
+            running = local.up(ClusterOptions(3, 1, free_base_port(), secure=keys), seconds=60)
             report = Siege(Path(name), bootstrap_of(running), seed=seed).run(seconds=seconds)
         finally:
             local.down()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from aegis_cluster.node.local_cluster.node_files import Wanted, write_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, write_nodes
 from tests.integration.cluster import RunningCluster
 from tools.benchmarks import certificates
 
@@ -21,7 +21,7 @@ class GatewayNodes(RunningCluster):
 
     def __init__(self, path: Path, lines: str, nodes: int) -> None:
         super().__init__(path, nodes=nodes)
-        write_nodes(path, Wanted(nodes, base_port=self.base_port))
+        write_nodes(path, ClusterOptions(nodes, base_port=self.base_port))
         self.addresses = [
             f"127.0.0.1:{self.base_port + 100 * node + 99}" for node in range(1, nodes + 1)
         ]

@@ -32,7 +32,7 @@ from aegis_cluster.cli.records import BadInput, KeyField, Row, format_of, open_s
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.node.local_cluster.control import LocalCluster
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import Wanted, bootstrap_of
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, bootstrap_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -112,7 +112,7 @@ def running_cluster(directory: Path) -> Iterator[tuple[LocalCluster, str]]:
     """Run three nodes in `directory`, and stop them at the end of the block."""
     cluster = LocalCluster(directory, probe=cluster_status, notify=lambda _text: None)
     try:
-        nodes = cluster.up(Wanted(nodes=NODES, base_port=free_base_port(NODES)))
+        nodes = cluster.up(ClusterOptions(nodes=NODES, base_port=free_base_port(NODES)))
         yield cluster, bootstrap_of(nodes)
     finally:
         ignore_signals()  # a second Ctrl-C must not leave nodes behind

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.tasks import background_tasks, map_concurrently
 from aegis_cluster.bench.figures import HEALTH_MS, PAGE_S, Sample, WrongCount
-from aegis_cluster.node.local_cluster.node_files import Wanted
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
@@ -33,7 +33,9 @@ _BATCH: Final = [bytes(100)] * 1_000
 async def dashboards(stage: Stage, seconds: float) -> Sample:
     """One of the dashboards also has the tail of the topic that is written."""
     port = stage.nodes[0].config.base_port + 60
-    await asyncio.to_thread(stage.cluster.up, Wanted(http=True, http_port=port, http_ui=True))
+    await asyncio.to_thread(
+        stage.cluster.up, ClusterOptions(http=True, http_port=port, http_ui=True)
+    )
     waits: list[float] = []
 
     async def probe() -> None:

@@ -18,7 +18,7 @@ from aegis_cluster.bench.figures import READY_S, Sample, WrongCount
 from aegis_cluster.bench.scale import until_ready
 from aegis_cluster.bench.stage import Clock, node_cpu_s
 from aegis_cluster.event import Event, EventStore
-from aegis_cluster.node.local_cluster.node_files import Wanted
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
@@ -115,6 +115,6 @@ async def _restart(stage: Stage) -> float:
     """Seconds from the start of a killed node until it holds all committed records."""
     await asyncio.to_thread(stage.cluster.kill, stage.nodes[-1].name)
     begin = time.perf_counter()
-    await asyncio.to_thread(stage.cluster.up, Wanted())
+    await asyncio.to_thread(stage.cluster.up, ClusterOptions())
     await until_ready(stage.nodes)
     return time.perf_counter() - begin

@@ -19,7 +19,7 @@ from aegis_cluster.bench.data_path import keys_of
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError, NotReady, OutcomeUnknown, Refused
 from aegis_cluster.host import system
-from aegis_cluster.node.directory.run_file import running_mark
+from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ async def _signal_trials(stage: Stage, trials: int, signal_name: str) -> list[fl
 
 def process_group(stage: Stage, name: str) -> int:
     (node,) = (node for node in stage.nodes if node.name == name)
-    mark = running_mark(node.config.data)
+    mark = running_process(node.config.data)
     if mark is None or mark.group != mark.pid:
         raise NotReady(f"{name} does not run in a process group of its own", node=name)
     return mark.group

@@ -30,7 +30,7 @@ from aegis_cluster.client.admin.status import shard_status
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import AegisError
 from aegis_cluster.host import children
-from aegis_cluster.node.local_cluster.node_files import Wanted
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
@@ -67,7 +67,7 @@ async def scale(stage: Stage, seconds: float) -> Sample:
     extra["processor s a node, to ready"] = stage.nodes_cpu_s() / NODES
     await asyncio.sleep(SETTLE_S)
     figures[RELED_S], extra["leaders lost"] = await _kill_one(stage)
-    await asyncio.to_thread(stage.cluster.up, Wanted())
+    await asyncio.to_thread(stage.cluster.up, ClusterOptions())
     return Sample(PARTITIONS, 1.0, figures, extra=extra)
 
 

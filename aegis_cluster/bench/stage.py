@@ -20,10 +20,10 @@ from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.host.process_tree import guarded_descendants
-from aegis_cluster.node.directory.run_file import running_mark
+from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.control import LocalCluster, Probe
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import Wanted, bootstrap_of, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, bootstrap_of, ensure_nodes
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class Stage:
         """Stop all nodes and start them; return the time at which they started."""
         await asyncio.to_thread(self.cluster.down)
         start = time.perf_counter()
-        await asyncio.to_thread(self.cluster.up, Wanted())
+        await asyncio.to_thread(self.cluster.up, ClusterOptions())
         return start
 
     def nodes_cpu_s(self) -> float:
@@ -127,7 +127,9 @@ async def running_stage(
     """
     cluster = LocalCluster(directory, probe=probe, notify=lambda _: None)
     base_port = free_base_port(nodes)
-    wanted = Wanted(nodes, shards, base_port, secure, kafka, base_port + 150 if kafka else None)
+    wanted = ClusterOptions(
+        nodes, shards, base_port, secure, kafka, base_port + 150 if kafka else None
+    )
     for node in ensure_nodes(directory, wanted):
         text = node.file.read_text(encoding="utf-8")
         changed = text.replace('durability = "fsync"', f'durability = "{durability}"')
@@ -155,7 +157,7 @@ def family(node: LocalNode) -> list[psutil.Process]:
     """The processes of a node: its supervisor and its workers (shards). The list is empty if it
     does not run.
     """
-    mark = running_mark(node.config.data)
+    mark = running_process(node.config.data)
     if mark is None:
         return []
     supervisor = psutil.Process(mark.pid)

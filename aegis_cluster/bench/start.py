@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.bench.figures import FSYNC, Sample, WrongCount
 from aegis_cluster.bench.stage import key_for, running_stage
-from aegis_cluster.node.local_cluster.node_files import Wanted
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
@@ -56,7 +56,7 @@ async def _write(node: Stage, messages: int) -> None:
 async def _start_s(node: Stage, messages: int, *, is_killed: bool = False) -> float:
     if is_killed:
         await asyncio.to_thread(node.cluster.kill, node.nodes[0].name)
-        await asyncio.to_thread(node.cluster.up, Wanted())
+        await asyncio.to_thread(node.cluster.up, ClusterOptions())
     else:
         await node.restart()
     offsets = await node.engine.offsets(TOPIC, timeout=WAIT_S)

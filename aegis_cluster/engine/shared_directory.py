@@ -3,7 +3,7 @@
 The folder `shared` has the node's sockets, and two locks that the kernel releases when a process
 ends. Every process holds `users`. The one that holds `server` runs the node, and the others keep
 trying to get that lock. To a client, a takeover is a restart of its node at the same address.
-Each process announces a *rank* through `Succession`, and leaves the serving to a *better* one, of
+Each process announces a *rank* through `ServerElection`, and leaves the serving to a *better* one, of
 lower rank. Processes of the directory's owner come before root's (*guests*), and then those that
 run fewer tasks.
 
@@ -37,8 +37,8 @@ from aegis_cluster.node.directory.identity import (
     make_directory,
     read_identity,
 )
-from aegis_cluster.node.directory.ownership import is_guest
-from aegis_cluster.node.directory.succession import Succession, rank_here
+from aegis_cluster.node.directory.ownership import is_root_in_user_directory
+from aegis_cluster.node.directory.succession import ServerElection, rank_here
 from aegis_cluster.node.embedded_gateways import OneNodeEndpoints
 from aegis_cluster.node.in_process import REMOVED, InProcessNode, absolute
 from aegis_cluster.node.polling import tries_for
@@ -203,10 +203,10 @@ class SharedDirectory:
             self._has_server.set()
 
     @contextlib.contextmanager
-    def _joined(self) -> Iterator[tuple[RealLock, RealLock, Succession]]:
+    def _joined(self) -> Iterator[tuple[RealLock, RealLock, ServerElection]]:
         disk = RealDisk()
         make_directory(disk, self.path)
-        rank = partial(rank_here, is_guest=is_guest(self.path))
+        rank = partial(rank_here, is_guest=is_root_in_user_directory(self.path))
         try:  # nothing is added to a directory that is not ours
             read_identity(disk, self.path)
         except CorruptLog:  # another process may have been creating it
@@ -220,7 +220,7 @@ class SharedDirectory:
             stack.callback(server.release)
             if self._opened is None:
                 self._find_sockets()
-            succession = Succession(self._folder, rank)
+            succession = ServerElection(self._folder, rank)
             stack.callback(succession.withdraw)
             yield users, server, succession
 
@@ -232,7 +232,7 @@ class SharedDirectory:
         self._endpoints = OneNodeEndpoints(*addresses)
         self._opened = os.stat(self.path)
 
-    def _takes_over(self, server: RealLock, succession: Succession) -> bool:
+    def _takes_over(self, server: RealLock, succession: ServerElection) -> bool:
         """Take the server's lock, if it is free and no better process wants it."""
         if succession.has_better() or not server.acquire():
             return False
@@ -250,7 +250,7 @@ class SharedDirectory:
         ):
             raise NotReady(self._name_server())
 
-    def _serve(self, users: RealLock, server: RealLock, succession: Succession) -> None:
+    def _serve(self, users: RealLock, server: RealLock, succession: ServerElection) -> None:
         """Run the node until this engine closes, or a better one is there. Returns at once if it
         has to wait."""
         self._note_server(f"process {os.getpid()} ({' '.join(sys.argv[:2]):.200})")
@@ -285,7 +285,7 @@ class SharedDirectory:
                 self._note_server("")
             server.unlock()
 
-    def _serve_until_replaced(self, succession: Succession) -> None:
+    def _serve_until_replaced(self, succession: ServerElection) -> None:
         while not self._ends.wait(SERVING_S):
             succession.announce()
             if succession.has_successor():

@@ -43,7 +43,7 @@ class Death(msgspec.Struct, frozen=True):
     for_memory: bool = False
 
 
-class Deaths:
+class ProcessExitLog:
     """Writes the file. Any thread may call it."""
 
     def __init__(self, directory: Path, group: Cgroup | None = None) -> None:
@@ -82,13 +82,15 @@ class Deaths:
     def _add(self, death: Death) -> None:
         with self._lock, suppress(OSError):  # on a full disk, the log has to do
             new = self._directory / NEW_DEATHS_NAME
-            new.write_bytes(msgspec.json.encode([*recent_deaths(self._directory), death][-KEPT:]))
+            new.write_bytes(
+                msgspec.json.encode([*recent_process_exits(self._directory), death][-KEPT:])
+            )
             # If root has written the file, hand it to the owner of its directory.
             owners.give(new)
             new.replace(self._directory / DEATHS_NAME)
 
 
-def recent_deaths(directory: Path) -> list[Death]:
+def recent_process_exits(directory: Path) -> list[Death]:
     """The deaths of the last day, the oldest first."""
     try:
         deaths = msgspec.json.decode((directory / DEATHS_NAME).read_bytes(), type=list[Death])

@@ -18,7 +18,7 @@ from aegis_cluster.config import is_loopback
 from aegis_cluster.host import sizing, system
 from aegis_cluster.host.control_group import Cgroup
 from aegis_cluster.limits import MIB
-from aegis_cluster.node.deaths import recent_deaths
+from aegis_cluster.node.deaths import recent_process_exits
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -64,7 +64,7 @@ def machine_diagnostics(directory: Path, warning_bytes: int | None = None) -> di
         "cores": math.ceil(Cgroup().cores()),
         "deaths": [
             msgspec.structs.asdict(death) | {"ago_ms": max(0, wall_ms - death.at_ms)}
-            for death in recent_deaths(directory)
+            for death in recent_process_exits(directory)
         ],
     }
     with suppress(OSError):

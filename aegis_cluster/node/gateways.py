@@ -2,7 +2,7 @@
 
 The idea: this process opens the listening sockets and passes them on. So a port that is taken is
 found before anything starts, and clients that connect while a gateway starts again only wait. Each
-is a `SideProcess`: a child that is restarted when it ends.
+is a `SupervisedProcess`: a child that is restarted when it ends.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from aegis_cluster.host import children
 from aegis_cluster.ids import ShardId
 from aegis_cluster.network.gateway_arguments import GatewayArguments, ListeningSocket
 from aegis_cluster.node.polling import tries_for
-from aegis_cluster.node.side_process import SideProcess
+from aegis_cluster.node.side_process import SupervisedProcess
 from aegis_cluster.security.keys import load_pair
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> Ga
     return replace(plain, key=str(security.gateway), servers=str(security.peers), server=public_key)
 
 
-class GatewayProcess(SideProcess):
+class GatewayProcess(SupervisedProcess):
     """Runs one gateway from `start` to `end`."""
 
     def __init__(

@@ -35,9 +35,9 @@ from aegis_cluster.host.node_thread import NodeThread
 from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
 from aegis_cluster.node.directory.address_file import has_other_nodes
-from aegis_cluster.node.directory.copies import file_of, settle
+from aegis_cluster.node.directory.copies import detach_if_copied, file_of
 from aegis_cluster.node.directory.identity import (
-    OF_VOLUME,
+    FILE_SYSTEM_ENTRIES,
     SHARED_NAME,
     Identity,
     InitialMember,
@@ -47,8 +47,8 @@ from aegis_cluster.node.directory.identity import (
     read_identity,
     write_identity,
 )
-from aegis_cluster.node.directory.ownership import is_guest, require_own_files
-from aegis_cluster.node.directory.run_file import running_mark
+from aegis_cluster.node.directory.ownership import is_root_in_user_directory, require_own_files
+from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.embedded_gateways import ONLY_NODE
 from aegis_cluster.node.lease_file import LeaseFile
 from aegis_cluster.node.shard_main import open_shard
@@ -121,7 +121,7 @@ class InProcessNode:
         """
         try:
             # Root in another user's directory leaves the files to that user.
-            gives_files = is_guest(str(self._directory))
+            gives_files = is_root_in_user_directory(str(self._directory))
             config, identity = self._take_directory(gives_files=gives_files)
             prepare_node_dir(RealDisk(), str(config.data), config.shards)
             thread = NodeThread(
@@ -183,9 +183,9 @@ class InProcessNode:
             make_directory(disk, directory)
             self._lock = lock_directory(disk, directory)
         except NotReady as error:
-            # `running_mark` identifies the live process in the directory's pid file, if there is
+            # `running_process` identifies the live process in the directory's pid file, if there is
             # one.
-            if running_mark(self._directory) is None:
+            if running_process(self._directory) is None:
                 raise
             raise NotReady(
                 f"{directory} is in use by {error.details['holder']}, as a node of a cluster."
@@ -205,14 +205,14 @@ class InProcessNode:
             write_identity(disk, directory, identity)
         elif gives_files:  # those that an earlier release has left
             # Hand root's files to the owner, except the file system's own, such as lost+found.
-            owners.chown_tree(directory, but=OF_VOLUME)
+            owners.chown_tree(directory, but=FILE_SYSTEM_ENTRIES)
         if not identity.is_only_initial_member or has_other_nodes(self._directory):
             raise _belongs_to_others(self._directory, identity.node)
         address = NodeAddress(
             identity.initial_members[0].host, identity.initial_members[0].base_port
         )
         config = NodeConfig(NODE_NAME, address.base_port, self._directory, (address,), address.host)
-        settle(config, None, log.info)  # a copied directory gets a new cluster id
+        detach_if_copied(config, None, log.info)  # a copied directory gets a new cluster id
         return replace(config, durability=self._durability), load_identity(disk, config)
 
     # ---- the thread

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from aegis_cluster.config import control_endpoint, is_wildcard
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host.this_machine import addresses_of_name, is_this_machine
-from aegis_cluster.node.directory.address_file import read_book
+from aegis_cluster.node.directory.address_file import read_address_book
 from aegis_cluster.node.directory.duplicates import DUPLICATE_NAME, is_duplicate, mark_duplicate
-from aegis_cluster.node.directory.identity import cluster_id_in, identified
+from aegis_cluster.node.directory.identity import cluster_id_in, with_stored_node_id
 from aegis_cluster.node.node_security import listening_host, operator_links
 from aegis_cluster.node_config import NoAddress, own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
@@ -60,9 +60,9 @@ def _require_address(config: NodeConfig) -> None:
 
 
 def _last_address(config: NodeConfig) -> NodeAddress | None:
-    book = read_book(config.data)  # the addresses stored by the last run
-    # `identified` adds the node id that the data directory stores.
-    return None if book is None else book.nodes.get(identified(config).node_id)
+    book = read_address_book(config.data)  # the addresses stored by the last run
+    # `with_stored_node_id` adds the node id that the data directory stores.
+    return None if book is None else book.nodes.get(with_stored_node_id(config).node_id)
 
 
 def require_no_original(config: NodeConfig, node_at: NodeAt, *, is_named: bool) -> None:
@@ -73,7 +73,7 @@ def require_no_original(config: NodeConfig, node_at: NodeAt, *, is_named: bool) 
     """
     disk = RealDisk()
     directory = str(config.data)
-    book = read_book(config.data)
+    book = read_address_book(config.data)
     last = _last_address(config)
     if book is None or last is None or last == config.address:
         return

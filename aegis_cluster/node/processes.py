@@ -30,7 +30,7 @@ _NAMELESS_SECONDS: Final = 1.0
 """The longest time until a new process has its command line, on a busy machine."""
 
 
-class ProcessMark(NamedTuple):
+class ProcessIdentity(NamedTuple):
     """Identifies one process of this machine, even after its id is reused."""
 
     pid: int
@@ -46,13 +46,13 @@ class ProcessMark(NamedTuple):
     """
 
 
-def mark_of(pid: int, marker: str) -> ProcessMark:
+def process_identity(pid: int, marker: str) -> ProcessIdentity:
     """Return the mark of a running process: this one, or a child that was not reaped yet."""
     created = psutil.Process(pid).create_time()
-    return ProcessMark(pid, created, system.group_of(pid), marker, system.start_ticks(pid))
+    return ProcessIdentity(pid, created, system.group_of(pid), marker, system.start_ticks(pid))
 
 
-def find(mark: ProcessMark) -> psutil.Process | None:
+def find(mark: ProcessIdentity) -> psutil.Process | None:
     """Return the process, or None if it has ended, is a zombie, or its id was reused.
 
     Call this before sending a signal, because a process that is ending has no command line.
@@ -66,7 +66,7 @@ def find(mark: ProcessMark) -> psutil.Process | None:
     return process if same and runs(process) else None
 
 
-def _began(process: psutil.Process, mark: ProcessMark) -> bool:
+def _began(process: psutil.Process, mark: ProcessIdentity) -> bool:
     """Whether the process started at the time in the mark."""
     ticks = None if mark.ticks is None else system.start_ticks(mark.pid)
     if ticks is not None:
@@ -99,7 +99,7 @@ def user_of_file(path: str) -> tuple[int, str] | None:
     return None
 
 
-def is_alive(mark: ProcessMark) -> bool:
+def is_alive(mark: ProcessIdentity) -> bool:
     """Whether the process still runs."""
     return find(mark) is not None
 
@@ -118,7 +118,7 @@ def terminate(process: psutil.Process, *, at_once: bool = False) -> None:
             process.send_signal(signal.SIGINT)
 
 
-def kill(mark: ProcessMark, timeout_ms: int) -> bool:
+def kill(mark: ProcessIdentity, timeout_ms: int) -> bool:
     """Kill the process and its children at the same time. Returns whether it was running.
 
     Returns when all of them have ended, so that their ports and files are free. Raises
@@ -141,7 +141,7 @@ def kill(mark: ProcessMark, timeout_ms: int) -> bool:
     return True
 
 
-def suspend(mark: ProcessMark, *, is_paused: bool) -> None:
+def suspend(mark: ProcessIdentity, *, is_paused: bool) -> None:
     """Let the process and its children stand still, or go on."""
     if (process := find(mark)) is not None:
         for member in _with_children(process):
@@ -176,7 +176,7 @@ def _with_children(process: psutil.Process) -> list[psutil.Process]:
         return [process]
 
 
-def _leads_its_group(mark: ProcessMark) -> bool:
+def _leads_its_group(mark: ProcessIdentity) -> bool:
     try:
         return mark.group == mark.pid == system.group_of(mark.pid)
     except ProcessLookupError:

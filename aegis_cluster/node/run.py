@@ -26,15 +26,15 @@ from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.host import children, sizing, system
 from aegis_cluster.limits import MIB
 from aegis_cluster.network.shard_board import ShardHeartbeats
-from aegis_cluster.node.deaths import Deaths
-from aegis_cluster.node.directory.copies import settle
+from aegis_cluster.node.deaths import ProcessExitLog
+from aegis_cluster.node.directory.copies import detach_if_copied
 from aegis_cluster.node.directory.identity import (
-    identified,
     load_identity,
     lock_directory,
     make_directory,
     read_identity,
     renew_incarnation,
+    with_stored_node_id,
 )
 from aegis_cluster.node.directory.removal import require_member
 from aegis_cluster.node.directory.run_file import remove_run_file, write_run_file
@@ -55,7 +55,7 @@ from aegis_cluster.node.node_security import (
 )
 from aegis_cluster.node.own_address import require_no_original
 from aegis_cluster.node.polling import tries_for
-from aegis_cluster.node.processes import mark_of
+from aegis_cluster.node.processes import process_identity
 from aegis_cluster.node.supervisor import Supervisor
 from aegis_cluster.node.view_process import VIEW_MODULE, ViewProcess
 from aegis_cluster.node_config import own_node_config
@@ -69,7 +69,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import ShardId
     from aegis_cluster.node.directory.identity import Identity
     from aegis_cluster.node.own_address import NodeAt
-    from aegis_cluster.node.processes import ProcessMark
+    from aegis_cluster.node.processes import ProcessIdentity
     from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.security.keys import LinkKeys, PublicKey
 
@@ -108,8 +108,8 @@ def run_node(
     system.require_nodes()
     written = written or own_node_config(config_file)
     _pin(written)
-    # `identified` adds the node id that the data directory stores.
-    config = identified(written)
+    # `with_stored_node_id` adds the node id that the data directory stores.
+    config = with_stored_node_id(written)
     disk = RealDisk()
     directory = str(config.data)
     boot_id = uuid.uuid4().hex
@@ -134,13 +134,13 @@ def run_node(
     say = partial(log.write, "supervisor")
     try:
         # Records unexpected exits of the node's processes.
-        deaths = Deaths(config.data)
+        deaths = ProcessExitLog(config.data)
         if was_cut_short:
             say(CUT_SHORT, "WARNING")
             deaths.was_cut_short()
         say(f"{config.name} starts: pid {os.getpid()}, boot {boot_id}")
         _require_ports(config)
-        mark = mark_of(os.getpid(), str(config_file or "run"))
+        mark = process_identity(os.getpid(), str(config_file or "run"))
         announce = _Announcer(config, mark, boot_id)
         announce()
         if find_cluster is not None and read_identity(disk, directory) is None:
@@ -148,9 +148,9 @@ def run_node(
                 remove_run_file(config.data)
                 say(f"{config.name} has ended")
                 return True
-            config = identified(written)
+            config = with_stored_node_id(written)
             _require_ports(config)
-        settle(written, config_file, say)  # a copied directory gets a new cluster id
+        detach_if_copied(written, config_file, say)  # a copied directory gets a new cluster id
         identity = load_identity(disk, config)
         if node_at is not None:
             is_named = config.name == written.name or written.id is not None
@@ -248,7 +248,7 @@ class _Announcer:
     """Writes the run file. On a completely full disk, that has to wait for a shard's start."""
 
     config: NodeConfig
-    mark: ProcessMark
+    mark: ProcessIdentity
     boot_id: str
     is_done: bool = False
 

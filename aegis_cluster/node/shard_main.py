@@ -41,18 +41,18 @@ from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.network.shard_board import ShardHeartbeats
 from aegis_cluster.node.compaction_child import ChildCompactor
 from aegis_cluster.node.diagnostics import node_diagnostics
-from aegis_cluster.node.directory.address_file import read_book, write_book
-from aegis_cluster.node.directory.identity import identified, load_identity, note_release
+from aegis_cluster.node.directory.address_file import read_address_book, write_address_book
+from aegis_cluster.node.directory.identity import load_identity, note_release, with_stored_node_id
 from aegis_cluster.node.directory.removal import note_removed
 from aegis_cluster.node.node_security import gateway_keys, listening_host, node_keys
 from aegis_cluster.node.supervision import (
     EXIT_CONFIG,
+    EXIT_DISK_ROLLBACK,
     EXIT_LEFT,
     EXIT_NO_DESCRIPTORS,
     EXIT_NO_SPACE,
     EXIT_REMOVED,
     EXIT_STORAGE,
-    EXIT_WENT_BACK,
 )
 from aegis_cluster.node_config import NodeConfig, own_node_config
 from aegis_cluster.security.keys import PublicKey
@@ -110,7 +110,7 @@ def open_shard(
         initial_members=tuple(initial_member.member for initial_member in identity.initial_members),
         peers=config.numbered_peers,
         join=config.others,
-        book=read_book(config.data),  # the stored addresses of the nodes
+        book=read_address_book(config.data),  # the stored addresses of the nodes
         in_memory=config.durability == "memory",
         event_index=str(config.data / "index" / f"streams-{shard}.sqlite"),
         scratch_directory=str(config.data),
@@ -152,7 +152,9 @@ def open_shard(
         supervisor=supervisor,
         compact=compactor,
         note_release=partial(note_release, store.disk, str(config.data)),
-        store_book=(lambda _: None) if embedded else partial(write_book, store.disk, config.data),
+        store_book=(lambda _: None)
+        if embedded
+        else partial(write_address_book, store.disk, config.data),
     )
     after_workers.callback(loop.shard.events.close)
     # `later` keeps delayed messages, and `producer_memory` the state of idempotent producers.
@@ -251,8 +253,8 @@ def main(arguments: list[str] | None = None) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     system.raise_open_files_limit()  # each partition keeps segments open
     try:
-        # `identified` adds the node id that the data directory stores.
-        config = identified(own_node_config(options.config))
+        # `with_stored_node_id` adds the node id that the data directory stores.
+        config = with_stored_node_id(own_node_config(options.config))
         board = None if options.board_fd is None else ShardHeartbeats(options.board_fd)
         if board is not None:  # "auto" may mean another number by now
             config = replace(config, shards=len(board.shards))
@@ -270,7 +272,7 @@ def main(arguments: list[str] | None = None) -> int:
         return EXIT_LEFT if removed.has_served else EXIT_REMOVED
     except DiskRolledBack as went_back:
         log.error("%s", went_back)  # noqa: TRY400
-        return EXIT_WENT_BACK
+        return EXIT_DISK_ROLLBACK
     except (ConfigError, StorageFailed) as error:
         log.error("%s", error)  # noqa: TRY400 - people get the sentence
         return EXIT_CONFIG if isinstance(error, ConfigError) else _storage_code(error)

@@ -25,7 +25,7 @@ from aegis_cluster.node.supervision import EXIT_CONFIG, exit_reason, new_restart
 STOP_S: Final = 1.0
 
 
-class SideProcess(ABC):
+class SupervisedProcess(ABC):
     """Runs one program from `start` to `end`.
 
     notify: writes a line to the log.
@@ -111,7 +111,7 @@ class SideProcess(ABC):
         self._notify(line)
 
 
-def end_all(processes: Sequence[SideProcess]) -> None:
+def end_all(processes: Sequence[SupervisedProcess]) -> None:
     """End all processes at the same time."""
     for process in processes:
         process.terminate()

@@ -41,7 +41,7 @@ EXIT_LEFT: Final = 7
 EXIT_REMOVED: Final = 8
 """The node was removed from its cluster: while it ran, or before it started."""
 
-EXIT_WENT_BACK: Final = 9
+EXIT_DISK_ROLLBACK: Final = 9
 """Another node has seen a later state of this disk. All shards start again, as a new member."""
 
 _SIGNALS: Final = {
@@ -140,7 +140,7 @@ class Supervision:
         invariant(state.running, "a process ends once", shard=shard)
         state.running = False
         state.stuck_since_ms = None
-        if self._must_renew or code == EXIT_WENT_BACK:
+        if self._must_renew or code == EXIT_DISK_ROLLBACK:
             self._renew(now_ms)
         elif self.phase is Phase.RUNNING and code in (EXIT_LEFT, EXIT_REMOVED):
             self.actions.report("this node was removed from its cluster, and ends")
@@ -285,7 +285,7 @@ def exit_reason(code: int) -> str:
         EXIT_STORAGE: "ended because its disk failed",
         EXIT_NO_SPACE: "ended because its disk has no room even for its own files",
         EXIT_NO_DESCRIPTORS: "ended because it may open no more files",
-        EXIT_WENT_BACK: "ended because its directory is an old copy; the node became a new member",
+        EXIT_DISK_ROLLBACK: "ended because its directory is an old copy; the node became a new member",
     }
     if code >= 0:
         return known.get(code, f"ended with code {code}")

@@ -28,7 +28,7 @@ from aegis_cluster.node.supervision import EXIT_LEFT, EXIT_REMOVED, Phase, Super
 
 if TYPE_CHECKING:
     from aegis_cluster.network.shard_board import ShardHeartbeats
-    from aegis_cluster.node.deaths import Deaths
+    from aegis_cluster.node.deaths import ProcessExitLog
     from aegis_cluster.node.gateways import GatewayProcess
     from aegis_cluster.node.log import NodeLog
     from aegis_cluster.node.view_process import ViewProcess
@@ -69,7 +69,7 @@ class Supervisor:
         gateways: Sequence[GatewayProcess] = (),
         holds_files: Callable[[], bool] = lambda: True,
         look: Callable[[], None] = lambda: None,
-        deaths: Deaths | None = None,
+        deaths: ProcessExitLog | None = None,
         renew: Callable[[], None] = lambda: None,
     ) -> None:
         self._core = Supervision(shards, self)

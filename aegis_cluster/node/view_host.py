@@ -33,8 +33,8 @@ from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.ids import METADATA_VOTERS
 from aegis_cluster.network.packet_channel import PacketChannel
 from aegis_cluster.network.shard_board import ShardHeartbeats, StartedProcess
-from aegis_cluster.node.directory.address_file import read_book
-from aegis_cluster.node.directory.identity import identified, read_identity
+from aegis_cluster.node.directory.address_file import read_address_book
+from aegis_cluster.node.directory.identity import read_identity, with_stored_node_id
 from aegis_cluster.node.load import machine_load, process_load
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.node.view_lines import answer_to, numbered, split
@@ -177,7 +177,7 @@ class ViewHost:
         """Pass to the view the address book, which the node's first shard keeps up to date."""
         config = self._config
         book = at_start(
-            read_book(config.data),
+            read_address_book(config.data),
             me=self._node,
             name=config.name,
             address=config.address,
@@ -280,8 +280,8 @@ def main() -> None:
     given = parser.parse_args()
     log_to_parent()
     _leave_out_cryptography()
-    # `identified` adds the node id that the data directory stores.
-    config = identified(replace(own_node_config(given.config), id=given.node))
+    # `with_stored_node_id` adds the node id that the data directory stores.
+    config = with_stored_node_id(replace(own_node_config(given.config), id=given.node))
     host = ViewHost(
         HostedNode(config, given.node, given.cluster_id, given.boot_id, given.since_ms),
         PacketChannel(socket.socket(fileno=given.line)),

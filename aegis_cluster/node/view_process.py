@@ -24,7 +24,7 @@ from aegis_cluster.errors import NotReady, PeerViolation
 from aegis_cluster.host import children, system
 from aegis_cluster.host.inbox import Inbox
 from aegis_cluster.network.packet_channel import PacketChannel
-from aegis_cluster.node.side_process import SideProcess
+from aegis_cluster.node.side_process import SupervisedProcess
 from aegis_cluster.node.view_lines import answer_to, numbered, split
 from aegis_cluster.wire.protocol import decode_request
 
@@ -33,7 +33,7 @@ _VIEW: Final = 0
 """The number of the line to the view."""
 
 
-class ViewProcess(SideProcess):
+class ViewProcess(SupervisedProcess):
     """The process that has a node's copy of the cluster view.
 
     command: gets the descriptor of its line as a last argument.

@@ -3,7 +3,7 @@
 The rule it protects: no node outlives the test's process. However that ends, the input of this one
 ends with it.
 
-`Wanted` holds the requested settings of the nodes, and `running_mark` identifies a node's running
+`ClusterOptions` holds the requested settings of the nodes, and `running_process` identifies a node's running
 process, if it has one.
 """
 
@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.errors import AegisError, Misuse, TopicNotFound, Unavailable
 from aegis_cluster.limits import INTERNAL_PARTITIONS
-from aegis_cluster.node.directory.run_file import running_mark
+from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.control import UP_SECONDS, LocalCluster
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import (
-    Wanted,
+    ClusterOptions,
     bootstrap_of,
     load_nodes,
     write_nodes,
@@ -63,7 +63,9 @@ class Nodes:
         kafka: the fields of `KafkaSettings`.
         """
         base = free_base_port(count)
-        wanted = Wanted(count, base_port=base, kafka=True, kafka_port=port or base + _KAFKA_PORT)
+        wanted = ClusterOptions(
+            count, base_port=base, kafka=True, kafka_port=port or base + _KAFKA_PORT
+        )
         write_nodes(self._directory, wanted._replace(http=http, http_port=base + _HTTP_PORT))
         settings = {
             "node.kafka_create_topics": kafka["create_topics"],
@@ -73,7 +75,7 @@ class Nodes:
         self._nodes = load_nodes(self._directory)
         for file, _ in self._nodes:
             file.write_text(with_settings(file.read_text("utf-8"), settings), "utf-8")
-        configs = [node.config for node in self._cluster.up(Wanted())]
+        configs = [node.config for node in self._cluster.up(ClusterOptions())]
         return {
             "nodes": bootstrap_of(self._nodes),
             "kafka": [str(config.kafka) for config in configs],
@@ -126,7 +128,7 @@ class Nodes:
         return self._nodes[node_id - 1].name
 
     def _suspend(self, node_id: int, *, is_paused: bool) -> None:
-        if running_mark(self._nodes[node_id - 1].config.data) is None:
+        if running_process(self._nodes[node_id - 1].config.data) is None:
             raise Misuse(f"Broker {node_id} does not run; `start()` starts it.")
         if is_paused:
             self._cluster.pause(self._name(node_id))
@@ -141,7 +143,7 @@ class Nodes:
         working = [
             node
             for node in self._nodes
-            if node.config.node_id not in self._paused and running_mark(node.config.data)
+            if node.config.node_id not in self._paused and running_process(node.config.data)
         ]
         voters = self._nodes[:3]
         return working if 2 * sum(node in working for node in voters) > len(voters) else []

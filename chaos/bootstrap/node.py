@@ -12,8 +12,8 @@ from aegis_cluster.cluster.address_book import AddressBook
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.node.bootstrap.answers import answer
 from aegis_cluster.node.bootstrap.empty_node import EmptyNode
-from aegis_cluster.node.bootstrap.seeking import Seeker
-from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, write_book
+from aegis_cluster.node.bootstrap.seeking import ClusterDiscovery
+from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, write_address_book
 from aegis_cluster.node.directory.entering import enter_cluster, own_incarnation
 from aegis_cluster.node.directory.identity import read_identity, renew_incarnation
 from aegis_cluster.storage.files.checked_file import read_typed
@@ -108,7 +108,7 @@ class FormingNode(SimulatedNode):
         )
 
     def store_book(self, book: AddressBook) -> None:
-        write_book(self.disk, Path(self.directory), book)
+        write_address_book(self.disk, Path(self.directory), book)
 
     def _renew(self) -> None:
         renew_incarnation(self.disk, self.directory, self._draw())
@@ -123,7 +123,7 @@ class FormingNode(SimulatedNode):
         self.empty_node = EmptyNode(me, self._peers, draw=self._draw, store=self._store)
         self._start_process(0)
         endpoints = [control_endpoint(*other) for other in self._others]
-        seeker = Seeker(self.empty_node, endpoints, lambda _: None)
+        seeker = ClusterDiscovery(self.empty_node, endpoints, lambda _: None)
         self._seeker = self.programs.start(seeker.seek(), f"{self.name} with an empty disk")
 
     def _store(self, entry: ClusterEntry) -> None:

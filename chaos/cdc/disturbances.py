@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.bench.stage import family
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.errors import AegisError
-from aegis_cluster.node.local_cluster.node_files import Wanted, bootstrap_of
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, bootstrap_of
 from chaos.cdc import application
 from chaos.cdc.databases import connect, writer
 from chaos.keys import link_keys
@@ -96,7 +96,7 @@ async def the_feed_is_away(scene: Scene, rng: random.Random) -> None:
             for node in scene.stage.nodes:
                 await asyncio.to_thread(scene.stage.cluster.kill, node.name)
             await asyncio.sleep(scene.away_s)
-            await asyncio.to_thread(scene.stage.cluster.up, Wanted())
+            await asyncio.to_thread(scene.stage.cluster.up, ClusterOptions())
 
 
 async def _hang(scene: Scene) -> None:

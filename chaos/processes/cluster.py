@@ -27,8 +27,8 @@ from aegis_cluster.node.directory.identity import PLAN_NAME, format_nodes
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
+    ClusterOptions,
     LocalNode,
-    Wanted,
     ensure_nodes,
     load_nodes,
 )
@@ -69,7 +69,7 @@ class ProcessCluster(Watched):
         self.directory = directory
         self.settings = directory / "settings.json"
         if not written:
-            wanted = Wanted(nodes, shards, free_base_port(nodes, shards), secure=keys)
+            wanted = ClusterOptions(nodes, shards, free_base_port(nodes, shards), secure=keys)
             written = ensure_nodes(directory, wanted)
         super().__init__(written)
         self.prefixes: dict[str, list[str]] = {}

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.node import processes
-from aegis_cluster.node.directory.run_file import running_mark
+from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
 from chaos.keys import using_keys
@@ -88,6 +88,6 @@ def started(
 
 
 def _kill(data: Path) -> None:
-    mark = running_mark(data)
+    mark = running_process(data)
     if mark is not None:
         processes.kill(mark, END_MS)

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import Wanted, write_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, write_nodes
 from tests.cluster_directory import ENVIRONMENT, Directory
 from tests.waiting import wait_until
 
@@ -228,7 +228,7 @@ def test_a_file_in_place_of_the_data_directory_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize("content", [b"\xff\xfe\x00", b"[node]\nnme = 1\n", b"[node\n", b""])
 def test_an_invalid_node_file_is_named(tmp_path: Path, content: bytes) -> None:
     found = Directory(tmp_path, free_base_port())
-    write_nodes(tmp_path, Wanted(1, 1, found.base_port))
+    write_nodes(tmp_path, ClusterOptions(1, 1, found.base_port))
     (file,) = (node.file for node in found.nodes())
     file.write_bytes(content)
     for arguments in (["cluster", "up"], ["node", "run", "--config", str(file)]):

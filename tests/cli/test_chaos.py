@@ -12,7 +12,7 @@ import pytest
 
 from aegis_cluster.cli.app import run
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import Wanted, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_nodes
 from aegis_cluster.sync import StreamingEngine
 from aegis_cluster.testing.local_chaos.schedule import FAULT_KINDS, planned_faults
 from tests.cluster_directory import ENVIRONMENT, Directory
@@ -71,7 +71,7 @@ def test_a_missing_or_stopped_cluster_is_refused(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert run(["cluster", "chaos"]) == 2
     assert "aegis cluster up" in capsys.readouterr().err
-    ensure_nodes(tmp_path, Wanted(3, base_port=free_base_port()))
+    ensure_nodes(tmp_path, ClusterOptions(3, base_port=free_base_port()))
     assert run(["cluster", "chaos"]) == 1
     assert "Start node-1, node-2 and node-3 first" in capsys.readouterr().err
 

@@ -25,7 +25,7 @@ from aegis_cluster.errors import (
     Unavailable,
 )
 from aegis_cluster.event import ERASED, TOPIC, Event
-from aegis_cluster.node.local_cluster.node_files import Wanted, write_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, write_nodes
 from tests.cli.fake_engine import FakeEngine, status
 
 if TYPE_CHECKING:
@@ -364,7 +364,7 @@ class TestStatus:
     ) -> None:
         """As after Ctrl-C during `aegis cluster up`."""
         monkeypatch.chdir(tmp_path)
-        write_nodes(tmp_path, Wanted(nodes=3))
+        write_nodes(tmp_path, ClusterOptions(nodes=3))
         view = status()
         view["nodes"] = [view["nodes"][0]]
         for nodes, answer in (
@@ -415,9 +415,9 @@ def test_ctrl_c_says_which_nodes_run(
     monkeypatch.setattr(cluster_commands.LocalCluster, method, interrupted)
     assert run(["cluster", *command.split()]) == 130
     assert "interrupted; nothing was started." in capsys.readouterr().err
-    write_nodes(tmp_path, Wanted(nodes=3))
+    write_nodes(tmp_path, ClusterOptions(nodes=3))
     monkeypatch.setattr(
-        cluster_commands, "running_mark", lambda data: None if data.name == "node-3" else data
+        cluster_commands, "running_process", lambda data: None if data.name == "node-3" else data
     )
     assert run(["cluster", *command.split()]) == 130
     assert (
@@ -605,7 +605,7 @@ class TestAddress:
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.chdir(tmp_path)
-        write_nodes(tmp_path, Wanted(nodes=2))
+        write_nodes(tmp_path, ClusterOptions(nodes=2))
         here = connection.resolve_cluster(None).addresses
         assert here == "tcp://127.0.0.1:7101,tcp://127.0.0.1:7201"
         there = "tcp://127.0.0.1:9101"

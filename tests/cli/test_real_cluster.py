@@ -14,7 +14,7 @@ import pytest
 
 from aegis_cluster.node.directory.identity import format_nodes
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import Wanted, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_nodes
 from aegis_cluster.storage.files.disk import RealDisk
 from tests.cluster_directory import ROOT, Directory
 from tests.ports import can_bind
@@ -189,7 +189,7 @@ def test_commands_in_a_directory_never_reach_the_cluster_of_another(
     assert "holds no configuration files" in second.run("topic", "delete", "precious", code=2)
 
     # Release 0.1.0 left such node files behind after a refused `up`.
-    nodes = ensure_nodes(second.path, Wanted(nodes=3, base_port=whole.base_port))
+    nodes = ensure_nodes(second.path, ClusterOptions(nodes=3, base_port=whole.base_port))
     format_nodes(RealDisk(), [node.config for node in nodes], str(second.path / "format-plan"))
     for command in (
         ["topic", "delete", "precious"],
@@ -247,7 +247,7 @@ def test_a_stopped_cluster_is_reported_in_a_sentence(tmp_path: Path) -> None:
     directory = Directory(tmp_path / "down", free_base_port())
     said = directory.run("cluster", "status", code=2)
     assert said.startswith("aegis: ")
-    nodes = ensure_nodes(directory.path, Wanted(nodes=2, base_port=directory.base_port))
+    nodes = ensure_nodes(directory.path, ClusterOptions(nodes=2, base_port=directory.base_port))
     format_nodes(RealDisk(), [node.config for node in nodes], str(directory.path / "format-plan"))
     said = directory.run("topic", "list", code=1)
     assert (

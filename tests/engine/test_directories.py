@@ -11,7 +11,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.engine import streaming_engine
 from aegis_cluster.errors import ConfigError, Unavailable
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import Wanted, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_nodes
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,7 +32,7 @@ def test_an_engine_refuses_the_directory_of_a_cluster(tmp_path: Path) -> None:
 def test_a_cluster_refuses_the_directory_of_an_engine(tmp_path: Path) -> None:
     asyncio.run(enter(StreamingEngine.open(tmp_path / "data")))
     with pytest.raises(ConfigError, match=r"belongs to an application.* up --from \./data"):
-        ensure_nodes(tmp_path, Wanted())
+        ensure_nodes(tmp_path, ClusterOptions())
 
 
 def test_an_engine_that_waits_for_its_cluster_logs_that(

@@ -19,7 +19,7 @@ from aegis_cluster.cli import app, connection
 from aegis_cluster.kafka.messages.cluster import FindCoordinatorRequest, MetadataRequest
 from aegis_cluster.kafka.messages.share import AskedShareGroup, DescribeShareGroupOffsetsRequest
 from aegis_cluster.kafka.share.acknowledging import ACCEPT
-from aegis_cluster.node.local_cluster.catching_up import CatchingUp
+from aegis_cluster.node.local_cluster.catching_up import CatchUpTracker
 from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT, KAFKA_PORT
 from chaos.kafka.wire import framed, response_in
@@ -197,7 +197,7 @@ def test_all_interfaces_agree_also_for_a_restricted_user_and_in_an_outage(monkey
         call(site.withdraw, "ann", "read topic t")
         status = ann.aegis("cluster status --json")
         assert not re.search('"t"|secret', json.dumps(status))
-        assert "hidden topic" in str(CatchingUp(f"node-{behind}").missing(status))
+        assert "hidden topic" in str(CatchUpTracker(f"node-{behind}").missing(status))
         assert ann.aegis("cluster status").startswith("Needs attention: replicas out of sync")
         assert ann.get("/ui/api/cluster").json["under_replicated"]
         call(site.allow, "ann", "read topic t")

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from aegis_cluster.node.directory.identity import lock_directory
 from aegis_cluster.node.directory.run_file import remove_run_file, write_run_file
-from aegis_cluster.node.processes import mark_of
+from aegis_cluster.node.processes import process_identity
 from aegis_cluster.node_config import load_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
@@ -36,7 +36,7 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, stop)
     lock = lock_directory(RealDisk(), str(data))
     child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
-    write_run_file(data, mark_of(os.getpid(), str(file)), boot_id=str(child.pid))
+    write_run_file(data, process_identity(os.getpid(), str(file)), boot_id=str(child.pid))
     while signal.sigwait(stop) and mode == "stubborn":
         pass
     child.kill()

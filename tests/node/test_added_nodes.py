@@ -7,11 +7,16 @@ import pytest
 from aegis_cluster.cluster.address_book import AddressBook
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.directory import adding
-from aegis_cluster.node.directory.address_file import read_book, write_book
-from aegis_cluster.node.directory.identity import Identity, format_nodes, identified, load_identity
+from aegis_cluster.node.directory.address_file import read_address_book, write_address_book
+from aegis_cluster.node.directory.identity import (
+    Identity,
+    format_nodes,
+    load_identity,
+    with_stored_node_id,
+)
 from aegis_cluster.node.local_cluster.local_keys import write_node_key
 from aegis_cluster.node.local_cluster.node_files import (
-    Wanted,
+    ClusterOptions,
     added_node,
     ensure_nodes,
     load_nodes,
@@ -29,10 +34,10 @@ def formatted(directory, nodes):
 
 def grown(directory, **wanted):
     """Return three nodes that have run, and a fourth."""
-    nodes = ensure_nodes(directory, Wanted(nodes=3, **wanted))
+    nodes = ensure_nodes(directory, ClusterOptions(nodes=3, **wanted))
     cluster_id = formatted(directory, nodes)[0].cluster_id
     for _, config in nodes:
-        write_book(RealDisk(), config.data, AddressBook(config.name, config.others, {}))
+        write_address_book(RealDisk(), config.data, AddressBook(config.name, config.others, {}))
     change = added_node(nodes, 4, {"rack": "b"})
     write_node_key(change.node.config, [node.config for node in nodes])
     adding.prepare(change.node.config, Identity(cluster_id, 4, "fourth", ()), [])
@@ -42,7 +47,7 @@ def grown(directory, **wanted):
 
 def remove(nodes, *ids):
     config = nodes[-1].config
-    write_book(RealDisk(), config.data, AddressBook(config.name, (), {}, removed=ids))
+    write_address_book(RealDisk(), config.data, AddressBook(config.name, (), {}, removed=ids))
 
 
 def test_an_added_node_is_like_the_others_and_has_its_own_ports_and_key(tmp_path):
@@ -63,7 +68,7 @@ def test_removed_nodes_are_forgotten_with_their_files_or_without(tmp_path):
 def test_the_line_of_a_removed_node_may_be_deleted(tmp_path):
     file = grown(tmp_path)[2].file
     file.write_text(file.read_text().replace('"127.0.0.1:7100", ', ""))
-    config = identified(load_node_config(file))
+    config = with_stored_node_id(load_node_config(file))
     assert config.node_id == load_identity(RealDisk(), config).node == 3
     assert config.numbered_peers == ()
 
@@ -84,7 +89,7 @@ def test_an_added_node_founds_no_cluster(tmp_path):
 
 def test_a_grown_cluster_moves_to_other_ports_and_keeps_its_ids(tmp_path):
     remove(grown(tmp_path), 1)
-    write(moves_for(load_nodes(tmp_path), Wanted(base_port=8000)))
+    write(moves_for(load_nodes(tmp_path), ClusterOptions(base_port=8000)))
     configs = [node.config for node in load_nodes(tmp_path)]
     assert [(c.node_id, c.base_port) for c in configs] == [(2, 8200), (3, 8300), (4, 8400)]
     assert all(other.base_port > 8000 for config in configs for other in config.others)
@@ -92,6 +97,6 @@ def test_a_grown_cluster_moves_to_other_ports_and_keeps_its_ids(tmp_path):
 
 def test_a_damaged_file_of_addresses_counts_as_none(tmp_path):
     data = grown(tmp_path)[3].config.data
-    assert read_book(data).nodes == {4: ("127.0.0.1", 7400)}
+    assert read_address_book(data).nodes == {4: ("127.0.0.1", 7400)}
     (data / "addresses").write_bytes(b"damaged")
-    assert read_book(data) is None
+    assert read_address_book(data) is None

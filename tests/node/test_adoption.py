@@ -8,7 +8,7 @@ from aegis_cluster.cli.app import run
 from aegis_cluster.client.admin import replication
 from aegis_cluster.cluster.address_book import AddressBook
 from aegis_cluster.errors import ConfigError, RequestTimeout
-from aegis_cluster.node.directory.address_file import write_book
+from aegis_cluster.node.directory.address_file import write_address_book
 from aegis_cluster.node.directory.identity import cluster_id_in, write_identity
 from aegis_cluster.node.in_process import new_identity
 from aegis_cluster.node.local_cluster.control import LocalCluster
@@ -81,7 +81,7 @@ def test_an_empty_cluster_names_the_data_beside_it_and_does_not_mix_with_it(tmp_
 def test_only_a_whole_application_is_taken(tmp_path, up):
     assert "holds no engine's data" in up("--from", ".", code=2)
     part = application(tmp_path / "part")
-    write_book(RealDisk(), part, AddressBook("node-1", (), {1: None, 2: None}))
+    write_address_book(RealDisk(), part, AddressBook("node-1", (), {1: None, 2: None}))
     assert "one node of a larger cluster" in up("--from", "part", code=2)
     assert not (tmp_path / "nodes").exists()
     with pytest.raises(ConfigError, match="cannot be opened alone"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from aegis_cluster.node.local_cluster.catching_up import CatchingUp
+from aegis_cluster.node.local_cluster.catching_up import CatchUpTracker
 
 ALL = ("a", "b", "c")
 
@@ -18,17 +18,17 @@ def view(*in_sync: str, alive: tuple[str, ...] = ALL, replicas: tuple[str, ...] 
 
 
 def test_a_node_that_has_caught_up_once_may_fall_behind_for_a_moment() -> None:
-    node = CatchingUp("a")
+    node = CatchUpTracker("a")
     assert node.missing(view("b", "c")) == ["t/0"]
     assert node.missing(view("a", "b")) == []
     assert node.missing(view("b", "c")) == []
 
 
 def test_a_partition_without_a_replica_on_the_node_is_not_waited_for() -> None:
-    assert CatchingUp("a").missing(view("b", "c", replicas=("b", "c"))) == []
+    assert CatchUpTracker("a").missing(view("b", "c", replicas=("b", "c"))) == []
 
 
 def test_only_a_majority_that_is_known_to_be_stopped_ends_the_wait() -> None:
-    assert CatchingUp("a", stopped=["b", "c"]).missing(view(alive=("a",))) == []
-    assert CatchingUp("a").missing(view(alive=("a",))) == ["t/0"]
-    assert CatchingUp("a").missing(view(alive=("a", "b"))) == ["t/0"]
+    assert CatchUpTracker("a", stopped=["b", "c"]).missing(view(alive=("a",))) == []
+    assert CatchUpTracker("a").missing(view(alive=("a",))) == ["t/0"]
+    assert CatchUpTracker("a").missing(view(alive=("a", "b"))) == ["t/0"]

@@ -10,18 +10,18 @@ import pytest
 
 from aegis_cluster.errors import ConfigError, Unavailable
 from aegis_cluster.ids import origin_of
-from aegis_cluster.node.directory.copies import separate_nodes, settle
+from aegis_cluster.node.directory.copies import detach_if_copied, separate_nodes
 from aegis_cluster.node.directory.identity import cluster_id_in, format_nodes, lock_directory
-from aegis_cluster.node.directory.run_file import running_mark, write_run_file
+from aegis_cluster.node.directory.run_file import running_process, write_run_file
 from aegis_cluster.node.local_cluster.discovery import cluster_here, runs_here
 from aegis_cluster.node.local_cluster.node_files import (
-    Wanted,
+    ClusterOptions,
     ensure_nodes,
     load_nodes,
     write,
 )
 from aegis_cluster.node.local_cluster.port_changes import moves_for
-from aegis_cluster.node.processes import mark_of
+from aegis_cluster.node.processes import process_identity
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.sync import StreamingEngine
 
@@ -31,7 +31,7 @@ def start(directory):
     nodes = load_nodes(directory)
     for file, config in nodes:
         lock = lock_directory(RealDisk(), str(config.data))
-        settle(config, file, print)
+        detach_if_copied(config, file, print)
         lock.release()
     return {cluster_id_in(node.config.data) for node in nodes}
 
@@ -43,7 +43,7 @@ def edit(file, old, new):
 
 @pytest.fixture
 def live(tmp_path):
-    nodes = ensure_nodes(tmp_path / "live", Wanted(nodes=3, kafka=True, http=True))
+    nodes = ensure_nodes(tmp_path / "live", ClusterOptions(nodes=3, kafka=True, http=True))
     format_nodes(RealDisk(), [node.config for node in nodes], str(tmp_path / "plan"))
     start(tmp_path / "live")
     return tmp_path / "live"
@@ -73,7 +73,7 @@ def test_a_copy_is_recognised_as_a_whole_if_the_original_has_lost_a_node(live, b
 
 def test_a_separation_that_was_interrupted_is_completed(live, backup):
     file, config = load_nodes(backup)[0]
-    settle(config, file, print)
+    detach_if_copied(config, file, print)
     separate_nodes(load_nodes(backup), print)
     assert start(backup) == {cluster_id_in(config.data)} != start(live)
 
@@ -119,7 +119,7 @@ def reached_by_a_link(live, backup):
 
 
 def given_other_ports(live, backup):
-    write(moves_for(load_nodes(live), Wanted(base_port=8000)))
+    write(moves_for(load_nodes(live), ClusterOptions(base_port=8000)))
     return live
 
 
@@ -162,18 +162,18 @@ def test_commands_reach_a_directory_only_while_its_own_data_is_in_use(live, back
 def test_the_copy_of_a_running_node_does_not_lead_to_its_process(live, monkeypatch):
     monkeypatch.setattr("aegis_cluster.node.directory.run_file.is_alive", lambda _: True)
     file, config = load_nodes(live)[0]
-    write_run_file(config.data, mark_of(os.getpid(), str(file)), boot_id=sys.platform)
+    write_run_file(config.data, process_identity(os.getpid(), str(file)), boot_id=sys.platform)
     copy = shutil.copytree(live, live.with_name("hot"))
-    assert running_mark(config.data) is not None
-    assert running_mark(copy / "data" / "node-1") is None
-    assert running_mark(live.rename(live.with_name("renamed")) / "data" / "node-1") is not None
+    assert running_process(config.data) is not None
+    assert running_process(copy / "data" / "node-1") is None
+    assert running_process(live.rename(live.with_name("renamed")) / "data" / "node-1") is not None
 
 
 def test_other_ports_move_the_gateways_too_and_keep_the_comments(live, backup):
     edit(
         backup / "nodes" / "node-2.toml", "kafka =", "kafka_advertised = '127.0.0.2:9093'\nkafka ="
     )
-    write(moves_for(load_nodes(backup), Wanted(base_port=8000)))
+    write(moves_for(load_nodes(backup), ClusterOptions(base_port=8000)))
     file, config = load_nodes(backup)[1]
     assert [peer.base_port for peer in config.peers] == [8100, 8200, 8300]
     assert (config.kafka.port, config.http.port) == (8011, 8046)

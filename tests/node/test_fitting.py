@@ -125,7 +125,9 @@ def test_a_kill_for_memory_needs_attention_for_an_hour_and_is_reported_for_a_day
         verdict = list(status_report._short_of_memory({"nodes": nodes}))
         return verdict, "".join(status_report._deaths(nodes)), codes
 
-    noted = deaths.Deaths(tmp_path, group(tmp_path, "0::/", V2, {"memory.events": "oom_kill 3"}))
+    noted = deaths.ProcessExitLog(
+        tmp_path, group(tmp_path, "0::/", V2, {"memory.events": "oom_kill 3"})
+    )
     noted.died("kafka", -9)
     verdict, lines, codes = seen()
     assert (verdict, codes) == ([], {"process_died"})
@@ -147,10 +149,10 @@ def test_a_kill_for_memory_needs_attention_for_an_hour_and_is_reported_for_a_day
 
 def test_the_file_of_deaths_is_bounded_and_may_be_damaged(tmp_path):
     (tmp_path / deaths.DEATHS_NAME).write_bytes(b"\0[")
-    noted = deaths.Deaths(tmp_path)
+    noted = deaths.ProcessExitLog(tmp_path)
     for _ in range(2 * deaths.KEPT):
         noted.died("shard 0", 1)
-    assert len(deaths.recent_deaths(tmp_path)) == deaths.KEPT
+    assert len(deaths.recent_process_exits(tmp_path)) == deaths.KEPT
 
 
 def test_a_log_in_json_has_one_line_for_an_event_and_commands_still_read_it(tmp_path):

@@ -8,7 +8,11 @@ import pytest
 
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.node.directory.formatting import format_files
-from aegis_cluster.node.local_cluster.node_files import Wanted, alone_in, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import (
+    ClusterOptions,
+    ensure_nodes,
+    lock_node_files,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -16,7 +20,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def files(tmp_path: Path) -> list[Path]:
-    return [node.file for node in ensure_nodes(tmp_path, Wanted(nodes=3))]
+    return [node.file for node in ensure_nodes(tmp_path, ClusterOptions(nodes=3))]
 
 
 def test_the_initial_members_are_the_same_in_any_order_of_the_files(files: list[Path]) -> None:
@@ -52,7 +56,10 @@ def test_an_invalid_cluster_id_is_refused_and_formats_nothing(files: list[Path])
 
 
 def test_formatting_is_refused_while_another_command_is_at_work(files: list[Path]) -> None:
-    with alone_in(files[0].parent), pytest.raises(NotReady, match="another command is at work"):
+    with (
+        lock_node_files(files[0].parent),
+        pytest.raises(NotReady, match="another command is at work"),
+    ):
         format_files(files, None)
     assert not (files[0].parents[1] / "data").exists()
     assert len(format_files(files, None)) == 3

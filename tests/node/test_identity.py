@@ -26,7 +26,7 @@ from aegis_cluster.node.directory.identity import (
     write_identity,
 )
 from aegis_cluster.node.directory.run_file import write_run_file
-from aegis_cluster.node.processes import mark_of
+from aegis_cluster.node.processes import process_identity
 from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.checked_file import read_checked, write_checked
 from aegis_cluster.storage.files.disk import RealDisk, RealFile, remove_tree
@@ -233,7 +233,7 @@ def test_removing_the_lock_file_admits_no_second_writer(tmp_path: Path) -> None:
 def test_the_process_that_holds_a_directory_is_named(tmp_path: Path) -> None:
     disk = RealDisk()
     some_word = psutil.Process().cmdline()[0]
-    write_run_file(tmp_path, mark_of(os.getpid(), some_word), boot_id="b")
+    write_run_file(tmp_path, process_identity(os.getpid(), some_word), boot_id="b")
     lock = lock_directory(disk, str(tmp_path))
     with pytest.raises(NotReady, match=rf"process {os.getpid()} \(`aegis node run`, since 20"):
         lock_directory(disk, str(tmp_path))

@@ -19,14 +19,14 @@ from aegis_cluster.errors import (
     WrongCluster,
 )
 from aegis_cluster.node.directory.identity import read_identity
-from aegis_cluster.node.directory.run_file import read_run_file, running_mark
+from aegis_cluster.node.directory.run_file import read_run_file, running_process
 from aegis_cluster.node.local_cluster import control
 from aegis_cluster.node.local_cluster.control import LocalCluster
 from aegis_cluster.node.local_cluster.node_files import (
+    ClusterOptions,
     LocalNode,
-    Wanted,
-    alone_in,
     load_nodes,
+    lock_node_files,
 )
 from aegis_cluster.storage.files.disk import RealDisk, remove_tree
 from tests.waiting import wait_until
@@ -84,7 +84,7 @@ class Cluster(LocalCluster):
         return found is not None and found.boot_id != "" and node.name in self.running()
 
     def running(self) -> list[str]:
-        return [node.name for node in self.nodes() if running_mark(node.config.data) is not None]
+        return [node.name for node in self.nodes() if running_process(node.config.data) is not None]
 
     def pids(self) -> list[int]:
         found = [read_run_file(node.config.data) for node in self.nodes()]
@@ -105,7 +105,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster
 
 
 def test_up_writes_node_files_formats_and_starts_nodes_and_waits_for_them(cluster: Cluster) -> None:
-    nodes = cluster.up(Wanted(nodes=3))
+    nodes = cluster.up(ClusterOptions(nodes=3))
     assert cluster.running() == ALL
     identities = [read_identity(RealDisk(), str(node.config.data)) for node in nodes]
     assert all(identity and len(identity.initial_members) == 3 for identity in identities)
@@ -121,7 +121,7 @@ def test_up_refuses_an_answer_from_another_cluster_and_ends_its_nodes(cluster: C
 
     cluster._probe = other
     with pytest.raises(WrongCluster, match="--base-port 8000"):
-        cluster.up(Wanted(nodes=1))
+        cluster.up(ClusterOptions(nodes=1))
     assert cluster.running() == []
 
 
@@ -140,22 +140,22 @@ def test_up_writes_and_starts_nothing_if_its_ports_are_taken(
     cluster._probe = other
     cluster.taken = {7200: 7202}
     with pytest.raises(WrongCluster if answers else Unavailable) as refused:
-        cluster.up(Wanted(nodes=3, secure=secure))
+        cluster.up(ClusterOptions(nodes=3, secure=secure))
     assert ("Another cluster answers at tcp://127.0.0.1:7201" in str(refused.value)) == answers
     assert ("Port 7202, which node-2 needs" in str(refused.value)) != answers
     assert list(cluster.directory.iterdir()) == []
     assert cluster.reported == []
     cluster._probe = cluster.probe
-    cluster.up(Wanted(nodes=1, base_port=8000))  # the error message proposes this port
+    cluster.up(ClusterOptions(nodes=1, base_port=8000))  # the error message proposes this port
 
 
 def test_up_starts_nothing_if_the_ports_of_a_stopped_node_are_taken(cluster: Cluster) -> None:
-    cluster.up(Wanted(nodes=2))
+    cluster.up(ClusterOptions(nodes=2))
     cluster.down()
     cluster.taken = {7200: 7201}
     cluster.reported.clear()
     with pytest.raises(Unavailable, match="Port 7201, which node-2 needs"):
-        cluster.up(Wanted())
+        cluster.up(ClusterOptions())
     assert cluster.reported == []
     assert cluster.running() == []
 
@@ -169,27 +169,27 @@ def test_up_reports_invalid_settings_of_the_client_at_once(cluster: Cluster) -> 
 
     cluster._probe = fail
     with pytest.raises(ConfigError, match=r"client\.key is damaged"):
-        cluster.up(Wanted(nodes=1))
+        cluster.up(ClusterOptions(nodes=1))
 
 
 def test_down_ends_a_node_that_has_not_finished_its_start(cluster: Cluster) -> None:
     cluster.serving = False
     cluster.set_mode("node-1", "slow")
     with pytest.raises(Unavailable, match="did not serve in time"):
-        cluster.up(Wanted(nodes=1), seconds=0.1)
+        cluster.up(ClusterOptions(nodes=1), seconds=0.1)
     (pid,) = cluster.pids()
     assert [node.name for node in cluster.down()] == ["node-1"]
     assert not is_running(pid)
 
 
 def test_each_node_leads_its_own_process_group(cluster: Cluster) -> None:
-    nodes = cluster.up(Wanted())
+    nodes = cluster.up(ClusterOptions())
     groups = [read_run_file(node.config.data).mark.group for node in nodes]  # type: ignore[union-attr]
     assert groups == cluster.pids()
 
 
 def test_down_ends_all_nodes_and_can_be_repeated(cluster: Cluster) -> None:
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     pids = cluster.pids()
     assert [node.name for node in cluster.down()] == ALL
     assert cluster.running() == []
@@ -198,12 +198,12 @@ def test_down_ends_all_nodes_and_can_be_repeated(cluster: Cluster) -> None:
 
 
 def test_up_starts_only_nodes_that_do_not_run(cluster: Cluster) -> None:
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     before = cluster.pids()
     cluster.kill("node-2")
     assert cluster.running() == ["node-1", "node-3"]
     cluster.reported.clear()
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     after = cluster.pids()
     assert cluster.reported[0] == "starting node-2"
     assert [after[0], after[2]] == [before[0], before[2]]
@@ -211,7 +211,7 @@ def test_up_starts_only_nodes_that_do_not_run(cluster: Cluster) -> None:
 
 
 def test_kill_ends_the_whole_process_group(cluster: Cluster) -> None:
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     run = read_run_file(cluster.nodes()[1].config.data)
     assert run is not None
     child = psutil.Process(int(run.boot_id))  # the fake node stores its child's pid there
@@ -222,7 +222,7 @@ def test_kill_ends_the_whole_process_group(cluster: Cluster) -> None:
 
 
 def test_restart_works_for_running_and_for_stopped_nodes(cluster: Cluster) -> None:
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     before = cluster.pids()
     cluster.restart("node-1")
     cluster.kill("node-3")
@@ -235,7 +235,7 @@ def test_restart_works_for_running_and_for_stopped_nodes(cluster: Cluster) -> No
 
 
 def test_a_node_does_not_skip_a_release_while_others_run(cluster: Cluster) -> None:
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     before = cluster.pids()
     programs = dict.fromkeys(ALL, "0.1.0")
 
@@ -244,7 +244,7 @@ def test_a_node_does_not_skip_a_release_while_others_run(cluster: Cluster) -> No
         return view | {"nodes": [one | {"version": programs[one["name"]]} for one in view["nodes"]]}
 
     cluster._probe = probe
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     said = r"node-2 runs aegis-cluster 0\.1\.0, .* Stop all nodes .* go through release 0\.2"
     with pytest.raises(UnsupportedVersion, match=said):
         cluster.restart("node-1")
@@ -252,7 +252,7 @@ def test_a_node_does_not_skip_a_release_while_others_run(cluster: Cluster) -> No
     cluster.kill("node-1")
     programs["node-1"] = versions.PROGRAM
     with pytest.raises(UnsupportedVersion, match=said):
-        cluster.up(Wanted())
+        cluster.up(ClusterOptions())
     programs |= dict.fromkeys(ALL[1:], f"{versions.name_of(versions.PREVIOUS)}.0")
     cluster.restart("node-1")
 
@@ -260,7 +260,7 @@ def test_a_node_does_not_skip_a_release_while_others_run(cluster: Cluster) -> No
 def test_restart_waits_until_the_node_has_caught_up(cluster: Cluster) -> None:
     """Otherwise the next restart could leave only one replica that is in sync, and writes would
     stop."""
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     cluster.in_sync = [["node-1", "node-3"]] * 5
     cluster.restart("node-2")
     assert cluster.in_sync == []
@@ -272,7 +272,7 @@ def test_restart_waits_until_the_node_has_caught_up(cluster: Cluster) -> None:
 def test_up_restarts_nodes_for_a_gateway_in_turn_and_for_keys_at_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def steps(wanted: Wanted) -> list[str]:
+    def steps(wanted: ClusterOptions) -> list[str]:
         cluster.reported.clear()
         cluster.up(wanted)
         return [step for step in cluster.reported if "serves" not in step]
@@ -280,19 +280,19 @@ def test_up_restarts_nodes_for_a_gateway_in_turn_and_for_keys_at_once(
     taken = {9093}
     monkeypatch.setattr(control, "is_taken", lambda _, port: port in taken)
     monkeypatch.setattr(control, "serves", lambda *_: True)
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     cluster.kill("node-3")
     with pytest.raises(Unavailable, match="Port 9093, which node-2 needs for `kafka`"):
-        steps(Wanted(kafka=True))
+        steps(ClusterOptions(kafka=True))
     assert cluster.reported == []
     taken.clear()
-    assert steps(Wanted(kafka=True)) == [
+    assert steps(ClusterOptions(kafka=True)) == [
         "added kafka to nodes/node-3.toml", "starting node-3",
         "stopping node-1", "added kafka to nodes/node-1.toml", "starting node-1",
         "stopping node-2", "added kafka to nodes/node-2.toml", "starting node-2",
     ]  # fmt: skip
-    assert steps(Wanted(kafka=True)) == []
-    verbs = [step.split()[0] for step in steps(Wanted(secure=True))]
+    assert steps(ClusterOptions(kafka=True)) == []
+    verbs = [step.split()[0] for step in steps(ClusterOptions(secure=True))]
     assert verbs == ["stopping"] * 3 + ["added"] * 3 + ["starting"] * 3
 
 
@@ -301,17 +301,17 @@ def test_a_failed_up_is_completed_by_the_next_one(cluster: Cluster) -> None:
     with pytest.raises(
         Unavailable, match=r"node-2 ended while starting, with code 1:\n  port 7101"
     ):
-        cluster.up(Wanted())
+        cluster.up(ClusterOptions())
     cluster.set_mode("node-2", "")
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     assert cluster.running() == ALL
 
 
 def test_a_wiped_node_returns_as_a_new_member(cluster: Cluster) -> None:
-    nodes = cluster.up(Wanted())
+    nodes = cluster.up(ClusterOptions())
     cluster.kill("node-3")
     remove_tree(RealDisk(), str(nodes[2].config.data))
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     identity = read_identity(RealDisk(), str(nodes[2].config.data))
     assert identity is not None
     assert identity.initial_members == ()
@@ -320,21 +320,21 @@ def test_a_wiped_node_returns_as_a_new_member(cluster: Cluster) -> None:
 def test_up_names_the_nodes_that_do_not_serve_by_the_deadline(cluster: Cluster) -> None:
     cluster.serving = False
     with pytest.raises(Unavailable, match=r"node-1, node-2, node-3 did not serve in time: tcp://"):
-        cluster.up(Wanted(), seconds=0.5)
+        cluster.up(ClusterOptions(), seconds=0.5)
     assert cluster.running() == ALL
 
 
 def test_up_shows_the_log_of_a_node_that_the_others_do_not_see(cluster: Cluster) -> None:
-    nodes = cluster.up(Wanted())
+    nodes = cluster.up(ClusterOptions())
     cluster.kill("node-2")
     cluster.set_mode("node-2", "slow")
     (nodes[1].config.data / "node.log").write_text("its own reason\n")
     with pytest.raises(Unavailable, match=r"does not see node-2 yet:\n  its own reason"):
-        cluster.up(Wanted(), seconds=0.5)
+        cluster.up(ClusterOptions(), seconds=0.5)
 
 
 def test_up_reports_a_running_node_that_ends_meanwhile(cluster: Cluster) -> None:
-    cluster.up(Wanted())
+    cluster.up(ClusterOptions())
     cluster.kill("node-3")
 
     def probe(endpoint: str, timeout: float) -> dict[str, Any]:
@@ -343,14 +343,14 @@ def test_up_reports_a_running_node_that_ends_meanwhile(cluster: Cluster) -> None
 
     cluster._probe = probe  # it is called once node-3 has been started
     with pytest.raises(Unavailable, match="node-1 has ended"):
-        cluster.up(Wanted())
+        cluster.up(ClusterOptions())
     assert cluster.reported.count("starting node-3") == 2
 
 
 def test_down_kills_a_node_that_ignores_signals(cluster: Cluster, monkeypatch) -> None:
     monkeypatch.setattr(limits, "NODE_STOP_MS", 1_000)
     cluster.set_mode("node-1", "stubborn")
-    cluster.up(Wanted(nodes=1))
+    cluster.up(ClusterOptions(nodes=1))
     cluster.down()
     assert "node-1 does not exit; it is killed" in cluster.reported
     assert cluster.running() == []
@@ -362,7 +362,7 @@ def test_a_second_command_is_refused_while_one_is_at_work(cluster: Cluster) -> N
 
     def up() -> None:
         try:
-            cluster.up(Wanted(), seconds=20)
+            cluster.up(ClusterOptions(), seconds=20)
         except Unavailable as error:
             failures.append(error)
 
@@ -379,15 +379,15 @@ def test_a_second_command_is_refused_while_one_is_at_work(cluster: Cluster) -> N
 def test_up_is_refused_while_another_command_writes_node_files(cluster: Cluster) -> None:
     folder = cluster.directory / "nodes"
     folder.mkdir()
-    with alone_in(folder), pytest.raises(NotReady, match="another command is at work"):
-        cluster.up(Wanted(nodes=1))
+    with lock_node_files(folder), pytest.raises(NotReady, match="another command is at work"):
+        cluster.up(ClusterOptions(nodes=1))
     folder.rmdir()
 
 
 def test_a_directory_without_nodes_and_an_unknown_node_are_refused(cluster: Cluster) -> None:
     with pytest.raises(ConfigError, match="holds no configuration files"):
         cluster.down()
-    cluster.up(Wanted(nodes=1))
+    cluster.up(ClusterOptions(nodes=1))
     with pytest.raises(ConfigError, match="there is no node node-9 here; nodes: node-1"):
         cluster.kill("node-9")
 
@@ -395,13 +395,13 @@ def test_a_directory_without_nodes_and_an_unknown_node_are_refused(cluster: Clus
 def test_unreadable_node_files_are_not_reported_as_missing(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster.up(Wanted(nodes=1))
+    cluster.up(ClusterOptions(nodes=1))
     with monkeypatch.context() as patched:
         patched.setattr("os.access", lambda *_: False)
         with pytest.raises(ConfigError, match="nodes cannot be read: Permission denied"):
             cluster.down()
         with pytest.raises(ConfigError, match="nodes cannot be read: Permission denied"):
-            cluster.up(Wanted())
+            cluster.up(ClusterOptions())
 
 
 def is_running(pid: int) -> bool:

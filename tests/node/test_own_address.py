@@ -13,7 +13,7 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.node import own_address
 from aegis_cluster.node.directory.adding import described
 from aegis_cluster.node.directory.entering import enter_cluster, own_incarnation
-from aegis_cluster.node.directory.identity import identified
+from aegis_cluster.node.directory.identity import with_stored_node_id
 from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
@@ -48,7 +48,7 @@ def member(names, tmp_path, monkeypatch):
 def moved(monkeypatch):
     monkeypatch.setenv("AEGIS_HOST", "127.0.0.9")
     monkeypatch.setenv("AEGIS_PEERS", "127.0.0.9,mq-2.test")
-    return identified(own_node_config(None))
+    return with_stored_node_id(own_node_config(None))
 
 
 @pytest.mark.usefixtures("member")

@@ -16,13 +16,13 @@ import pytest
 
 from aegis_cluster.errors import Misuse, Unauthorized
 from aegis_cluster.host import children
-from aegis_cluster.node.directory.run_file import read_run_file, running_mark, write_run_file
+from aegis_cluster.node.directory.run_file import read_run_file, running_process, write_run_file
 from aegis_cluster.node.processes import (
-    ProcessMark,
+    ProcessIdentity,
     find,
     is_alive,
     kill,
-    mark_of,
+    process_identity,
     terminate,
     wait_for_end,
 )
@@ -40,7 +40,7 @@ time.sleep(60)
 
 
 @contextmanager
-def parent_of_one(*, own_group: bool = True) -> Iterator[tuple[ProcessMark, psutil.Process]]:
+def parent_of_one(*, own_group: bool = True) -> Iterator[tuple[ProcessIdentity, psutil.Process]]:
     """Start a process with one child, both asleep, and return the mark of the first and the
     child."""
     process = subprocess.Popen(
@@ -52,7 +52,7 @@ def parent_of_one(*, own_group: bool = True) -> Iterator[tuple[ProcessMark, psut
     with process.stdout as lines:
         child = psutil.Process(int(lines.readline()))
     try:
-        yield mark_of(process.pid, "the-marker"), child
+        yield process_identity(process.pid, "the-marker"), child
     finally:
         process.kill()
         process.wait()
@@ -61,7 +61,7 @@ def parent_of_one(*, own_group: bool = True) -> Iterator[tuple[ProcessMark, psut
 
 
 def test_the_mark_of_this_process_matches_it() -> None:
-    mark = mark_of(os.getpid(), sys.argv[0])
+    mark = process_identity(os.getpid(), sys.argv[0])
     assert mark.pid == os.getpid()
     assert is_alive(mark) == (sys.argv[0] in psutil.Process().cmdline())
 
@@ -149,7 +149,7 @@ def test_a_process_of_another_user_is_reported(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_process_refuses_to_kill_itself() -> None:
-    mark = mark_of(os.getpid(), psutil.Process().cmdline()[0])
+    mark = process_identity(os.getpid(), psutil.Process().cmdline()[0])
     with pytest.raises(Misuse):
         kill(mark, 0)
 
@@ -165,7 +165,7 @@ def test_files_in_the_working_directory_do_not_replace_modules(
 def test_the_run_file_survives_simultaneous_writes_of_a_node_and_its_starter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replace, mark = Path.replace, mark_of(os.getpid(), "the-marker")
+    replace, mark = Path.replace, process_identity(os.getpid(), "the-marker")
 
     def slowly(file: Path, target: Path) -> None:
         monkeypatch.setattr(Path, "replace", replace)
@@ -190,7 +190,7 @@ def test_a_process_is_recognised_after_the_clock_was_changed(
         boot_time = psutil.boot_time()
         monkeypatch.setattr("psutil._pslinux.boot_time", lambda: boot_time + 10)
         assert psutil.Process(mark.pid).create_time() == pytest.approx(before + 10)
-        assert running_mark(tmp_path) == mark
+        assert running_process(tmp_path) == mark
 
 
 def test_a_run_file_of_release_0_1_0_is_read(tmp_path: Path) -> None:
@@ -200,6 +200,6 @@ def test_a_run_file_of_release_0_1_0_is_read(tmp_path: Path) -> None:
         content = json.loads(file.read_text())
         del content["ticks"]
         file.write_text(json.dumps(content))
-        found = running_mark(tmp_path)
+        found = running_process(tmp_path)
         assert found is not None
         assert found == mark._replace(ticks=None)

@@ -11,7 +11,7 @@ import pytest
 from aegis_cluster.node import log_files
 from aegis_cluster.node.directory.identity import PLAN_NAME, format_nodes
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import Wanted, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_nodes
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.sync import StreamingEngine
 from tests.waiting import wait_until
@@ -47,7 +47,7 @@ def is_known_to_be_committed(data: Path) -> bool:
 
 def test_a_shard_applies_its_logs_before_it_answers_requests(tmp_path: Path) -> None:
     """Otherwise early requests would wait for seconds."""
-    (node,) = ensure_nodes(tmp_path, Wanted(1, 1, free_base_port(nodes=1)))
+    (node,) = ensure_nodes(tmp_path, ClusterOptions(1, 1, free_base_port(nodes=1)))
     with StreamingEngine.open(node.config.data) as engine:
         engine.create_topic("orders")
         engine.publish_many("orders", range(50))

@@ -6,7 +6,12 @@ import pytest
 
 from aegis_cluster.host import task_process
 from aegis_cluster.node.directory import succession
-from aegis_cluster.node.directory.succession import SETTLED_BEATS, SILENT_S, Succession, rank_here
+from aegis_cluster.node.directory.succession import (
+    SETTLED_BEATS,
+    SILENT_S,
+    ServerElection,
+    rank_here,
+)
 
 
 class Engines:
@@ -15,7 +20,7 @@ class Engines:
 
     def add(self, rank):
         name = len(self.ranks)
-        engine = Succession(self.folder, lambda: self.ranks.get(name, rank), lambda: self.now)
+        engine = ServerElection(self.folder, lambda: self.ranks.get(name, rank), lambda: self.now)
         self.ranks[name] = rank
         engine.announce()
         self.all.append(engine)

@@ -13,7 +13,7 @@ from aegis_cluster.errors import NotReady, invariant
 from aegis_cluster.ids import NodeId
 from aegis_cluster.network.packet_channel import PacketChannel
 from aegis_cluster.network.shard_board import ShardHeartbeats
-from aegis_cluster.node.local_cluster.node_files import Wanted, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_nodes
 from aegis_cluster.node.view_host import HostedNode, ViewHost
 from aegis_cluster.node.view_lines import numbered, split
 from aegis_cluster.node.view_process import ViewProcess
@@ -27,7 +27,7 @@ from tests.waiting import WAIT_MAX_S, wait_until
 @contextmanager
 def hosted(directory, reported):
     """Run a host in a thread, and yield the supervisor's end of its line."""
-    (node,) = ensure_nodes(directory, Wanted(nodes=1))
+    (node,) = ensure_nodes(directory, ClusterOptions(nodes=1))
     ours, theirs = socket.socketpair()
     with ours, theirs, closing(ShardHeartbeats.create(1)) as board:
         who = HostedNode(node.config, NodeId(1), "cluster", "boot", 0)

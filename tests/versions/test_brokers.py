@@ -10,7 +10,7 @@ from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.kafka.messages.cluster import MetadataRequest
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import (
-    Wanted,
+    ClusterOptions,
     bootstrap_of,
     load_nodes,
     write_nodes,
@@ -54,7 +54,7 @@ def test_all_gateways_name_all_brokers_while_the_cluster_is_upgraded(old, tmp_pa
             return [info.listeners for info in engine.cluster.metadata.nodes.values()]
 
     try:
-        write_nodes(tmp_path, Wanted(3, base_port=base, kafka=True, kafka_port=ports[1]))
+        write_nodes(tmp_path, ClusterOptions(3, base_port=base, kafka=True, kafka_port=ports[1]))
         old.aegis(tmp_path, "cluster", "up")
         cluster = RollingCluster(tmp_path)
         for name in cluster.nodes:

@@ -34,8 +34,8 @@ from aegis_cluster.node.in_process import FIRST_ADDRESS, NODE_NAME
 from aegis_cluster.node.local_cluster.local_keys import act_as
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
-    Wanted,
-    alone_in,
+    ClusterOptions,
+    lock_node_files,
     new_nodes,
     write_nodes,
 )
@@ -71,7 +71,7 @@ class Restored(NamedTuple):
 def restore_directory(
     backup: Backup,
     directory: Path,
-    wanted: Wanted | None,
+    wanted: ClusterOptions | None,
     *,
     replicas: int | None = None,
     without_keys: bool = False,
@@ -96,7 +96,7 @@ def restore_directory(
         )
     with writing(path):
         make_directory(disk, path)
-        with alone_in(directory):
+        with lock_node_files(directory):
             require_empty(disk, path)
             saved = SavedCluster(backup)
             if wanted is not None and wanted.nodes is None:
@@ -130,7 +130,7 @@ def writing(path: str) -> Iterator[None]:
         ) from error
 
 
-def _configs(folder: Path, wanted: Wanted | None) -> list[NodeConfig]:
+def _configs(folder: Path, wanted: ClusterOptions | None) -> list[NodeConfig]:
     # An embedded engine is a single node inside an application's process.
     if wanted is None:
         return [NodeConfig(NODE_NAME, FIRST_ADDRESS.base_port, folder, (FIRST_ADDRESS,))]
@@ -205,7 +205,9 @@ def fill(
     return Restored(cluster_id, count, summary, resumed_bytes, security)
 
 
-def _write_node_files(disk: Disk, folder: Path, wanted: Wanted, security: SavedSecurity) -> None:
+def _write_node_files(
+    disk: Disk, folder: Path, wanted: ClusterOptions, security: SavedSecurity
+) -> None:
     write_nodes(folder, wanted)
     if wanted.secure and security.local_administrator is not None:
         # Makes local commands use a key of this user.

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import BackupDamaged, ConfigError
 from aegis_cluster.node.directory.identity import (
+    FILE_SYSTEM_ENTRIES,
     IDENTITY_NAME,
     LOCK_NAME,
-    OF_VOLUME,
     RESTORE_NAME,
 )
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY
@@ -34,8 +34,8 @@ DOWNLOADS: Final = "downloads"
 # An embedded engine is a single node inside an application's process.
 _STARTS: Final = (NODES_DIRECTORY, IDENTITY_NAME)
 """The entries that mark a directory as a cluster's, or as an embedded engine's."""
-# `OF_VOLUME` has the names that an empty volume may contain, such as `lost+found`.
-_HARMLESS: Final = {RESTORE_NAME, LOCK_NAME, *OF_VOLUME}
+# `FILE_SYSTEM_ENTRIES` has the names that an empty volume may contain, such as `lost+found`.
+_HARMLESS: Final = {RESTORE_NAME, LOCK_NAME, *FILE_SYSTEM_ENTRIES}
 
 
 @contextmanager

@@ -35,7 +35,7 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.host import owners
 from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.node.directory.identity import RESTORE_NAME
-from aegis_cluster.node.local_cluster.node_files import Wanted
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
@@ -198,7 +198,9 @@ def _new_cluster(
         )
     else:
         directory = Path(options["into"] or Path.cwd())
-        wanted = None if is_embedded else Wanted(**{key: options[key] for key in _NODE_OPTIONS})
+        wanted = (
+            None if is_embedded else ClusterOptions(**{key: options[key] for key in _NODE_OPTIONS})
+        )
         without_keys = options["without_keys"]
         work = partial(restore_directory, backup, directory, wanted, without_keys=without_keys)
         next_step = _how_to_start(directory, options)

@@ -17,7 +17,7 @@ from aegis_cluster.cli.connection import connect, duration, json_option, timeout
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.host import system
 from aegis_cluster.monitoring.explain.findings import join_names, pluralize
-from aegis_cluster.node.directory.run_file import running_mark
+from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.node_files import load_nodes
 from aegis_cluster.testing.local_chaos.schedule import FAULT_KINDS, planned_faults
 
@@ -98,7 +98,7 @@ def _running_nodes(allow_outage: bool) -> list[str]:
     """Return the names of this directory's nodes. Raises `CommandFailed` unless all of them run."""
     system.require_nodes()
     nodes = load_nodes(Path.cwd())
-    if stopped := [node.name for node in nodes if running_mark(node.config.data) is None]:
+    if stopped := [node.name for node in nodes if running_process(node.config.data) is None]:
         raise CommandFailed(f"Start {join_names(stopped)} first, with `aegis cluster up`.")
     if len(nodes) < 3 and not allow_outage:
         raise CommandFailed(

@@ -1,6 +1,6 @@
 """`aegis cluster up | init | down | status | kill | restart | finalize`.
 
-`Wanted` holds the requested settings of the nodes, and `running_mark` identifies a node's running
+`ClusterOptions` holds the requested settings of the nodes, and `running_process` identifies a node's running
 process, if it has one.
 """
 
@@ -40,11 +40,11 @@ from aegis_cluster.cli.output.terminal import note, write_json
 from aegis_cluster.cli.recover.commands import recover_cluster
 from aegis_cluster.errors import ConfigError, Unavailable
 from aegis_cluster.monitoring.explain.findings import join_names, pluralize
-from aegis_cluster.node.directory.run_file import running_mark
+from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.control import LocalCluster
 from aegis_cluster.node.local_cluster.node_files import (
+    ClusterOptions,
     LocalNode,
-    Wanted,
     bootstrap_of,
     load_nodes,
 )
@@ -89,7 +89,7 @@ def http_options(command: Command) -> Command:
     )(command)
 
 
-def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
+def bring_up(wanted: ClusterOptions, timeout_ms: int) -> list[LocalNode]:
     """Start the nodes of this directory with all that is wanted."""
     if wanted.http_port is not None:
         wanted = wanted._replace(http=True)
@@ -128,7 +128,7 @@ def _what_runs() -> str:
         nodes = load_nodes(Path.cwd())
     except ConfigError:
         return "nothing was started."
-    running = [node.name for node in nodes if running_mark(node.config.data) is not None]
+    running = [node.name for node in nodes if running_process(node.config.data) is not None]
     stopped = [node.name for node in nodes if node.name not in running]
     parts = []
     if running:
@@ -190,7 +190,7 @@ def up(
       aegis cluster up --base-port 8000     (a second one, in another directory)
       aegis cluster up --secure --http
     """
-    wanted = Wanted(nodes, shards, base_port, secure, http=http or ui, http_port=http_port)
+    wanted = ClusterOptions(nodes, shards, base_port, secure, http=http or ui, http_port=http_port)
     running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
     addresses = bootstrap_of(running)
     listed = [

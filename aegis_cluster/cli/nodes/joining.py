@@ -26,7 +26,7 @@ from aegis_cluster.ids import METADATA_TOPIC, NodeId
 from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.node.directory import adding
 from aegis_cluster.node.directory.identity import Identity
-from aegis_cluster.node.local_cluster.catching_up import CatchingUp
+from aegis_cluster.node.local_cluster.catching_up import CatchUpTracker
 from aegis_cluster.node.local_cluster.discovery import runs_here
 from aegis_cluster.node.node_security import operator_links
 from aegis_cluster.security.keys import ClientKeys, load_client_keys
@@ -148,7 +148,7 @@ class Cluster:
         async with self.client() as client:
             end = client.deadline(self.seconds) if is_limited else math.inf
             await moves.follow(client, partial(_has_share, name), MoveProgressReport(), end)
-            catching_up = CatchingUp(name)
+            catching_up = CatchUpTracker(name)
             report_at = client.now() + STUCK_S
             while client.now() < end:
                 missing = ["no node answers"]

@@ -1,7 +1,7 @@
 """`aegis kafka up | down | status`: a broker for Kafka clients, in this directory.
 
-Each broker is a node of a local cluster. `Wanted` holds the requested settings of the nodes, and
-`running_mark` identifies a node's running process, if it has one.
+Each broker is a node of a local cluster. `ClusterOptions` holds the requested settings of the nodes, and
+`running_process` identifies a node's running process, if it has one.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from aegis_cluster.cli.nodes.cluster_commands import (
 from aegis_cluster.cli.nodes.from_directory import from_option
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.monitoring.explain.findings import pluralize
-from aegis_cluster.node.directory.run_file import running_mark
+from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.kafka_probe import serves
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
+    ClusterOptions,
     LocalNode,
-    Wanted,
     load_nodes,
 )
 
@@ -99,7 +99,9 @@ def up(
       aegis kafka up --port 9192     (a second broker, in another directory)
     """
     ran_before = _all_run()
-    wanted = Wanted(nodes, kafka=True, kafka_port=port, http=http or ui, http_port=http_port)
+    wanted = ClusterOptions(
+        nodes, kafka=True, kafka_port=port, http=http or ui, http_port=http_port
+    )
     wanted = wanted._replace(kafka_create_topics=create_topics, kafka_partitions=partitions)
     running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
     addresses = ",".join(map(str, _served_at(running)))
@@ -173,4 +175,4 @@ def _all_run() -> bool:
         nodes = load_nodes(Path.cwd())
     except ConfigError:
         return False
-    return all(node.config.kafka and running_mark(node.config.data) for node in nodes)
+    return all(node.config.kafka and running_process(node.config.data) for node in nodes)

@@ -1,7 +1,7 @@
 """`aegis node format` and `aegis node run`: one node, for service managers and containers.
 
 A shard is a worker process of a node, and an incarnation is the id of a formatted data directory.
-`identified` completes a node's settings from the identity in its directory.
+`with_stored_node_id` completes a node's settings from the identity in its directory.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def run(config_file: Path | None, **settings: str | None) -> None:
       aegis node run --peers db1,db2,db3 --data data --secret-file secret
       aegis node run --config nodes/node-1.toml
     """
-    from aegis_cluster.node.directory.identity import identified
+    from aegis_cluster.node.directory.identity import with_stored_node_id
     from aegis_cluster.node.own_address import config_with_address
     from aegis_cluster.node.run import run_node
 
@@ -90,7 +90,7 @@ def run(config_file: Path | None, **settings: str | None) -> None:
     os.environ.update({variable_of(name): value for name, value in settings.items() if value})
     config_file = config_file and config_file.absolute()
     written = config_with_address(config_file, note)
-    config = identified(written)
+    config = with_stored_node_id(written)
     log = config.data / LOG_NAME
     if config.log_format == "text":
         note(f"{config.name} starts; its log is {log}")
@@ -132,11 +132,11 @@ def health(config_file: Path | None, timeout_ms: int) -> None:
       aegis node health --config nodes/node-1.toml
     """
     from aegis_cluster.client.admin.status import shard_status
-    from aegis_cluster.node.directory.identity import cluster_id_in, identified
+    from aegis_cluster.node.directory.identity import cluster_id_in, with_stored_node_id
     from aegis_cluster.node.local_cluster.discovery import runs_here
     from aegis_cluster.node.node_security import operator_links
 
-    config = identified(own_node_config(config_file and config_file.absolute()))
+    config = with_stored_node_id(own_node_config(config_file and config_file.absolute()))
     links = operator_links(config)
     # If the directory was copied, the original node may answer at its ports.
     if runs_here(config.data) is False:

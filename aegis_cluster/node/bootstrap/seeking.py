@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 ADMIT_S: Final = 5.0
 
 
-class Seeker:
+class ClusterDiscovery:
     """Asks the other nodes until this one has a cluster.
 
     endpoints: the control endpoints of the other nodes.

@@ -20,7 +20,7 @@ from aegis_cluster.node.bootstrap.answers import answer
 from aegis_cluster.node.bootstrap.asking import PAUSE_S
 from aegis_cluster.node.bootstrap.empty_node import EmptyNode
 from aegis_cluster.node.bootstrap.probes import serve_probes
-from aegis_cluster.node.bootstrap.seeking import Seeker
+from aegis_cluster.node.bootstrap.seeking import ClusterDiscovery
 from aegis_cluster.node.directory.adding import described
 from aegis_cluster.node.directory.duplicates import is_duplicate, mark_duplicate
 from aegis_cluster.node.directory.entering import end_waiting, enter_cluster, own_incarnation
@@ -77,7 +77,7 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
         is_restoring=is_restoring,
     )
     secrets = secrets_of(config)
-    seeker = Seeker(
+    seeker = ClusterDiscovery(
         empty_node,
         [control_endpoint(*other) for other in config.others],
         notify,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.cluster.address_book import of_new_node
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId
-from aegis_cluster.node.directory.address_file import read_book, write_book
+from aegis_cluster.node.directory.address_file import read_address_book, write_address_book
 from aegis_cluster.node.directory.identity import (
     check_identity,
     lock_directory,
@@ -51,7 +51,7 @@ def ids_in(nodes: Iterable[NodeConfig]) -> set[int]:
     """Return the ids of these nodes, and of all that they have heard of."""
     ids: set[int] = {0}
     for config in nodes:
-        book = read_book(config.data)  # its stored address book
+        book = read_address_book(config.data)  # its stored address book
         ids |= {config.node_id, *((*book.nodes, *book.removed) if book else ())}
     return ids
 
@@ -84,7 +84,7 @@ def prepare(config: NodeConfig, identity: Identity, nodes: Iterable[NodeInfo]) -
     make_directory(disk, directory)
     lock = lock_directory(disk, directory)
     try:
-        write_book(disk, config.data, book)
+        write_address_book(disk, config.data, book)
         if read_identity(disk, directory) is None:
             write_identity(disk, directory, identity)
     finally:

@@ -25,7 +25,7 @@ ADDRESSES_NAME: Final = "addresses"
 _VERSION: Final = versions.ADDRESSES.since
 
 
-def read_book(data: Path) -> AddressBook | None:
+def read_address_book(data: Path) -> AddressBook | None:
     """Releases up to 0.2 write no such file, and a damaged one is written again."""
     disk = ReadOnlyDisk()
     path = f"{data}/{ADDRESSES_NAME}"
@@ -37,11 +37,11 @@ def read_book(data: Path) -> AddressBook | None:
 
 def has_other_nodes(data: Path) -> bool:
     """Whether the node of this directory last ran in a cluster with others."""
-    book = read_book(data)
+    book = read_address_book(data)
     return book is not None and len(book.nodes.keys() - book.removed) > 1
 
 
-def write_book(disk: Disk, data: Path, book: AddressBook) -> None:
+def write_address_book(disk: Disk, data: Path, book: AddressBook) -> None:
     path = f"{data}/{ADDRESSES_NAME}"
     body = msgspec.to_builtins(book)
     write_checked(disk, path, kind=ADDRESSES_NAME, version=_VERSION, body=body)

@@ -53,7 +53,7 @@ class Home(NamedTuple):
     """The node's configuration file; empty for an embedded engine."""
 
 
-def settle(config: NodeConfig, file: Path | None, notify: Callable[[str], None]) -> None:
+def detach_if_copied(config: NodeConfig, file: Path | None, notify: Callable[[str], None]) -> None:
     """Prepare a locked directory for a start: separate it if it is a copy, and note its home.
 
     file: the node's; None for an embedded engine.

@@ -10,7 +10,7 @@ from aegis_cluster import versions
 from aegis_cluster.cluster.address_book import of_new_node
 from aegis_cluster.config import NodeAddress
 from aegis_cluster.errors import CorruptLog
-from aegis_cluster.node.directory.address_file import write_book
+from aegis_cluster.node.directory.address_file import write_address_book
 from aegis_cluster.node.directory.duplicates import unmark_duplicate
 from aegis_cluster.node.directory.identity import (
     CANDIDATE_NAME,
@@ -75,7 +75,7 @@ def store_membership(
     """
     address = NodeAddress(me.host, me.base_port)
     # The book is the node's stored list of all nodes' addresses.
-    write_book(disk, data, of_new_node(me.node, me.name, address, listed, nodes))
+    write_address_book(disk, data, of_new_node(me.node, me.name, address, listed, nodes))
     first = nodes if is_initial_member else ()
     initial_members = tuple(
         InitialMember(*node.member, node.host, node.base_port) for node in first

@@ -18,7 +18,11 @@ from aegis_cluster.node.directory.identity import (
     format_nodes,
     join_cluster,
 )
-from aegis_cluster.node.local_cluster.node_files import LocalNode, alone_in, check_one_cluster
+from aegis_cluster.node.local_cluster.node_files import (
+    LocalNode,
+    check_one_cluster,
+    lock_node_files,
+)
 from aegis_cluster.node_config import NodeConfig, load_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
@@ -45,7 +49,7 @@ def format_files(files: Sequence[Path], join: str | None) -> list[tuple[NodeConf
             f"{join[:80]!r} is not a cluster's id, which has 32 hexadecimal digits; `aegis cluster"
             " status --json` shows it as `cluster_id`"
         )
-    with alone_in(folder):  # a lock against other commands
+    with lock_node_files(folder):  # a lock against other commands
         if join is None:
             # The plan file lets an interrupted formatting be completed.
             identities = format_nodes(RealDisk(), configs, str(folder / PLAN_NAME))

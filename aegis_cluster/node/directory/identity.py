@@ -31,7 +31,7 @@ from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
 from aegis_cluster.host import system
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.node.deaths import DEATHS_NAME, NEW_DEATHS_NAME
-from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, read_book
+from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, read_address_book
 from aegis_cluster.node.directory.duplicates import DUPLICATE_NAME
 from aegis_cluster.node.directory.run_file import RUN_NAME, holder_of
 from aegis_cluster.node.log import LOG_NAME, OLD_LOG_NAME
@@ -62,7 +62,7 @@ CANDIDATE_NAME: Final = "candidate"
 PLAN_NAME: Final = "format-plan"
 RESTORE_NAME: Final = "unfinished-restore"
 """The folder in which a backup is restored; see `backup.restore.staging`."""
-OF_VOLUME: Final = frozenset(
+FILE_SYSTEM_ENTRIES: Final = frozenset(
     {"lost+found", ".snapshot", ".snapshots", ".zfs", ".fseventsd", ".Trashes", ".DS_Store"}
 )
 """The entries that file systems put at the root of a volume that is otherwise empty."""
@@ -70,7 +70,7 @@ SHARED_NAME: Final = "shared"
 """The folder through which processes share the directory; see `shared_directory`."""
 NO_DATA: Final = {
     SHARED_NAME,
-    *OF_VOLUME,
+    *FILE_SYSTEM_ENTRIES,
     ADDRESSES_NAME,
     DEATHS_NAME,
     NEW_DEATHS_NAME,
@@ -237,7 +237,7 @@ def cluster_id_in(data: Path) -> str:
     return ""
 
 
-def identified(config: NodeConfig) -> NodeConfig:
+def with_stored_node_id(config: NodeConfig) -> NodeConfig:
     """Return the settings with the id in the node's directory, if that is its own. A node without a
     name in its settings keeps the one in its directory."""
     with contextlib.suppress(AegisError, OSError):
@@ -246,7 +246,7 @@ def identified(config: NodeConfig) -> NodeConfig:
             config = replace(config, peers=(), join=config.others)
         if identity is not None and config.node_id in (0, identity.node):
             # The address book has the name and the addresses that the last run stored.
-            book = read_book(config.data)
+            book = read_address_book(config.data)
             if book is not None and config.name == default_name(*config.address):
                 config = replace(config, name=book.name)
         if identity is not None and identity.node != config.node_id:
@@ -525,7 +525,7 @@ def check_identity(config: NodeConfig, identity: Identity) -> None:
     """
     if identity.node == config.node_id:
         return
-    book = read_book(config.data)
+    book = read_address_book(config.data)
     if config.id is None and (book.name == config.name if book else not config.node_id):
         return
     if config.id is not None:

@@ -9,11 +9,11 @@ from contextlib import suppress
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import owners, system
-from aegis_cluster.node.directory.identity import IDENTITY_NAME, OF_VOLUME, has_data
+from aegis_cluster.node.directory.identity import FILE_SYSTEM_ENTRIES, IDENTITY_NAME, has_data
 from aegis_cluster.storage.files.checked_file import TEMPORARY_SUFFIX
 
 
-def is_guest(directory: str) -> bool:
+def is_root_in_user_directory(directory: str) -> bool:
     """Whether this is root in another user's directory. Raises `ConfigError` for any other user,
     who could not give its files to the owner."""
     try:
@@ -47,7 +47,7 @@ def require_own_files(directory: str) -> None:
     """Raise `ConfigError` if another user has left a file that this one cannot use."""
     for parent, folders, files in os.walk(directory):
         # Skip the file system's own entries, such as lost+found.
-        folders[:] = [name for name in folders if name not in OF_VOLUME]
+        folders[:] = [name for name in folders if name not in FILE_SYSTEM_ENTRIES]
         for path in (os.path.join(parent, name) for name in (*folders, *files)):
             with suppress(OSError):
                 owner = os.lstat(path).st_uid

@@ -20,7 +20,7 @@ import msgspec
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.host import owners
-from aegis_cluster.node.processes import ProcessMark, is_alive, user_of_file
+from aegis_cluster.node.processes import ProcessIdentity, is_alive, user_of_file
 from aegis_cluster.node_config import load_node_config
 
 RUN_NAME: Final = "node.run"
@@ -41,12 +41,12 @@ class RunFile(msgspec.Struct, frozen=True, kw_only=True):
     """The start time in ISO 8601, UTC."""
 
     @property
-    def mark(self) -> ProcessMark:
+    def mark(self) -> ProcessIdentity:
         """The values that identify the process, even if its pid is reused."""
-        return ProcessMark(self.pid, self.created, self.group, self.marker, self.ticks)
+        return ProcessIdentity(self.pid, self.created, self.group, self.marker, self.ticks)
 
 
-def write_run_file(directory: Path, mark: ProcessMark, *, boot_id: str) -> None:
+def write_run_file(directory: Path, mark: ProcessIdentity, *, boot_id: str) -> None:
     """Write the file. Readers see either the old or the new content, never a part."""
     started = datetime.now(UTC).isoformat(timespec="seconds")
     content = RunFile(**mark._asdict(), boot_id=boot_id, started=started)
@@ -68,7 +68,7 @@ def read_run_file(directory: Path) -> RunFile | None:
         return None
 
 
-def running_mark(directory: Path) -> ProcessMark | None:
+def running_process(directory: Path) -> ProcessIdentity | None:
     """Return the mark of the process that runs this directory's node, or None if none does."""
     run = _running(directory)
     return None if run is None else run.mark

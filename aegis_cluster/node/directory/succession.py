@@ -42,7 +42,7 @@ class _Observation(NamedTuple):
     since: float
 
 
-class Succession:
+class ServerElection:
     """One engine's place among the others. Belongs to one thread.
 
     rank: returns the engine's rank, which may change.

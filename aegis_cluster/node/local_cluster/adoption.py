@@ -22,7 +22,7 @@ from aegis_cluster.node.directory.identity import (
     cluster_id_in,
     read_identity,
 )
-from aegis_cluster.node.directory.run_file import holder_of, running_mark
+from aegis_cluster.node.directory.run_file import holder_of, running_process
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
 from aegis_cluster.storage.files.disk import RealDisk
 
@@ -45,8 +45,8 @@ def check(directory: Path, source: Path, new: Sequence[NodeConfig]) -> None:
         _require_fit(directory, source, new)
     elif source not in (node.config.data.resolve() for node in load_nodes(directory)):
         raise _another_cluster(directory / NODES_DIRECTORY, source)
-    # `running_mark` identifies the live process in the directory's pid file, if there is one.
-    elif running_mark(source) is None:
+    # `running_process` identifies the live process in the directory's pid file, if there is one.
+    elif running_process(source) is None:
         _require_unused(source)
 
 

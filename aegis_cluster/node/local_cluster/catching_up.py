@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 
-class CatchingUp:
+class CatchUpTracker:
     """The partitions in which one node was seen in sync since its start."""
 
     def __init__(self, name: str, stopped: Collection[str] = ()) -> None:

@@ -36,23 +36,23 @@ from aegis_cluster.network.gateway_arguments import require_http_libraries
 from aegis_cluster.node import processes
 from aegis_cluster.node.directory.copies import separate_nodes
 from aegis_cluster.node.directory.identity import PLAN_NAME, cluster_id_in, format_nodes
-from aegis_cluster.node.directory.run_file import remove_run_file, running_mark, write_run_file
+from aegis_cluster.node.directory.run_file import remove_run_file, running_process, write_run_file
 from aegis_cluster.node.local_cluster import adoption
-from aegis_cluster.node.local_cluster.catching_up import CatchingUp
+from aegis_cluster.node.local_cluster.catching_up import CatchUpTracker
 from aegis_cluster.node.local_cluster.discovery import runs_here
 from aegis_cluster.node.local_cluster.free_ports import free_base_port, is_taken, taken_port
 from aegis_cluster.node.local_cluster.kafka_probe import is_served, serves
 from aegis_cluster.node.local_cluster.local_keys import write_node_key
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
+    ClusterOptions,
     FileEdit,
     LocalNode,
-    Wanted,
-    alone_in,
     changes_for,
     check_agrees,
     ensure_nodes,
     load_nodes,
+    lock_node_files,
     new_gateways,
     new_nodes,
     prepare,
@@ -139,7 +139,7 @@ class LocalCluster:
         self._notify = notify
         self._command = command
 
-    def up(self, wanted: Wanted, *, seconds: float = UP_SECONDS) -> list[LocalNode]:
+    def up(self, wanted: ClusterOptions, *, seconds: float = UP_SECONDS) -> list[LocalNode]:
         """Start the nodes that do not run, and return when every node serves.
 
         Nodes that lack keys or a gateway get them, and are restarted if they run: for a gateway one
@@ -156,7 +156,7 @@ class LocalCluster:
         folder = self._directory / NODES_DIRECTORY
         owners.make_folders(folder)
         # Lock out other commands. `wanted` has the options of this one.
-        with alone_in(folder):
+        with lock_node_files(folder):
             try:
                 wanted = self._with_free_ports(wanted)
                 new = new_nodes(self._directory, wanted)
@@ -174,9 +174,9 @@ class LocalCluster:
                     folder.rmdir()
             if wanted.source is not None:
                 adoption.begin(self._directory)
-            # `running_mark` identifies the live process in the directory's pid file, if there is
+            # `running_process` identifies the live process in the directory's pid file, if there is
             # one.
-            dead = [node for node in nodes if running_mark(node.config.data) is None]
+            dead = [node for node in nodes if running_process(node.config.data) is None]
             self._prepare_start(nodes)
             changes = changes_for(nodes, wanted)
             for change in changes:
@@ -203,7 +203,7 @@ class LocalCluster:
                 self._wait_for_voters(nodes, deadline)
         return nodes
 
-    def _move(self, nodes: list[LocalNode], wanted: Wanted) -> None:
+    def _move(self, nodes: list[LocalNode], wanted: ClusterOptions) -> None:
         """Give a stopped cluster the wanted ports."""
         if any(runs_here(node.config.data) for node in nodes):
             return
@@ -249,7 +249,7 @@ class LocalCluster:
             if change.replaced:
                 self._notify(f"set {' and '.join(change.replaced)} in {file}")
 
-    def _with_free_ports(self, wanted: Wanted) -> Wanted:
+    def _with_free_ports(self, wanted: ClusterOptions) -> ClusterOptions:
         """Choose other base ports if the default ones are taken, for users who only need to know
         Kafka's port."""
         new = new_nodes(self._directory, wanted)
@@ -289,7 +289,7 @@ class LocalCluster:
         """
         deadline = time.monotonic() + seconds
         node = change.node
-        with alone_in(self._directory / NODES_DIRECTORY):
+        with lock_node_files(self._directory / NODES_DIRECTORY):
             others = [other for other in load_nodes(self._directory) if other.name != node.name]
             self._require_ports(node.config)
             write_node_key(node.config, [other.config for other in others])
@@ -305,29 +305,29 @@ class LocalCluster:
         Leaders do not hand over, because all nodes stop.
         """
         nodes = load_nodes(self._directory, with_removed=True)
-        with alone_in(self._directory / NODES_DIRECTORY):
-            running = [node for node in nodes if running_mark(node.config.data) is not None]
+        with lock_node_files(self._directory / NODES_DIRECTORY):
+            running = [node for node in nodes if running_process(node.config.data) is not None]
             self._stop(running, hand_over=False)
         return running
 
     def kill(self, name: str) -> LocalNode:
         """Kill a node's supervisor and shards at the same time, as a crash would."""
         node = _named(load_nodes(self._directory), name)
-        mark = running_mark(node.config.data)
+        mark = running_process(node.config.data)
         if mark is None or not processes.kill(mark, _KILL_MS):
             raise NotReady(f"{name} does not run", node=name)
         return node
 
     def pause(self, name: str) -> None:
         """Suspend all processes of a node. Raises `NotReady` unless it runs."""
-        mark = running_mark(_named(load_nodes(self._directory), name).config.data)
+        mark = running_process(_named(load_nodes(self._directory), name).config.data)
         if mark is None:
             raise NotReady(f"{name} does not run", node=name)
         processes.suspend(mark, is_paused=True)
 
     def resume(self, name: str) -> None:
         """Let a node continue, if it is paused."""
-        mark = running_mark(_named(load_nodes(self._directory), name).config.data)
+        mark = running_process(_named(load_nodes(self._directory), name).config.data)
         if mark is not None:
             processes.suspend(mark, is_paused=False)
 
@@ -338,7 +338,7 @@ class LocalCluster:
     def start(self, name: str) -> None:
         """Start a node, unless it runs. This does not wait, since it may lack a majority."""
         node = _named(load_nodes(self._directory), name)
-        if running_mark(node.config.data) is None:
+        if running_process(node.config.data) is None:
             with tempfile.TemporaryFile() as output:
                 self._start(node, output)
 
@@ -359,7 +359,7 @@ class LocalCluster:
         deadline = time.monotonic() + seconds
         nodes = load_nodes(self._directory)
         node = _named(nodes, name)
-        with alone_in(self._directory / NODES_DIRECTORY):
+        with lock_node_files(self._directory / NODES_DIRECTORY):
             if not any(runs_here(other.config.data) for other in nodes):
                 self._prepare_start(nodes)
             elif not runs_here(node.config.data):
@@ -369,14 +369,14 @@ class LocalCluster:
 
     def _restart(self, node: LocalNode, deadline: float, changes: list[FileEdit]) -> None:
         view: dict[str, Any] = {"nodes": []}
-        if running_mark(node.config.data) is not None:
+        if running_process(node.config.data) is not None:
             with contextlib.suppress(AegisError):
                 view = self._probe(node.config.endpoint, _PROBE_SECONDS)
         _require_neighbours(_programs(view) | {node.name: versions.PROGRAM})
         self._stop([node], hand_over=True)
         self._write(changes)
         self._start_and_wait([node], [node], deadline)
-        self._wait_until_caught_up(node, deadline, lambda other: running_mark(other.config.data))
+        self._wait_until_caught_up(node, deadline, lambda other: running_process(other.config.data))
 
     # Starting
 
@@ -402,7 +402,9 @@ class LocalCluster:
             without_node_settings(children.environment()),
         )
         with contextlib.suppress(OSError):  # the node itself reports what is wrong, or frees space
-            write_run_file(node.config.data, processes.mark_of(pid, str(node.file)), boot_id="")
+            write_run_file(
+                node.config.data, processes.process_identity(pid, str(node.file)), boot_id=""
+            )
         return _Started(node, pid, output, log_end)
 
     def _wait_until_serving(
@@ -451,7 +453,7 @@ class LocalCluster:
         self, node: LocalNode, deadline: float, runs: Callable[[LocalNode], object]
     ) -> None:
         stopped = [other.name for other in load_nodes(self._directory) if not runs(other)]
-        catching_up = CatchingUp(node.name, stopped)
+        catching_up = CatchUpTracker(node.name, stopped)
         missing = ["no node has answered yet"]
         for _ in tries_until(deadline):
             _check_alive(node, None)
@@ -487,7 +489,7 @@ class LocalCluster:
         """Ask all nodes at once to stop. Kill those that still run after the time limit."""
         ending = {}
         for node in nodes:
-            mark = running_mark(node.config.data)
+            mark = running_process(node.config.data)
             process = processes.find(mark) if mark else None
             if mark is not None and process is not None:
                 self._notify(f"stopping {node.name}")
@@ -573,7 +575,7 @@ def _wait_for_gateway(
 def _check_alive(node: LocalNode, started: _Started | None) -> None:
     """Raise `Unavailable` with the end of the log if the node has ended."""
     if started is None:
-        if running_mark(node.config.data) is None:
+        if running_process(node.config.data) is None:
             raise _with_log(f"{node.name} has ended", last_lines(node.config.data, _LOG_LINES))
         return
     code = started.exit_code()

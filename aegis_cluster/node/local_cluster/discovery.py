@@ -16,7 +16,7 @@ from aegis_cluster.errors import Unavailable
 from aegis_cluster.host import system
 from aegis_cluster.node.directory.copies import original_of
 from aegis_cluster.node.directory.identity import IDENTITY_NAME, LOCK_NAME, cluster_id_in
-from aegis_cluster.node.directory.run_file import running_mark
+from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def runs_here(data: Path) -> bool | None:
     """Whether a process uses this directory, perhaps in a container. None if none ever has, or
     if we may not look."""
     # The directory's pid file names a live process.
-    if running_mark(data) is not None:
+    if running_process(data) is not None:
         return True
     try:
         with (data / LOCK_NAME).open("rb") as lock:

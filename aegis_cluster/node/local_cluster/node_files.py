@@ -23,8 +23,12 @@ from aegis_cluster import limits
 from aegis_cluster.config import BASE_PORT_MIN, PORT_MAX, HostPort, NodeAddress, port_span
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.host import owners, system
-from aegis_cluster.node.directory.address_file import read_book
-from aegis_cluster.node.directory.identity import IDENTITY_NAME, identified, require_no_restore
+from aegis_cluster.node.directory.address_file import read_address_book
+from aegis_cluster.node.directory.identity import (
+    IDENTITY_NAME,
+    require_no_restore,
+    with_stored_node_id,
+)
 from aegis_cluster.node.directory.removal import is_removed
 from aegis_cluster.node.local_cluster.local_keys import (
     KEYS_DIRECTORY,
@@ -82,7 +86,7 @@ class LocalNode(NamedTuple):
         return self.config.name
 
 
-class Wanted(NamedTuple):
+class ClusterOptions(NamedTuple):
     """The options of a command. None accepts existing files, or means the default."""
 
     nodes: int | None = None
@@ -131,7 +135,7 @@ class FileEdit(NamedTuple):
 
 
 @contextmanager
-def alone_in(folder: Path) -> Iterator[None]:
+def lock_node_files(folder: Path) -> Iterator[None]:
     """Lock a folder of node files, so that only one command at a time writes, formats or starts
     nodes.
 
@@ -173,11 +177,11 @@ def load_nodes(directory: Path, *, with_removed: bool = False) -> list[LocalNode
             " cluster's address with --bootstrap",
             file=str(folder),
         )
-    # `identified` adds the node id that the data directory stores.
-    nodes = [LocalNode(file, identified(load_node_config(file))) for file in files]
+    # `with_stored_node_id` adds the node id that the data directory stores.
+    nodes = [LocalNode(file, with_stored_node_id(load_node_config(file))) for file in files]
     nodes.sort(key=lambda node: node.config.node_id)
     # Each node's address book also lists the nodes that were removed.
-    books = list(filter(None, (read_book(node.config.data) for node in nodes)))
+    books = list(filter(None, (read_address_book(node.config.data) for node in nodes)))
     removed = {node for book in books for node in book.removed}
     removed |= {config.node_id for _, config in nodes if is_removed(config.data)}
     staying = [node for node in nodes if node.config.node_id not in removed]
@@ -229,7 +233,7 @@ def _check_distinct(nodes: list[LocalNode]) -> None:
                 raise ConfigError(f"{other} and {node.file} have the same `node.{key}`: {value}")
 
 
-def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
+def new_nodes(directory: Path, wanted: ClusterOptions) -> list[NodeConfig]:
     """Return the nodes that `ensure_nodes` would create; empty if there are node files."""
     if _files_in(directory / NODES_DIRECTORY):
         return []
@@ -250,7 +254,7 @@ def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
         )
     shards = 1 if wanted.shards is None else wanted.shards
     base_port = BASE_PORT_DEFAULT if wanted.base_port is None else wanted.base_port
-    check_wanted(count, shards, base_port)
+    check_cluster_options(count, shards, base_port)
     peers = tuple(
         NodeAddress("127.0.0.1", base_port + PORTS_PER_NODE * number)
         for number in range(1, count + 1)
@@ -274,7 +278,7 @@ def _as_setting(directory: Path, data: Path) -> str:
     return f"../{data.relative_to(directory)}" if data.is_relative_to(directory) else str(data)
 
 
-def write_nodes(directory: Path, wanted: Wanted) -> None:
+def write_nodes(directory: Path, wanted: ClusterOptions) -> None:
     """Write `nodes/node-1.toml` and so on. Data of these nodes may exist, but no node files."""
     nodes = new_nodes(directory, wanted)
     peers = ", ".join(f'"{peer}"' for peer in nodes[0].peers)
@@ -292,7 +296,7 @@ def write_nodes(directory: Path, wanted: Wanted) -> None:
 
 
 def new_gateways(
-    node: NodeConfig, wanted: Wanted, nodes: Sequence[NodeConfig]
+    node: NodeConfig, wanted: ClusterOptions, nodes: Sequence[NodeConfig]
 ) -> dict[str, HostPort]:
     """Return the addresses of the gateways that one of the nodes lacks. Raises `ConfigError`."""
     gateways = {}
@@ -317,14 +321,16 @@ def _first_port(node: NodeConfig, gateway: str) -> int | None:
     return None if address is None else address.port - node.node_id + 1
 
 
-def changes_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[FileEdit]:
+def changes_for(nodes: Sequence[LocalNode], wanted: ClusterOptions) -> list[FileEdit]:
     """Return the changes that existing files need; nothing is written. Raises `ConfigError`."""
     configs = [node.config for node in nodes]
     changes = [_change(node, node.file.read_text("utf-8-sig"), wanted, configs) for node in nodes]
     return [change for change in changes if change.settings]
 
 
-def _change(node: LocalNode, text: str, wanted: Wanted, nodes: Sequence[NodeConfig]) -> FileEdit:
+def _change(
+    node: LocalNode, text: str, wanted: ClusterOptions, nodes: Sequence[NodeConfig]
+) -> FileEdit:
     config = node.config
     gateways = new_gateways(config, wanted, nodes)
     settings: dict[str, str | int] = {f"node.{name}": str(at) for name, at in gateways.items()}
@@ -374,7 +380,7 @@ def _highest_with_data(directory: Path) -> int:
     return max((int(number) for number in numbers if number.isdecimal()), default=0)
 
 
-def check_wanted(count: int, shards: int, base_port: int) -> None:
+def check_cluster_options(count: int, shards: int, base_port: int) -> None:
     """Raise `ConfigError` unless so many nodes fit from this base port on."""
     if not 1 <= count <= limits.NODES_LOCAL_MAX:
         raise ConfigError(f"{count} nodes; allowed: 1 to {limits.NODES_LOCAL_MAX}")
@@ -388,7 +394,7 @@ def check_wanted(count: int, shards: int, base_port: int) -> None:
         )
 
 
-def ensure_nodes(directory: Path, wanted: Wanted) -> list[LocalNode]:
+def ensure_nodes(directory: Path, wanted: ClusterOptions) -> list[LocalNode]:
     """Return the existing nodes, or create them. Raises `ConfigError` if `wanted` disagrees."""
     if new_nodes(directory, wanted):
         write_nodes(directory, wanted)
@@ -397,7 +403,7 @@ def ensure_nodes(directory: Path, wanted: Wanted) -> list[LocalNode]:
     return nodes
 
 
-def check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
+def check_agrees(nodes: list[LocalNode], wanted: ClusterOptions) -> None:
     """Raise `ConfigError` if an option contradicts the nodes' files."""
     rows: list[tuple[str, int | None, int | None, Path]]
     rows = [("--nodes", wanted.nodes, len(nodes), nodes[0].file.parent)]
@@ -429,7 +435,9 @@ def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, ob
     name = f"node-{number}"
     shift = number - like.node_id
     base_port = like.base_port + PORTS_PER_NODE * shift
-    check_wanted(len(nodes) + 1, like.shards, base_port - PORTS_PER_NODE * (len(nodes) + 1))
+    check_cluster_options(
+        len(nodes) + 1, like.shards, base_port - PORTS_PER_NODE * (len(nodes) + 1)
+    )
     table = tomllib.loads(file.read_text("utf-8-sig"))["node"]
     for key in _NOT_INHERITED:
         table.pop(key, None)

@@ -1,6 +1,6 @@
 """Changes the ports of a stopped local cluster, so that a copy can run beside its original.
 
-`Wanted` has the options of the command.
+`ClusterOptions` has the options of the command.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from aegis_cluster.node.local_cluster.node_files import (
     PORTS_PER_NODE,
     FileEdit,
     LocalNode,
-    check_wanted,
+    check_cluster_options,
 )
 from aegis_cluster.node.local_cluster.toml_text import with_settings
 
 if TYPE_CHECKING:
-    from aegis_cluster.node.local_cluster.node_files import Wanted
+    from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 
 KAFKA_OFFSET: Final = 10
 HTTP_OFFSET: Final = 45
 """Gateways move too, into the ports between the base port and those of the first node."""
 
 
-def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[FileEdit]:
+def moves_for(nodes: Sequence[LocalNode], wanted: ClusterOptions) -> list[FileEdit]:
     """Return the changes for the wanted base port, each with its node as it will be; none if the
     nodes have that port. Nothing is written. Raises `ConfigError`."""
     base = wanted.base_port
@@ -40,7 +40,7 @@ def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[FileEdit]:
         return []
     last = nodes[-1].config.node_id
     # Shards are the node's broker processes.
-    check_wanted(
+    check_cluster_options(
         len(nodes),
         max(node.config.shards for node in nodes),
         base + PORTS_PER_NODE * (last - len(nodes)),

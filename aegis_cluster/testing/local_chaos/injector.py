@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.host import children
 from aegis_cluster.node.local_cluster.control import LocalCluster
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, alone_in, load_nodes
+from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes, lock_node_files
 
 if TYPE_CHECKING:
     from asyncio.subprocess import Process
@@ -100,7 +100,7 @@ def main(directory: Path) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     cluster = _cluster(directory)
     try:
-        with alone_in(directory / NODES_DIRECTORY):
+        with lock_node_files(directory / NODES_DIRECTORY):
             nodes = [node.name for node in load_nodes(directory)]
             try:
                 _reply()

@@ -15,7 +15,7 @@ from aegis_cluster.logins.passwords import new_user
 from aegis_cluster.node.local_cluster.control import UP_SECONDS, LocalCluster
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import (
-    Wanted,
+    ClusterOptions,
     bootstrap_of,
     load_nodes,
     write_nodes,
@@ -34,7 +34,7 @@ def guarded_node() -> Iterator[str]:
     """Run the node, and give its address for Kafka's clients. Its only user is `ADMIN`."""
     with tempfile.TemporaryDirectory(prefix="aegis-rights-") as name:
         directory, base = Path(name), free_base_port(1)
-        write_nodes(directory, Wanted(1, base_port=base, kafka=True, kafka_port=base + 10))
+        write_nodes(directory, ClusterOptions(1, base_port=base, kafka=True, kafka_port=base + 10))
         (node,) = load_nodes(directory)
         text = with_settings(node.file.read_text("utf-8"), {"node.kafka_users": True})
         node.file.write_text(text, "utf-8")
@@ -44,7 +44,7 @@ def guarded_node() -> Iterator[str]:
             notify=lambda _: None,
         )
         try:
-            cluster.up(Wanted())
+            cluster.up(ClusterOptions())
             asyncio.run(_enforce(bootstrap_of([node])))
             yield str(node.config.kafka)
         finally:

@@ -23,7 +23,7 @@ from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.directory.identity import RESTORE_NAME, cluster_id_in
-from aegis_cluster.node.local_cluster.node_files import Wanted, load_nodes, new_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, load_nodes, new_nodes
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.testing.simulator.disk import SimulatedCrash
 from aegis_cluster.testing.simulator.machine import new_disk
@@ -138,7 +138,7 @@ def test_nothing_starts_in_an_unfinished_restore_and_the_next_one_clears_it(orde
     with pytest.raises(ConfigError, match="has not finished"), orders.open(orders.new):
         pass
     with pytest.raises(ConfigError, match="has not finished"):
-        new_nodes(orders.new, Wanted())
+        new_nodes(orders.new, ClusterOptions())
     (orders.new / "notes").write_text("the user's")
     assert "it has notes" in orders.restore_embedded(code=2)
     (orders.new / "notes").unlink()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import zmq
 
-from aegis_cluster.node.local_cluster.node_files import Wanted, write_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, write_nodes
 from aegis_cluster.security.keys import load_pair
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import PROTOCOL_VERSION, Api, decode_request, encode_request
@@ -67,7 +67,7 @@ def test_the_tape_finds_no_requests_in_other_protocols() -> None:
 def test_a_repeated_request_arrives_on_a_second_connection(keys, tmp_path, monkeypatch) -> None:
     """The server sees the repeated request as one from another client."""
     monkeypatch.setattr(module, "DELAY_S", (0.1, 0.1))
-    write_nodes(tmp_path, Wanted(1, secure=True))
+    write_nodes(tmp_path, ClusterOptions(1, secure=True))
     links = Links(0)
     context = zmq.Context()
     router, dealer = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)

@@ -39,7 +39,7 @@ def test_an_answer_does_not_count_after_a_roll_call_has_overtaken_it(monkeypatch
         return {"first": status}
 
     monkeypatch.setattr(seeking, "ask_all", ask_all)
-    asyncio.run(seeking.Seeker(node, [], lambda _: None)._look(None))
+    asyncio.run(seeking.ClusterDiscovery(node, [], lambda _: None)._look(None))
     assert (node.entry is None) == has_roll_call
 
 

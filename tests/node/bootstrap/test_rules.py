@@ -11,7 +11,7 @@ from aegis_cluster.cluster.disk_marks import RUNS_KEPT, DiskMarks
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.http.readiness import LASTING_S, ReadinessTracker
 from aegis_cluster.ids import Member
-from aegis_cluster.node.supervision import EXIT_WENT_BACK
+from aegis_cluster.node.supervision import EXIT_DISK_ROLLBACK
 from aegis_cluster.security import secret
 from tests.node.test_supervision import S0, S1, started, without_reports
 
@@ -37,7 +37,7 @@ def test_a_witness_that_was_away_for_many_restarts_accuses_nobody():
 def test_no_shard_runs_when_the_disk_becomes_a_new_member():
     core = started(2)
     core.renew = lambda: core.asked.append(("renew", None))
-    core.exited(S0, EXIT_WENT_BACK, 10)
+    core.exited(S0, EXIT_DISK_ROLLBACK, 10)
     core.tick(10_000)
     assert without_reports(core) == [("kill", S1)]
     core.exited(S1, -9, 10_010)

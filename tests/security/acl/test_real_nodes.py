@@ -11,7 +11,7 @@ from aegis_cluster.client.admin.acls import change_rules, set_mode
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import Wanted, bootstrap_of, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, bootstrap_of, ensure_nodes
 from aegis_cluster.security.acl.model import Caller, Mode
 from aegis_cluster.security.keys import (
     ClientKeys,
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 def directory(tmp_path):
     """One node that accepts the keys `client` and `USER`."""
     made, pair = Directory(tmp_path, 0), new_pair(USER)
-    ensure_nodes(tmp_path, Wanted(1, 1, free_base_port(), True))
+    ensure_nodes(tmp_path, ClusterOptions(1, 1, free_base_port(), True))
     write_new_pair(pair, tmp_path / "nodes/keys")
     write_public(pair, tmp_path / f"nodes/keys/clients/{USER}.pub")
     try:
