@@ -221,12 +221,12 @@ class NodeConfig:
         return self.host if self.bind is None else self.bind
 
     @property
-    def kafka_reached_at(self) -> HostPort | None:
+    def kafka_advertised_address(self) -> HostPort | None:
         """The address at which Kafka clients reach it; None: it serves none."""
         return self.kafka and (self.kafka_advertised or self._default_advertised(self.kafka))
 
     @property
-    def listeners_reached_at(self) -> dict[str, HostPort]:
+    def advertised_listeners(self) -> dict[str, HostPort]:
         """The address at which clients reach each of `kafka_listeners`, by its name."""
         return {
             name: advertised or self._default_advertised(address)

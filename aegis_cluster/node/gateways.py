@@ -59,11 +59,11 @@ def gateways_of(config: NodeConfig) -> list[Gateway]:
     """Return the gateways that a node's file asks for."""
     gateways = []
     if config.kafka is not None:
-        advertised = config.listeners_reached_at
+        advertised = config.advertised_listeners
         others = tuple(
             (name, address, advertised[name]) for name, address, _ in config.kafka_listeners
         )
-        reached_at = config.kafka_reached_at
+        reached_at = config.kafka_advertised_address
         users = config.kafka_users
         gateways.append(Gateway("kafka", KAFKA_MODULE, config.kafka, reached_at, users, others))
     if first := config.http or config.http_metrics:

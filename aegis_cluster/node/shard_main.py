@@ -165,11 +165,11 @@ def open_shard(
 
 def listeners_of(config: NodeConfig) -> tuple[descriptions.Listener, ...]:
     """Return the addresses that are advertised to Kafka clients for this node."""
-    if config.kafka_reached_at is None:
+    if config.kafka_advertised_address is None:
         return ()
     advertised = {
-        descriptions.FIRST_LISTENER: config.kafka_reached_at,
-        **config.listeners_reached_at,
+        descriptions.FIRST_LISTENER: config.kafka_advertised_address,
+        **config.advertised_listeners,
     }
     return tuple(descriptions.Listener(name, *address) for name, address in advertised.items())
 

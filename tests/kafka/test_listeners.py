@@ -43,13 +43,13 @@ def test_listeners_advertise_their_own_addresses_unless_they_say_others(tmp_path
         address = "0.0.0.0:2"
         advertised = "localhost:3"
     """
-    reported = loaded(tmp_path, KAFKA + lines, "10.0.0.5").listeners_reached_at
+    reported = loaded(tmp_path, KAFKA + lines, "10.0.0.5").advertised_listeners
     assert reported == {"all": ("10.0.0.5", 1), "mapped": ("127.0.0.1", 3)}
 
 
 def test_a_listener_of_ipv4_is_not_advertised_at_an_address_of_ipv6(tmp_path):
     config = loaded(tmp_path, 'insecure = true\nkafka = "0.0.0.0:9092"\n', "::1")
-    assert config.kafka_reached_at == ("127.0.0.1", 9092)
+    assert config.kafka_advertised_address == ("127.0.0.1", 9092)
 
 
 @pytest.mark.parametrize(

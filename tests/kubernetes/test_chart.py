@@ -109,9 +109,9 @@ def test_a_node_accepts_its_settings_and_guards_its_listeners(values, tmp_path):
 def test_each_pod_advertises_its_own_service(tmp_path):
     (service,) = [it for it in rendered(ALL) if it["metadata"]["name"] == "shop-aegis-outside-4"]
     assert service["spec"]["selector"]["statefulset.kubernetes.io/pod-name"] == "shop-aegis-4"
-    reported = node_of(rendered(ALL), 4, tmp_path).listeners_reached_at["outside"]
+    reported = node_of(rendered(ALL), 4, tmp_path).advertised_listeners["outside"]
     assert reported == ("10.9.0.1", service["spec"]["ports"][0]["nodePort"])
-    assert node_of(rendered(BALANCED), 2, tmp_path).listeners_reached_at["outside"] == (
+    assert node_of(rendered(BALANCED), 2, tmp_path).advertised_listeners["outside"] == (
         "k2.org",
         9094,
     )

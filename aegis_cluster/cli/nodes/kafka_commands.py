@@ -140,7 +140,7 @@ def status() -> Output:
     """
     _check_nodes_exist()
     answers = {
-        str(node.config.kafka_reached_at): serves(node.config, 1, _ANSWER_S)
+        str(node.config.kafka_advertised_address): serves(node.config, 1, _ANSWER_S)
         for node in load_nodes(Path.cwd())
         if node.config.kafka is not None
     }
@@ -165,7 +165,7 @@ def _check_nodes_exist() -> None:
 
 
 def _served_at(nodes: list[LocalNode]) -> list[HostPort]:
-    addresses = [node.config.kafka_reached_at for node in nodes]
+    addresses = [node.config.kafka_advertised_address for node in nodes]
     return [address for address in addresses if address is not None]
 
 
