@@ -5,7 +5,7 @@ part of a transaction or of a snapshot there.
 
 The field `incomplete` of a change marks such a point, and lists the tables with unfinished
 snapshots. The catalog has the table definitions. Long values are TOAST values, which an update may
-leave out. Remarks are warnings, such as about values that became null (`Losses`).
+leave out. Remarks are warnings, such as about values that became null (`NulledValues`).
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from aegis_cluster.query.bounds import Bounds
 from aegis_cluster.query.decoding import of_changes
 from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.records import Records
-from aegis_cluster.query.remarks import Losses
-from aegis_cluster.query.rows import Binaries
+from aegis_cluster.query.remarks import NulledValues
+from aegis_cluster.query.rows import BinaryColumn
 from aegis_cluster.query.wanted import WantedColumns
 from aegis_cluster.schemas.declared import inside, merged, of_column
 from aegis_cluster.wire.types import PLACEHOLDER
@@ -85,7 +85,7 @@ def current_rows(
         if partition.is_being_read:
             remarks = [f"The connector reads {feed}.{name} again; these are its earlier rows."]
         rows += partition.rows()
-    losses = Losses()
+    losses = NulledValues()
     arrow = _as_arrow(rows, _columns(catalog, table, wanted, inside(types, "after")), losses)
     return arrow, [*remarks, *losses.remarks(f"{feed}.{name}")]
 
@@ -239,13 +239,13 @@ def _columns(
     }
 
 
-def _as_arrow(rows: Sequence[bytes], columns: dict[str, Declared], losses: Losses) -> Any:
+def _as_arrow(rows: Sequence[bytes], columns: dict[str, Declared], losses: NulledValues) -> Any:
     fields = Fields(WantedColumns(frozenset(columns)))
     fields.declare([{name: kind for name, kind in columns.items() if kind}])
-    pages = [Binaries.of(rows[at : at + _PAGE_ROWS]) for at in range(0, len(rows), _PAGE_ROWS)]
+    pages = [BinaryColumn.of(rows[at : at + _PAGE_ROWS]) for at in range(0, len(rows), _PAGE_ROWS)]
     for page in pages:
         if fields.parser.columns(page) is None:
-            fields.learn(page, Losses())
+            fields.learn(page, NulledValues())
     names = [name for name in columns if name in fields.shapes]
     tables = [pa.table(fields.columns(names, [], losses))]
     for page in pages:

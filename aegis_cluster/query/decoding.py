@@ -1,7 +1,7 @@
 """Makes JSON of a topic's payloads, and finds the types that they declare.
 
 Types (`Declared`) come from a header, the schema registry, or the Debezium envelopes of a CDC topic
-(a feed). `Losses` counts the payloads that cannot be decoded.
+(a feed). `NulledValues` counts the payloads that cannot be decoded.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from aegis_cluster.client.message_json import jsonable
-from aegis_cluster.query.rows import Binaries
+from aegis_cluster.query.rows import BinaryColumn
 from aegis_cluster.schemas.declared import ANY, of_envelope
 from aegis_cluster.schemas.decoder import Undecodable, names_a_schema
 from aegis_cluster.wire.payload import TYPES_HEADER, declared_types
 
 if TYPE_CHECKING:
     from aegis_cluster.query.records import PartitionRecords
-    from aegis_cluster.query.remarks import Losses
+    from aegis_cluster.query.remarks import NulledValues
     from aegis_cluster.schemas.declared import Declared
     from aegis_cluster.schemas.decoder import Codec, Decoder
 
@@ -54,7 +54,9 @@ class Decoding:
         registry = self._registry(is_needed=False)
         return registry.declared_by(f"{self._topic}-value", of_any_format=is_empty)
 
-    def json(self, part: PartitionRecords, losses: Losses) -> tuple[Binaries, list[Declared]]:
+    def json(
+        self, part: PartitionRecords, losses: NulledValues
+    ) -> tuple[BinaryColumn, list[Declared]]:
         rows = part.rows
         values = part.rows.values
         for _ in (each for each in part.more if each.get("is_encrypted")):
@@ -85,11 +87,11 @@ class Decoding:
 
         texts = [NO_FIELDS if data is None else text_of(data) for data in values.array.to_pylist()]
         declared += of_schemas.values()
-        return Binaries.of(texts), [
+        return BinaryColumn.of(texts), [
             {"value": d} if type(d) is str and d != ANY else d for d in declared
         ]
 
-    def texts(self, values: Binaries, part: str, losses: Losses | None = None) -> Any:
+    def texts(self, values: BinaryColumn, part: str, losses: NulledValues | None = None) -> Any:
         """Keys or whole payloads as text.
 
         part: "key" or "value".
@@ -102,7 +104,9 @@ class Decoding:
             [self.text_of(data, part, losses) for data in array.to_pylist()], pa.string()
         )
 
-    def text_of(self, data: bytes | None, part: str, losses: Losses | None = None) -> str | None:
+    def text_of(
+        self, data: bytes | None, part: str, losses: NulledValues | None = None
+    ) -> str | None:
         """Bytes that are not UTF-8 become {"base64": …}."""
         if data is None:
             return None

@@ -1,8 +1,8 @@
 """Infers columns from the fields of JSON payloads, and builds their Arrow arrays.
 
-A field's `Shape` is its inferred type, which is `MIXED` (text) if no type holds all values.
+A field's `InferredType` is its inferred type, which is `MIXED_TYPE` (text) if no type holds all values.
 `Declared` types come from a schema or the user. A name's stem ignores case and the prefix
-`payload_`. `Losses` counts values that become null.
+`payload_`. `NulledValues` counts values that become null.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from aegis_cluster.query.decoding import UNDECODED
 from aegis_cluster.query.names import pattern_of_others, stem_of
 from aegis_cluster.query.parser import Parser
 from aegis_cluster.query.shapes import (
-    MIXED,
+    MIXED_TYPE,
     arrow_type,
     completed,
-    fitted,
     is_name,
+    to_arrow_value,
     widened,
     with_text,
 )
@@ -33,9 +33,9 @@ from aegis_cluster.schemas.declared import inside, merged
 from aegis_cluster.wire.exact_json import Number
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.remarks import Losses
-    from aegis_cluster.query.rows import Binaries
-    from aegis_cluster.query.shapes import Path, Shape
+    from aegis_cluster.query.remarks import NulledValues
+    from aegis_cluster.query.rows import BinaryColumn
+    from aegis_cluster.query.shapes import InferredType, Path
     from aegis_cluster.query.wanted import WantedColumns
     from aegis_cluster.schemas.declared import Declared
 
@@ -60,7 +60,7 @@ class Fields:
         """The type of every field, if payloads are maps."""
         self._types: dict[str, Declared] = wanted.types or {}
         """The declared ones, with the user's."""
-        self._seen: dict[str, Shape] = {}
+        self._seen: dict[str, InferredType] = {}
         self._outline: Any = None
         self._parsed = ""
         self.as_text: frozenset[Path] = frozenset()
@@ -82,7 +82,7 @@ class Fields:
     def _renew(self) -> None:
         names = filter(is_name, self._seen | self._types)
         self.shapes = {name: completed(self._seen.get(name), self._type_of(name)) for name in names}
-        self.shown: dict[str, Shape] = with_text(self.shapes, self.as_text)
+        self.shown: dict[str, InferredType] = with_text(self.shapes, self.as_text)
         used = list(filter(self.is_used, self.shapes))
         takes_all = self._wanted.takes_all
         if repr(self.shown) != self._parsed:  # dicts in another order are equal
@@ -123,10 +123,10 @@ class Fields:
         self._renew()
 
     def learn(
-        self, values: Binaries, losses: Losses, *, all_fields: bool = False
+        self, values: BinaryColumn, losses: NulledValues, *, all_fields: bool = False
     ) -> list[dict[str, Any]]:
         """Widen the shapes, so that these payloads fit. Returns their fields."""
-        helps_parser = self.parser.may_need_all and MIXED not in self._seen.values()
+        helps_parser = self.parser.may_need_all and MIXED_TYPE not in self._seen.values()
         all_fields |= self._wanted.takes_all or helps_parser
         payloads = values.array.to_pylist()
         objects = [self._object(data, losses, all_fields=all_fields) for data in payloads]
@@ -144,7 +144,7 @@ class Fields:
         is_known = name in self._types or self._is_named(name)
         return is_name(name) and (is_known or len(self._seen) < COLUMNS_MAX)
 
-    def _object(self, data: bytes, losses: Losses, *, all_fields: bool) -> dict[str, Any]:
+    def _object(self, data: bytes, losses: NulledValues, *, all_fields: bool) -> dict[str, Any]:
         for read in (_READ if all_fields else self._named_fields, _READ_ODD):
             with suppress(ValueError, RecursionError):
                 if type(value := read(data)) is dict:
@@ -160,14 +160,14 @@ class Fields:
         }
 
     def columns(
-        self, names: Iterable[str], objects: list[dict[str, Any]], losses: Losses
+        self, names: Iterable[str], objects: list[dict[str, Any]], losses: NulledValues
     ) -> dict[str, Any]:
         """The columns of these fields. Raises `Mismatch`."""
 
         def column(name: str) -> Any:
             shape = self.shown[name]
             lost = partial(losses.lost, name)
-            cells = [fitted(each.get(name), shape, lost) for each in objects]
+            cells = [to_arrow_value(each.get(name), shape, lost) for each in objects]
             return pa.array(cells, arrow_type(shape))
 
         return {name: column(name) for name in names}

@@ -1,9 +1,9 @@
 """Lets Arrow parse many payloads into columns, in threads that leave the interpreter free.
 
-The rule it protects: it gives the values that `shapes.fitted` gives, or none at all.
+The rule it protects: it gives the values that `shapes.to_arrow_value` gives, or none at all.
 
-A `Shape` is a field's inferred type: a Python type, a declared `Scalar`, or a list, tuple or dict
-of shapes for an array, map or object. `MISFITS` are the errors of a value that does not fit.
+An `InferredType` is a field's inferred type: a Python type, a declared `Scalar`, or a list, tuple or dict
+of shapes for an array, map or object. `CONVERSION_ERRORS` are the errors of a value that does not fit.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json as pj
 
-from aegis_cluster.query.scalars import MISFITS, Scalar, exact_as_floats
+from aegis_cluster.query.scalars import CONVERSION_ERRORS, Scalar, exact_as_floats
 from aegis_cluster.query.shapes import arrow_type
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.rows import Binaries
-    from aegis_cluster.query.shapes import Shape
+    from aegis_cluster.query.rows import BinaryColumn
+    from aegis_cluster.query.shapes import InferredType
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -41,7 +41,7 @@ class Parser:
 
     def __init__(
         self,
-        known: Mapping[str, Shape],
+        known: Mapping[str, InferredType],
         names: Sequence[str],
         *,
         misses_none: bool,
@@ -59,9 +59,9 @@ class Parser:
         """Whether it fails at fields that are not wanted, unless it knows them."""
         return self._is_strict
 
-    def columns(self, values: Binaries) -> dict[str, Any] | None:
+    def columns(self, values: BinaryColumn) -> dict[str, Any] | None:
         """Return the columns, or None unless all payloads are objects that fit."""
-        with suppress(*MISFITS):
+        with suppress(*CONVERSION_ERRORS):
             lines = values.object_lines()
             if self._others and not self._is_strict and _matches(lines, self._others):
                 self._is_strict = True
@@ -75,7 +75,7 @@ class Parser:
         return None
 
 
-def _options(shapes: Mapping[str, Shape], at_others: str) -> Any:
+def _options(shapes: Mapping[str, InferredType], at_others: str) -> Any:
     schema = pa.schema((name, arrow_type(shape, in_json=True)) for name, shape in shapes.items())
     return pj.ParseOptions(schema, unexpected_field_behavior=at_others)
 
@@ -86,11 +86,11 @@ def _matches(lines: Any, pattern: str) -> bool:
     return bool(pc.match_substring_regex(whole, pattern)[0].as_py())
 
 
-def _has_objects(shape: Shape) -> bool:
+def _has_objects(shape: InferredType) -> bool:
     return _has_objects(shape[0]) if type(shape) is list else type(shape) in (dict, tuple)
 
 
-def _typed(array: Any, shape: Shape) -> Any:
+def _typed(array: Any, shape: InferredType) -> Any:
     """Convert declared types, and check what the array's type does not say."""
     if array.null_count == len(array):
         return pa.nulls(len(array), arrow_type(shape))

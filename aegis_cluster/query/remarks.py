@@ -1,6 +1,6 @@
 """The warnings that come with the result of a query, as sentences.
 
-A `Shape` is a field's inferred type. It is `MIXED` if no type holds all values, and forced if the
+An `InferredType` is a field's inferred type. It is `MIXED_TYPE` if no type holds all values, and forced if the
 user has declared it.
 """
 
@@ -11,17 +11,17 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.query.scalars import Scalar
-from aegis_cluster.query.shapes import MIXED
+from aegis_cluster.query.shapes import MIXED_TYPE
 from aegis_cluster.wire.types import PLACEHOLDER
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.shapes import Path, Shape
+    from aegis_cluster.query.shapes import InferredType, Path
     from aegis_cluster.wire.messages.records import FoundOffsets
 
 _LISTED_MAX: Final = 10
 
 
-class Losses:
+class NulledValues:
     """The values that have become null in one pass over a topic."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class Losses:
         unsent = "The database has not sent a large value that was unchanged."
         self._add(field, unsent if value == PLACEHOLDER else f"{value!r:.60} is not of its type.")
 
-    def include(self, other: Losses) -> None:
+    def include(self, other: NulledValues) -> None:
         """Another pass may have met the same messages, so the higher counts stay."""
         self._counts |= other._counts.copy()
         self._reasons |= other._reasons
@@ -55,8 +55,10 @@ class Losses:
                 yield f"{count:,} message{s} of {topic} could not be decoded into fields. {why}"
 
 
-def of_types(topic: str, used: Mapping[Path, Shape], as_text: Collection[Path]) -> Iterator[str]:
-    if mixed := [path for path, shape in used.items() if shape is MIXED]:
+def of_types(
+    topic: str, used: Mapping[Path, InferredType], as_text: Collection[Path]
+) -> Iterator[str]:
+    if mixed := [path for path, shape in used.items() if shape is MIXED_TYPE]:
         yield (
             f"No type holds all values of {_listed(topic, mixed)}, so they are text, and numbers"
             " among them compare as text. Cast them, or declare a type."

@@ -23,7 +23,7 @@ TOGETHER_BYTES: Final = 1 << 19
 """Smaller batches are joined, up to this size, so that each call of Arrow has enough to do."""
 
 
-class Binaries:
+class BinaryColumn:
     """Keys or values.
 
     array: Arrow's array of the type `binary`.
@@ -33,7 +33,7 @@ class Binaries:
         self.array = array
 
     @classmethod
-    def of(cls, items: Sequence[bytes | None]) -> Binaries:
+    def of(cls, items: Sequence[bytes | None]) -> BinaryColumn:
         return cls(pa.array(items, pa.binary()))
 
     @cached_property
@@ -41,9 +41,9 @@ class Binaries:
         """NumPy's array of their sizes, with -1 for null."""
         return pc.binary_length(self.array).fill_null(-1).to_numpy()
 
-    def only(self, kept: Any) -> Binaries:
+    def only(self, kept: Any) -> BinaryColumn:
         """Return those that a mask or a slice chooses."""
-        return Binaries(self.array.take(np.arange(len(self.array))[kept]))
+        return BinaryColumn(self.array.take(np.arange(len(self.array))[kept]))
 
     def first_bytes(self) -> Any:
         """NumPy's array of the first byte of each. None may be empty or null."""
@@ -77,8 +77,8 @@ class Rows(NamedTuple):
 
     offsets: Any
     times: Any
-    keys: Binaries
-    values: Binaries
+    keys: BinaryColumn
+    values: BinaryColumn
     types: Sequence[bytes]
 
     @classmethod
@@ -100,8 +100,8 @@ class Rows(NamedTuple):
         return Rows(self.offsets[kept], self.times[kept], keys, values, self.types)
 
 
-def _binaries(count: int, buffers: list[Bytes]) -> Binaries:
-    return Binaries(pa.Array.from_buffers(pa.binary(), count, list(map(pa.py_buffer, buffers))))
+def _binaries(count: int, buffers: list[Bytes]) -> BinaryColumn:
+    return BinaryColumn(pa.Array.from_buffers(pa.binary(), count, list(map(pa.py_buffer, buffers))))
 
 
 def rows_of(batches: Iterable[Bytes]) -> Iterator[Rows]:

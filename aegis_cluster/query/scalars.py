@@ -45,7 +45,7 @@ _SYNONYMS: Final = {
     "BOOL": "BOOLEAN", "INT": "BIGINT", "INTEGER": "BIGINT", "FLOAT": "DOUBLE", "TEXT": "VARCHAR",
     "NUMERIC": "DECIMAL", "TIMESTAMPWITHTIMEZONE": "TIMESTAMPTZ",
 }  # fmt: skip
-MISFITS: Final = (ValueError, TypeError, AttributeError, ArithmeticError)
+CONVERSION_ERRORS: Final = (ValueError, TypeError, AttributeError, ArithmeticError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class Scalar:
         return _TYPES[self.name] if self.name in ("boolean", "integer", "float") else pa.string()
 
     def grown(self, value: Any) -> Scalar:
-        """The type that also holds this value. Raises one of `MISFITS` if there is none."""
+        """The type that also holds this value. Raises one of `CONVERSION_ERRORS` if there is none."""
         grown = self
         if self.is_forced and (self.name != "decimal" or self.precision):
             pass
@@ -128,7 +128,7 @@ class Scalar:
         return Scalar(name, scale=scale, is_far=is_far, has_values=True)
 
     def cell(self, value: Any) -> Any:
-        """The value as Arrow takes it. Raises one of `MISFITS`."""
+        """The value as Arrow takes it. Raises one of `CONVERSION_ERRORS`."""
         match self.name:
             case "boolean":
                 return bool(("false", "true").index(str(value).lower()))
@@ -177,7 +177,7 @@ class Scalar:
         return micros if abs(micros) < _MICROS_MAX else _NEVER if micros > 0 else -_NEVER
 
     def column(self, array: Any) -> Any:
-        """Convert an array of `json_type`. Raises one of `MISFITS` if the type would grow."""
+        """Convert an array of `json_type`. Raises one of `CONVERSION_ERRORS` if the type would grow."""
         if not self.has_values:
             raise ValueError("nothing is known of its values")
         if array.type == self.arrow_type:
@@ -227,7 +227,7 @@ def scalar_of(declared: str) -> Scalar | None:
     return Scalar(name, whole=_WHOLE_DIGITS * (name == "integer")) if name in _DECLARED else None
 
 
-def forced(text: str) -> Any:
+def parse_type_override(text: str) -> Any:
     """The parsed form of a user's name of a type, such as "DECIMAL(10,2)[]". Raises `Misuse`."""
     form = r"([A-Z]+)(?:\((\d\d?)(?:,(\d\d?))?\))?(\[\])?"
     if match := re.fullmatch(form, "".join(text.upper().split())):

@@ -2,7 +2,7 @@
 
 A shape is None while only null was seen; `bool`, `int`, `LONG`, `float` or `str`; a declared
 `Scalar`; a list with the shape of all items; a tuple with that of a map's values; a dict with those
-of all fields; or `MIXED`, which is text: strings as they are, and other values as JSON.
+of all fields; or `MIXED_TYPE`, which is text: strings as they are, and other values as JSON.
 
 The rule it protects: a value is never forced into a shape. Either it fits, or the shape widens.
 
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import pyarrow as pa
 
-from aegis_cluster.query.scalars import EXACT, MISFITS, WHOLE, Scalar, scalar_of
+from aegis_cluster.query.scalars import CONVERSION_ERRORS, EXACT, WHOLE, Scalar, scalar_of
 from aegis_cluster.schemas.declared import DEPTH_MAX, inside
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.exact_json import Number
@@ -28,10 +28,10 @@ from aegis_cluster.wire.types import PLACEHOLDER
 if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import Declared
 
-Shape: TypeAlias = Any
+InferredType: TypeAlias = Any
 Path: TypeAlias = tuple[str, ...]
 
-MIXED: Final = object
+MIXED_TYPE: Final = object
 LONG: Final = type("Long", (), {})
 """Whole numbers, of which a float would round some."""
 FIELDS_MAX: Final = 200
@@ -44,30 +44,32 @@ class Mismatch(Exception):
     """A value does not fit the shape that was assumed."""
 
 
-def widened(shape: Shape, value: Any, declared: Declared = None, depth: int = 0) -> Shape:
+def widened(
+    shape: InferredType, value: Any, declared: Declared = None, depth: int = 0
+) -> InferredType:
     """The narrowest shape for this value and all of that shape, which it may change."""
     kind = float if type(value) is Number else type(value)
-    if value is None or shape is MIXED or (declared and value == PLACEHOLDER):
+    if value is None or shape is MIXED_TYPE or (declared and value == PLACEHOLDER):
         return shape
     if shape is None and declared:
         shape = _first(declared, kind)
     if type(shape) is Scalar:
         try:
             return shape.grown(value)
-        except MISFITS:
-            return replace(shape, has_values=True) if shape.is_forced else MIXED
+        except CONVERSION_ERRORS:
+            return replace(shape, has_values=True) if shape.is_forced else MIXED_TYPE
     if depth >= DEPTH_MAX or (kind is int and value not in WHOLE):
-        return MIXED
+        return MIXED_TYPE
     if kind is list or kind is dict:
         return _with_parts(shape, value, declared, depth + 1)
     if kind is int and (shape is LONG or value not in EXACT):
-        return LONG if shape in (None, int, LONG) else MIXED
+        return LONG if shape in (None, int, LONG) else MIXED_TYPE
     if shape is None or shape is kind:
         return kind
-    return float if shape in (int, float) and kind in (int, float) else MIXED
+    return float if shape in (int, float) and kind in (int, float) else MIXED_TYPE
 
 
-def _first(declared: Declared, kind: type[Any]) -> Shape:
+def _first(declared: Declared, kind: type[Any]) -> InferredType:
     if type(declared) is tuple:
         return (None,)
     if type(declared) is str and kind is not list:
@@ -75,18 +77,18 @@ def _first(declared: Declared, kind: type[Any]) -> Shape:
     return declared if type(declared) is Scalar else None
 
 
-def _with_parts(shape: Shape, value: Any, declared: Declared, depth: int) -> Shape:
+def _with_parts(shape: InferredType, value: Any, declared: Declared, depth: int) -> InferredType:
     if shape is None:
         shape = [None] if type(value) is list else {}
     if type(shape) is type(value) is dict:
         for name, item in value.items():
             if name not in shape and not is_name(name):
-                return MIXED
+                return MIXED_TYPE
             shape[name] = widened(shape.get(name), item, declared and inside(declared, name), depth)
         is_record = type(declared) is dict and len(shape) <= FIELDS_MAX + len(declared)
-        return shape if is_record or len(shape) <= FIELDS_MAX else MIXED
+        return shape if is_record or len(shape) <= FIELDS_MAX else MIXED_TYPE
     if (type(shape), type(value)) not in ((list, list), (tuple, dict)):
-        return MIXED
+        return MIXED_TYPE
     inner = shape[0]
     of_items = _of_items(declared)
     for item in value if type(value) is list else value.values():
@@ -101,7 +103,7 @@ def _of_items(declared: Declared) -> Declared:
     return inside(declared)
 
 
-def completed(shape: Shape, declared: Declared, depth: int = 0) -> Shape:
+def completed(shape: InferredType, declared: Declared, depth: int = 0) -> InferredType:
     """A copy, with the declared parts that no value has had."""
     kind = type(declared if shape is None and depth < DEPTH_MAX else shape)
     if kind is dict:
@@ -117,7 +119,7 @@ def completed(shape: Shape, declared: Declared, depth: int = 0) -> Shape:
     return declared if shape is None and kind is Scalar else shape
 
 
-def leaves(shape: Shape, path: Path = ()) -> Iterator[tuple[Path, Shape]]:
+def leaves(shape: InferredType, path: Path = ()) -> Iterator[tuple[Path, InferredType]]:
     """The shapes without parts, each with the fields that lead to it."""
     if type(shape) is dict:
         for name, inner in shape.items():
@@ -128,13 +130,13 @@ def leaves(shape: Shape, path: Path = ()) -> Iterator[tuple[Path, Shape]]:
         yield path, shape
 
 
-def with_text(shape: Shape, paths: frozenset[Path], path: Path = ()) -> Shape:
+def with_text(shape: InferredType, paths: frozenset[Path], path: Path = ()) -> InferredType:
     """A copy in which these leaves are text."""
     if type(shape) is dict:
         return {name: with_text(inner, paths, (*path, name)) for name, inner in shape.items()}
     if type(shape) in (list, tuple):
         return type(shape)([with_text(shape[0], paths, path)])
-    return MIXED if path in paths else shape
+    return MIXED_TYPE if path in paths else shape
 
 
 def is_name(name: str) -> bool:
@@ -142,7 +144,7 @@ def is_name(name: str) -> bool:
     return bool(name) and name.isprintable()
 
 
-def arrow_type(shape: Shape, *, in_json: bool = False) -> Any:
+def arrow_type(shape: InferredType, *, in_json: bool = False) -> Any:
     """Return the Arrow type of a shape.
 
     in_json: as a parser finds it.
@@ -159,7 +161,9 @@ def arrow_type(shape: Shape, *, in_json: bool = False) -> Any:
     return _TYPES.get(shape, pa.string())
 
 
-def fitted(value: Any, shape: Shape, lost: Callable[[Any], None] = lambda _: None) -> Any:
+def to_arrow_value(
+    value: Any, shape: InferredType, lost: Callable[[Any], None] = lambda _: None
+) -> Any:
     """The value as `arrow_type(shape)` takes it.
 
     lost: gets the values that become null.
@@ -169,14 +173,14 @@ def fitted(value: Any, shape: Shape, lost: Callable[[Any], None] = lambda _: Non
     kind = float if type(value) is Number else type(value)
     if value is None:
         return None
-    if shape is MIXED or kind is shape is str or shape == value == {}:
+    if shape is MIXED_TYPE or kind is shape is str or shape == value == {}:
         return _text(value)
     if kind is str and value == PLACEHOLDER:
         return lost(value)
     if type(shape) is Scalar:
         try:
             return _text(value) if shape.name == "string" else shape.cell(value)
-        except MISFITS:
+        except CONVERSION_ERRORS:
             if shape.is_forced:
                 return lost(value)
     elif kind is int:
@@ -185,11 +189,11 @@ def fitted(value: Any, shape: Shape, lost: Callable[[Any], None] = lambda _: Non
     elif kind is shape:
         return value
     elif kind is type(shape) is list:
-        return [fitted(item, shape[0], lost) for item in value]
+        return [to_arrow_value(item, shape[0], lost) for item in value]
     elif kind is dict and type(shape) is tuple:
-        return [(_text(name), fitted(item, shape[0], lost)) for name, item in value.items()]
+        return [(_text(name), to_arrow_value(item, shape[0], lost)) for name, item in value.items()]
     elif kind is type(shape) is dict and value.keys() <= shape.keys():
-        return {name: fitted(item, shape[name], lost) for name, item in value.items()}
+        return {name: to_arrow_value(item, shape[name], lost) for name, item in value.items()}
     raise Mismatch
 
 

@@ -28,7 +28,7 @@ from aegis_cluster.query.bounds import bounds_of, named_in
 from aegis_cluster.query.records import Records
 from aegis_cluster.query.statement import TOPICS, parsed
 from aegis_cluster.query.table import TopicTable, until_confirmed
-from aegis_cluster.query.trees import SETTINGS, sentence_of
+from aegis_cluster.query.trees import SETTINGS, error_message_of
 from aegis_cluster.query.wanted import WantedColumns, types_by_topic
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ def run_query(
 
             return _result(connection, statement, source, parameters, types or {}, take_from)
         except (duckdb.Error, OSError, pa.ArrowException) as error:
-            reason = sentence_of(error)
+            reason = error_message_of(error)
             if "DECIMAL(38" in reason or "Overflow in HUGEINT" in reason:
                 reason += _FEWER_PLACES
             raise QueryFailed(f"The query has failed. {reason}") from error
@@ -311,6 +311,6 @@ def _result(
         hints = [f"{name} has no message whose fields can be read." for name in empty]
         hints += [remark for table in tables.values() for remark in table.remarks()]
         raise QueryFailed(
-            " ".join(["The query has failed.", *hints, sentence_of(error)])
+            " ".join(["The query has failed.", *hints, error_message_of(error)])
         ) from error
     return result, [*of_tables, *remarks]

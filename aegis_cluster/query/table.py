@@ -7,9 +7,9 @@ left records out, they are checked after it. So the usual query reads a topic on
 The rule it protects: an answer is given only under columns that every record has confirmed. The one
 exception is a query for a part of a large topic, and its answer says so.
 
-A field's `Shape` is its inferred type: `MIXED` if no type holds all values, and forced if the user
+A field's `InferredType` is its inferred type: `MIXED_TYPE` if no type holds all values, and forced if the user
 has declared it. A name's stem ignores case and the prefix `payload_`. Remarks are warnings, such as
-about values that became null (`Losses`). A feed is a CDC topic.
+about values that became null (`NulledValues`). A feed is a CDC topic.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ from aegis_cluster.query.names import PREFIX, columns_of, for_sql, stem_of
 from aegis_cluster.query.ordering import OrderedTexts
 from aegis_cluster.query.parser import in_threads, in_turn
 from aegis_cluster.query.records import Records
-from aegis_cluster.query.remarks import Losses
+from aegis_cluster.query.remarks import NulledValues
 from aegis_cluster.query.scalars import Scalar
-from aegis_cluster.query.shapes import MIXED, Mismatch, arrow_type, leaves
+from aegis_cluster.query.shapes import MIXED_TYPE, Mismatch, arrow_type, leaves
 from aegis_cluster.query.wanted import WantedColumns, types_by_topic
 from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.scan import Ranges
     from aegis_cluster.query.records import PartitionRecords
-    from aegis_cluster.query.shapes import Path, Shape
+    from aegis_cluster.query.shapes import InferredType, Path
     from aegis_cluster.query.source import Topics
 
 T = TypeVar("T")
@@ -84,8 +84,8 @@ class TopicTable:
         self._is_in_order = True
         """Whether the fields were learned from the first record on, which gives their order."""
         self._is_large = sum(map(len, self.ranges.values())) > LARGE_OFFSETS
-        self._passes: list[Losses] = []
-        self._of_all = Losses()
+        self._passes: list[NulledValues] = []
+        self._of_all = NulledValues()
         self._ordered = OrderedTexts(wanted.ordered)
         self.scans: list[Bounds] = []
         self.failure: BaseException | None = None
@@ -125,14 +125,14 @@ class TopicTable:
         count = sum(map(len, self.ranges.values()))
         for part in self._records.parts(ranges, Bounds(), is_counted=False):
             self._is_large |= bool(count * np.median(part.rows.values.sizes) > LARGE_BYTES)
-            values, declared = self._decoding.json(part, Losses())
+            values, declared = self._decoding.json(part, NulledValues())
             self._fields.declare(declared)
-            self._fields.learn(values, Losses(), all_fields=True)
+            self._fields.learn(values, NulledValues(), all_fields=True)
 
     def _infer_types(self, bounds: Bounds, *, is_counted: bool = True) -> None:
         """Learn from all records within the bounds, one partition after the other."""
         version = self._fields.version
-        losses = Losses()
+        losses = NulledValues()
         parts = self._records.parts_in_order(bounds, is_counted=is_counted)
         for _ in self._checked(parts, None, losses):
             pass
@@ -180,10 +180,10 @@ class TopicTable:
 
     # ---- columns
 
-    def _used_leaves(self) -> dict[Path, Shape]:
+    def _used_leaves(self) -> dict[Path, InferredType]:
         """Within an object, those that the reader names; all if it names none of them."""
         stems = set(map(stem_of, self._wanted.names))
-        used: dict[Path, Shape] = {}
+        used: dict[Path, InferredType] = {}
         for name in filter(self._fields.is_used, self._fields.shapes):
             every = dict(leaves(self._fields.shapes[name], (name,)))
             named = {
@@ -205,7 +205,7 @@ class TopicTable:
     def narrowed(self, tables: Collection[str]) -> TopicTable:
         """A feed with only these tables, if others may have given their columns several types."""
         is_feed = self._records.info.settings.kind == FEED_KIND
-        if not (is_feed and tables and MIXED in self._used_leaves().values()):
+        if not (is_feed and tables and MIXED_TYPE in self._used_leaves().values()):
             return self
         records = copy(self._records)
         records.only_tables = tables
@@ -246,7 +246,7 @@ class TopicTable:
         return pa.schema(self._own | types | extra)
 
     def remarks(self) -> Iterator[str]:
-        losses = Losses()
+        losses = NulledValues()
         for each in self._passes or [self._of_all]:
             losses.include(each)
         yield from losses.remarks(self.name)
@@ -254,7 +254,7 @@ class TopicTable:
         absent = {path: leaf for path, leaf in forced.items() if type(leaf) is Scalar}
         used = (absent if self._uses_fields else {}) | self._used_leaves()
         yield from remarks.of_types(self.name, used, self._fields.as_text)
-        known = {path for path, shape in used.items() if shape is MIXED or path in absent}
+        known = {path for path, shape in used.items() if shape is MIXED_TYPE or path in absent}
         yield from remarks.of_order(
             self.name, self._ordered.of_numbers - known - self._fields.as_text
         )
@@ -267,7 +267,7 @@ class TopicTable:
     def batches(self, schema: Any, bounds: Bounds) -> Iterator[Any]:
         """Yield these columns of the records within the bounds. Raises `Mismatch`."""
         version = self._assumed
-        losses = Losses()
+        losses = NulledValues()
         self.scans.append(bounds)
         self._passes.append(losses)
         try:
@@ -296,10 +296,10 @@ class TopicTable:
 
     def learn_from(self, part: PartitionRecords) -> None:
         """Widen the columns for records that the caller has read."""
-        for _ in self._checked([part], None, Losses(), in_turn):
+        for _ in self._checked([part], None, NulledValues(), in_turn):
             pass
 
-    def converted(self, part: PartitionRecords, schema: Any, losses: Losses) -> Any:
+    def converted(self, part: PartitionRecords, schema: Any, losses: NulledValues) -> Any:
         """Return these columns of records that the caller has read. Raises `Mismatch`."""
         fields = self._fields_in(schema)
         ((_, arrays),) = self._checked([part], fields.values(), losses, in_turn)
@@ -314,7 +314,7 @@ class TopicTable:
         fields: dict[str, str],
         part: PartitionRecords,
         arrays: Any,
-        losses: Losses,
+        losses: NulledValues,
     ) -> Any:
         columns = [
             arrays[fields[c.name]].view(c.type)
@@ -328,7 +328,7 @@ class TopicTable:
         self,
         parts: Iterable[PartitionRecords],
         names: Collection[str] | None,
-        losses: Losses,
+        losses: NulledValues,
         run: Callable[..., Iterator[Any]] = in_threads,
     ) -> Iterator[tuple[PartitionRecords, dict[str, Any]]]:
         """Each part, with the arrays of these fields.
@@ -347,7 +347,7 @@ class TopicTable:
                 fields.declare(declared)
                 if parsed is None and names is not None:  # a few often show what has to grow
                     step = 1 + len(values.sizes) // _SAMPLED_OFFSETS
-                    fields.learn(values.only(slice(step - 1, None, step)), Losses())
+                    fields.learn(values.only(slice(step - 1, None, step)), NulledValues())
                 arrays = parsed if parser is fields.parser else fields.parser.columns(values)
                 objects = fields.learn(values, losses) if arrays is None else []
                 if names is not None and fields.version != version:
@@ -356,7 +356,7 @@ class TopicTable:
                     arrays = fields.columns(names or (), objects, losses)
             yield part, arrays
 
-    def _column(self, column: Any, part: PartitionRecords, losses: Losses) -> Any:
+    def _column(self, column: Any, part: PartitionRecords, losses: NulledValues) -> Any:
         rows = part.rows
         decoding = self._decoding
         match column.name:

@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-Tree = dict[str, Any]
+SyntaxTree = dict[str, Any]
 
 SETTINGS: Final[dict[str, Any]] = {
     "autoinstall_known_extensions": False,  # it would download code
@@ -15,20 +15,20 @@ SETTINGS: Final[dict[str, Any]] = {
 }
 
 
-def tree_of(connection: Any, text: str) -> Tree:
+def tree_of(connection: Any, text: str) -> SyntaxTree:
     """Return the statements of a text, or the parser's error."""
     ((data,),) = connection.execute("SELECT json_serialize_sql(?)", [text]).fetchall()
-    tree: Tree = json.loads(data)
+    tree: SyntaxTree = json.loads(data)
     return tree
 
 
-def sql_of(connection: Any, query: Tree) -> str:
+def sql_of(connection: Any, query: SyntaxTree) -> str:
     data = json.dumps({"error": False, "statements": [{"node": query, "named_param_map": []}]})
     ((text,),) = connection.execute("SELECT json_deserialize_sql(?)", [data]).fetchall()
     return str(text)
 
 
-def nodes_in(tree: Any) -> Iterator[Tree]:
+def nodes_in(tree: Any) -> Iterator[SyntaxTree]:
     ahead = [tree]
     while ahead:
         node = ahead.pop()
@@ -39,7 +39,7 @@ def nodes_in(tree: Any) -> Iterator[Tree]:
             ahead += node
 
 
-def tables_in(tree: Any) -> Iterator[Tree]:
+def tables_in(tree: Any) -> Iterator[SyntaxTree]:
     """Yield the nodes that name a table, unless a WITH before them has defined it."""
     ahead: list[tuple[Any, frozenset[str]]] = [(tree, frozenset())]
     while ahead:
@@ -60,14 +60,14 @@ def tables_in(tree: Any) -> Iterator[Tree]:
                 yield node
 
 
-def rename_table(node: Tree, path: Sequence[str]) -> None:
+def rename_table(node: SyntaxTree, path: Sequence[str]) -> None:
     """Let a table stand for another one, in place. Its columns keep their prefix."""
     node["alias"] = node["alias"] or node["table_name"]
     node["qualified_name"] = {"path": [*path]}
     node["catalog_name"], node["schema_name"], node["table_name"] = ["", "", *path][-3:]
 
 
-def point_at(query: Tree, table: Tree, path: Sequence[str]) -> None:
+def point_at(query: SyntaxTree, table: SyntaxTree, path: Sequence[str]) -> None:
     """As `rename_table`, and turn `shop.orders.id` into `orders.id` throughout the query."""
     old = [part.lower() for part in table["qualified_name"]["path"]]
     for node in nodes_in(query):
@@ -77,6 +77,6 @@ def point_at(query: Tree, table: Tree, path: Sequence[str]) -> None:
     rename_table(table, path)
 
 
-def sentence_of(error: Exception) -> str:
+def error_message_of(error: Exception) -> str:
     """Return DuckDB's words, without its copy of the query."""
     return " ".join(str(error).split("\n\nLINE")[0].split())

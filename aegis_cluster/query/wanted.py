@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster.errors import Misuse
-from aegis_cluster.query.scalars import forced
+from aegis_cluster.query.scalars import parse_type_override
 from aegis_cluster.schemas.declared import DEPTH_MAX, inside
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def types_by_topic(types: Mapping[str, str], topics: Collection[str]) -> dict[st
             )
         topic = max(named or topics, key=len)
         names = _names_in(path.removeprefix(f"{topic}."))
-        declared = forced(text)
+        declared = parse_type_override(text)
         for name in reversed(names):
             declared = {name: declared}
         found[topic] = overridden(found[topic], declared)

@@ -11,7 +11,7 @@ from aegis_cluster.query.bounds import Bounds, bounds_of
 from aegis_cluster.query.decoding import Decoding
 from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.rows import rows_of
-from aegis_cluster.query.shapes import LONG, MIXED, Mismatch, fitted, widened
+from aegis_cluster.query.shapes import LONG, MIXED_TYPE, Mismatch, to_arrow_value, widened
 from aegis_cluster.query.table import OF_RECORDS, whole_table
 from aegis_cluster.wire.batch import with_append_time
 from tests.query.stored import StoredTopic, batch_of
@@ -35,32 +35,32 @@ def wide(count, value=1):
     ("values", "shape"),
     [
         ([None, True, None, False], bool),
-        ([True, 1], MIXED),
-        ([1, "a", 1], MIXED),
+        ([True, 1], MIXED_TYPE),
+        ([1, "a", 1], MIXED_TYPE),
         ([-(2**63), 2**63 - 1], LONG),
-        ([2**63], MIXED),
-        ([-(2**63) - 1], MIXED),
+        ([2**63], MIXED_TYPE),
+        ([-(2**63) - 1], MIXED_TYPE),
         ([1, 0.5, 2**53 - 1, 1 - 2**53], float),
-        ([0.5, 2**53], MIXED),
-        ([2**53, 1, 0.5], MIXED),
-        ([0.5, -(2**53)], MIXED),
+        ([0.5, 2**53], MIXED_TYPE),
+        ([2**53, 1, 0.5], MIXED_TYPE),
+        ([0.5, -(2**53)], MIXED_TYPE),
         ([[], [0.5], [1, None]], [float]),
-        ([[], {}], MIXED),
-        ([{}, []], MIXED),
+        ([[], {}], MIXED_TYPE),
+        ([{}, []], MIXED_TYPE),
         ([{"a": 1}, {"b": "x"}], {"a": int, "b": str}),
         ([{"a": 1}, {"A": 1}], {"a": int, "A": int}),
-        ([{"": 1}], MIXED),
-        ([{"\n": 1}], MIXED),
+        ([{"": 1}], MIXED_TYPE),
+        ([{"\n": 1}], MIXED_TYPE),
         ([wide(200)], wide(200, int)),
-        ([wide(201)], MIXED),
-        ([nested(1, 9)], nested(MIXED, 8)),
-        ([nested(1, 9, in_object)], nested(MIXED, 8, in_object)),
+        ([wide(201)], MIXED_TYPE),
+        ([nested(1, 9)], nested(MIXED_TYPE, 8)),
+        ([nested(1, 9, in_object)], nested(MIXED_TYPE, 8, in_object)),
     ],
 )
 def test_values_get_the_narrowest_shape_that_they_fit(values, shape):
     assert reduce(widened, values, None) == shape
     if "object" not in repr(shape):
-        assert [fitted(value, shape) for value in values] == values
+        assert [to_arrow_value(value, shape) for value in values] == values
 
 
 @pytest.mark.parametrize(
@@ -78,12 +78,12 @@ def test_values_get_the_narrowest_shape_that_they_fit(values, shape):
 )
 def test_no_value_is_forced_into_a_shape(value, shape):
     with pytest.raises(Mismatch):
-        fitted(value, shape)
+        to_arrow_value(value, shape)
 
 
 def test_text_is_compact_and_valid():
-    assert fitted({"é": [1, 2]}, MIXED) == '{"é":[1,2]}'
-    assert (fitted("é\ud800", str), fitted({}, {})) == ("é\\ud800", "{}")
+    assert to_arrow_value({"é": [1, 2]}, MIXED_TYPE) == '{"é":[1,2]}'
+    assert (to_arrow_value("é\ud800", str), to_arrow_value({}, {})) == ("é\\ud800", "{}")
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ import pytest
 
 from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.parser import Parser, in_threads
-from aegis_cluster.query.remarks import Losses
-from aegis_cluster.query.rows import Binaries
+from aegis_cluster.query.remarks import NulledValues
+from aegis_cluster.query.rows import BinaryColumn
 from aegis_cluster.query.wanted import WantedColumns
 from tests.query.test_sql import some_value
 
@@ -30,12 +30,12 @@ ODD = [
 
 
 def is_parsed(known, payloads, misses_none, declared=None):
-    fields, values = Fields(WantedColumns(frozenset("n"), misses_none)), Binaries.of(payloads)
+    fields, values = Fields(WantedColumns(frozenset("n"), misses_none)), BinaryColumn.of(payloads)
     fields.declare([{"n": declared}])
-    fields.learn(Binaries.of(known), Losses(), all_fields=True)
+    fields.learn(BinaryColumn.of(known), NulledValues(), all_fields=True)
     version, quick = fields.version, fields.parser.columns(values)
     if quick is not None:
-        plain = fields.columns(["n"], fields.learn(values, Losses()), Losses())["n"]
+        plain = fields.columns(["n"], fields.learn(values, NulledValues()), NulledValues())["n"]
         assert (quick["n"].type, fields.version) == (plain.type, version)
         shown = (repr((a.cast("string") if declared else a).tolist()) for a in (quick["n"], plain))
         assert len(set(shown)) == 1
@@ -56,7 +56,7 @@ def test_an_odd_value_among_usual_ones(usual, misses_none):
 
 @pytest.mark.parametrize(("opening", "closing"), [(b"[", b"]"), (b'{"a":', b"}")])
 def test_a_deep_value_that_is_passed_over_does_not_end_the_process(opening, closing):
-    values = Binaries.of([b'{"m":%b1%b,"n":2}' % (opening * 10**6, closing * 10**6)])
+    values = BinaryColumn.of([b'{"m":%b1%b,"n":2}' % (opening * 10**6, closing * 10**6)])
     ((_, found),) = in_threads(Parser({"n": int}, ["n"], misses_none=False).columns, [values])
     assert found is None or found["n"].to_pylist() == [2]
 

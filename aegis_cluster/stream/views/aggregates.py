@@ -2,7 +2,7 @@
 
 A relation is an incrementally maintained part of a query. `Totals` keeps running totals, and
 `Groups` computes each changed group again. A total is exact if a removed row can be taken back
-without rounding. A `Tree` is a node of DuckDB's syntax tree.
+without rounding. A `SyntaxTree` is a node of DuckDB's syntax tree.
 """
 
 from __future__ import annotations
@@ -16,13 +16,15 @@ from aegis_cluster.stream.views.groups import Groups, Total, Totals, input_colum
 from aegis_cluster.stream.views.scopes import NamedRelation, Sources
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.query.trees import SyntaxTree
     from aegis_cluster.stream.views.relations import Relation
 
 _TOTALS: Final = ("count", "sum", "avg", "min", "max")
 
 
-def aggregates(compiler: Sources, source: Relation, keys: int, calls: Sequence[Tree]) -> Relation:
+def aggregates(
+    compiler: Sources, source: Relation, keys: int, calls: Sequence[SyntaxTree]
+) -> Relation:
     """Return a relation with the key of each group, and then the results of these calls.
 
     keys: how many of the input's first columns are the key.
@@ -86,7 +88,7 @@ def _joined(compiler: Sources, parts: Sequence[NamedRelation], keys: int, calls:
     return compiler.source(query).relation
 
 
-def _total(call: Tree, types: Sequence[Any]) -> Total | None:
+def _total(call: SyntaxTree, types: Sequence[Any]) -> Total | None:
     """Return an aggregate of the input's columns as a running total, if it has that form."""
     function = call["function_name"].removesuffix("_star")
     if function not in _TOTALS or call["export_state"] or len(call["arguments"]) > 1:
@@ -104,13 +106,13 @@ def _total(call: Tree, types: Sequence[Any]) -> Total | None:
     return None if column is None or call["distinct"] else total._replace(condition=f"c{column}")
 
 
-def _column_of(expression: Tree) -> int | None:
+def _column_of(expression: SyntaxTree) -> int | None:
     """Return the number of the input's column that an expression is."""
     number = (syntax.bare_name(expression) or "").removeprefix("#")
     is_input = number.isdigit() and syntax.bare_name(expression) == input_name(int(number))
     return int(number) if is_input else None
 
 
-def _in_words(call: Tree, total: Total | None) -> str:
+def _in_words(call: SyntaxTree, total: Total | None) -> str:
     name = call["function_name"].removesuffix("_star")
     return f"{name}()" if total is None else f"{name}() of {total.kind}"

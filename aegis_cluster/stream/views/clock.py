@@ -8,7 +8,7 @@ from aegis_cluster.query.trees import nodes_in
 from aegis_cluster.stream.views import syntax
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.query.trees import SyntaxTree
 
 TABLE: Final = "#clock"
 COLUMN: Final = "#now"
@@ -30,13 +30,13 @@ _FUNCTIONS: Final = {
 _OF_ONE_VALUE: Final = {"ago": f"{_NOW} - ({{}})", "age": f"age({_NOW}::DATE, {{}})"}
 
 
-def uses_in(query: Tree) -> list[Tree]:
+def uses_in(query: SyntaxTree) -> list[SyntaxTree]:
     """Return the expressions that read the clock, the innermost first."""
-    # A `Tree` is a node of DuckDB's syntax tree.
+    # A `SyntaxTree` is a node of DuckDB's syntax tree.
     return [node for node in nodes_in(query) if _form(node)][::-1]
 
 
-def point_to_table(query: Tree) -> None:
+def point_to_table(query: SyntaxTree) -> None:
     """Change a query in place, so that it reads `TABLE` instead of the clock."""
     for node in uses_in(query):
         values = (syntax.text_of(argument["expression"]) for argument in node.get("arguments", ()))
@@ -45,7 +45,7 @@ def point_to_table(query: Tree) -> None:
         syntax.become(node, syntax.named(other, node["alias"]))
 
 
-def _form(node: Tree) -> str:
+def _form(node: SyntaxTree) -> str:
     if "function_name" not in node:
         return _WORDS.get(syntax.bare_name(node) or "", "")
     forms = {0: _FUNCTIONS, 1: _OF_ONE_VALUE}.get(len(node.get("arguments", ())), {})

@@ -25,7 +25,7 @@ from aegis_cluster.stream.views.selects import Select
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.query.trees import SyntaxTree
     from aegis_cluster.stream.views.relations import Relation, Tables
 
 
@@ -54,13 +54,13 @@ class Compiler:
         relation.create()
         return relation
 
-    def source(self, query: Tree) -> NamedRelation:
+    def source(self, query: SyntaxTree) -> NamedRelation:
         text = syntax.sql_of(query)
         if text not in self._compiled:
             self._compiled[text] = self._compile(query, text)
         return self._compiled[text]
 
-    def _compile(self, query: Tree, text: str) -> NamedRelation:
+    def _compile(self, query: SyntaxTree, text: str) -> NamedRelation:
         names = self.tables.names(f"FROM ({text})")
         try:
             relation = self._following(deepcopy(query))
@@ -77,7 +77,7 @@ class Compiler:
         inputs = (self._sources[table["table_name"]].relation for table in tables_in(query))
         return NamedRelation(self.checked(Whole(self.tables, text, inputs, reason)), names)
 
-    def _following(self, query: Tree) -> Relation:
+    def _following(self, query: SyntaxTree) -> Relation:
         if self._only_whole:
             raise Unsupported(self._only_whole)
         self._read_definitions(query)
@@ -94,7 +94,7 @@ class Compiler:
         # Without aggregates, `Totals` keeps the distinct rows.
         return self.checked(Totals(self.tables, union, range(union.width)))
 
-    def _read_definitions(self, query: Tree) -> None:
+    def _read_definitions(self, query: SyntaxTree) -> None:
         """Replace the names of a query's WITH by those of their relations."""
         definitions = query["cte_map"]["map"]
         while definitions:
@@ -106,7 +106,7 @@ class Compiler:
             source = _with_names(self.source(value["query_node"]), value["aliases"])
             point_to(query, [name], self.define(name, source))
 
-    def of_table(self, table: Tree) -> NamedRelation:
+    def of_table(self, table: SyntaxTree) -> NamedRelation:
         if table["type"] == "BASE_TABLE":
             return _with_names(self._sources[table["table_name"]], table["column_name_alias"])
         if table["type"] == "SUBQUERY":
@@ -120,10 +120,10 @@ class Compiler:
             raise Unsupported("a lateral join")
         return source
 
-    def of_subquery(self, query: Tree) -> NamedRelation | None:
+    def of_subquery(self, query: SyntaxTree) -> NamedRelation | None:
         return self.source(query) if self._binds(query) else None
 
-    def _constant(self, query: Tree) -> NamedRelation | None:
+    def _constant(self, query: SyntaxTree) -> NamedRelation | None:
         """Compile a query for the rows of a function, or of `VALUES`."""
         if not self._binds(query):
             return None
@@ -132,7 +132,7 @@ class Compiler:
         text = syntax.sql_of(query)
         return NamedRelation(self.checked(Whole(self.tables, text, ())), self.tables.names(text))
 
-    def _binds(self, query: Tree) -> bool:
+    def _binds(self, query: SyntaxTree) -> bool:
         try:
             self.tables.types(syntax.sql_of(query))
         except duckdb.Error:
@@ -140,7 +140,7 @@ class Compiler:
         return True
 
 
-def point_to(query: Tree, path: Sequence[str], name: str) -> None:
+def point_to(query: SyntaxTree, path: Sequence[str], name: str) -> None:
     """Let a query read a defined name wherever it has the table with this path."""
     wanted = [part.lower() for part in path]
     for table in [*tables_in(query)]:

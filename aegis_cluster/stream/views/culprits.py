@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import duckdb
 
-from aegis_cluster.query.trees import sentence_of
+from aegis_cluster.query.trees import error_message_of
 from aegis_cluster.stream.views import syntax
 from aegis_cluster.stream.views.compiler import point_to
 from aegis_cluster.stream.views.failures import OF_THE_MACHINE
@@ -83,5 +83,5 @@ class _Query:
         except duckdb.Error as error:
             if isinstance(error, OF_THE_MACHINE):
                 raise
-            return sentence_of(error)
+            return error_message_of(error)
         return None

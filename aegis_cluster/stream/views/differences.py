@@ -14,7 +14,7 @@ from aegis_cluster.schemas.catalog import MYSQL, POSTGRES, SQLITE
 from aegis_cluster.stream.views import syntax
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.query.trees import SyntaxTree
     from aegis_cluster.schemas.catalog import Catalog, Column
     from aegis_cluster.stream.tables.specs import View
 
@@ -66,7 +66,7 @@ def differences_of(view: View, catalogs: Mapping[str, Catalog]) -> list[str]:
     return warnings
 
 
-def _constructs(query: Tree, connector: str, columns: Sequence[Column]) -> Iterator[str]:
+def _constructs(query: SyntaxTree, connector: str, columns: Sequence[Column]) -> Iterator[str]:
     nodes = [*nodes_in(query)]
     for node in nodes:
         if (name := node.get("function_name", "").lower()) and name not in _SAME[connector]:
@@ -96,29 +96,29 @@ def _cast(kind: str) -> str:
     return next(found, f"a cast to {kind.lower()}")
 
 
-def _compares_results(query: Tree) -> bool:
+def _compares_results(query: SyntaxTree) -> bool:
     return bool(query["modifiers"] or query["group_expressions"] or query["type"] != "SELECT_NODE")
 
 
-def _deciding_orders(node: Tree) -> list[Tree]:
+def _deciding_orders(node: SyntaxTree) -> list[SyntaxTree]:
     """Return the terms of a node's ORDER BY, if it decides anything."""
     if "modifiers" in node:
         distinct = syntax.modifier(node, "DISTINCT") or {}
         decides = syntax.modifier(node, "LIMIT") or distinct.get("distinct_on_targets")
         return (syntax.modifier(node, "ORDER") or {}).get("orders", []) if decides else []
-    orders: list[Tree] = (
+    orders: list[SyntaxTree] = (
         (node.get("order_bys") or node).get("orders", []) if "class" in node else []
     )
     return orders
 
 
-def _orders(node: Tree) -> bool:
+def _orders(node: SyntaxTree) -> bool:
     is_compared = re.search("LESS|GREATER|BETWEEN", str(node.get("type")))
     is_extreme = node.get("function_name") in ("min", "max", "greatest", "least")
     return bool(is_compared or is_extreme or _deciding_orders(node))
 
 
-def _null_orders(node: Tree, connector: str) -> Iterator[str]:
+def _null_orders(node: SyntaxTree, connector: str) -> Iterator[str]:
     for order in _deciding_orders(node):
         is_descending = order["type"] == "DESCENDING"
         if "DEFAULT" in order["null_order"] and is_descending == (connector == POSTGRES):

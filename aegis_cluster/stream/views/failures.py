@@ -11,7 +11,7 @@ import duckdb
 import pyarrow as pa
 
 from aegis_cluster.errors import StorageFailed
-from aegis_cluster.query.trees import sentence_of
+from aegis_cluster.query.trees import error_message_of
 
 # The errors of memory and files, which no row or query causes.
 OF_THE_MACHINE: Final = (
@@ -52,6 +52,8 @@ def explained(kind: type[ViewError] = ViewError) -> Iterator[None]:
     except duckdb.OutOfMemoryException as error:
         raise StorageFailed("A view needs more memory than it has. Raise view_memory.") from error
     except (*OF_THE_MACHINE, OSError) as error:
-        raise FileFailed(f"The files of a view cannot be used: {sentence_of(error)}") from error
+        raise FileFailed(
+            f"The files of a view cannot be used: {error_message_of(error)}"
+        ) from error
     except (duckdb.Error, ValueError, OverflowError, RecursionError, pa.ArrowException) as error:
-        raise kind(_OWN_NAME.sub("", sentence_of(error)).rstrip(".!")) from error
+        raise kind(_OWN_NAME.sub("", error_message_of(error)).rstrip(".!")) from error

@@ -20,7 +20,7 @@ from aegis_cluster.stream.views import syntax
 from aegis_cluster.stream.views.relations import Change, Relation, Tables, numbered, renamed
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.query.trees import SyntaxTree
 
 _INPUT: Final = "#input"
 _EXACT: Final = {
@@ -35,7 +35,7 @@ def input_name(number: int) -> str:
     return f"#{number}"
 
 
-def input_columns(total: int) -> list[Tree]:
+def input_columns(total: int) -> list[SyntaxTree]:
     return [syntax.column(input_name(number)) for number in range(total)]
 
 
@@ -57,7 +57,7 @@ class Groups(Relation):
         self,
         source: Relation,
         keys: int,
-        selected: Sequence[Tree],
+        selected: Sequence[SyntaxTree],
         clauses: Mapping[str, Any],
         reasons: Sequence[str],
     ) -> None:

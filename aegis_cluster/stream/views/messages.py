@@ -22,8 +22,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from aegis_cluster.query.records import PartitionRecords, Records
-from aegis_cluster.query.remarks import Losses
-from aegis_cluster.query.rows import Binaries, Rows
+from aegis_cluster.query.remarks import NulledValues
+from aegis_cluster.query.rows import BinaryColumn, Rows
 from aegis_cluster.query.shapes import Mismatch
 from aegis_cluster.query.table import OF_RECORDS, TopicTable
 from aegis_cluster.query.wanted import WantedColumns, types_by_topic
@@ -109,7 +109,7 @@ class TopicInput:
         records = Records(_Described(info, registry), info.name)
         self._table = TopicTable(records, WantedColumns(view.names, view.has_star, types))
         # Counts the values that could not be converted, and have become null.
-        self._losses = Losses()
+        self._losses = NulledValues()
         self._has_warned = False
         self.settle()
 
@@ -227,7 +227,7 @@ def _part_of(messages: Any, *, with_headers: bool) -> PartitionRecords:
     names, values = pc.list_flatten(messages["headers"]).flatten()
     types = values.filter(pc.equal(names, TYPES_HEADER)).unique().to_pylist()
     keys, payloads = (
-        Binaries(pa.concat_arrays(messages[column].chunks)) for column in ("key", "value")
+        BinaryColumn(pa.concat_arrays(messages[column].chunks)) for column in ("key", "value")
     )
     numbers = messages["offset"].to_numpy(), messages["time"].to_numpy()
     more: list[dict[str, Any]] = []

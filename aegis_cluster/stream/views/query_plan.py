@@ -17,7 +17,7 @@ import msgspec
 
 from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.limits import STREAM_PAGE_ROWS
-from aegis_cluster.query.trees import nodes_in, sentence_of
+from aegis_cluster.query.trees import error_message_of, nodes_in
 from aegis_cluster.stream.tables.specs import ROW
 from aegis_cluster.stream.views import clock, syntax
 from aegis_cluster.stream.views.compiler import Compiler, point_to
@@ -240,7 +240,7 @@ class QueryPlan:
                 self._compile_again(_A_FAILING_VALUE)
                 self.follow()
                 text = "View %s is recomputed at each change until its next start. %s"
-                LOG.warning(text, self.view.queries[-1][0], sentence_of(error))
+                LOG.warning(text, self.view.queries[-1][0], error_message_of(error))
 
     def _check_values(self) -> None:
         for side, source in enumerate(self.sources):

@@ -2,7 +2,7 @@
 
 Leaving out an equality costs only time, so whatever is in doubt is left out.
 
-A relation is an incrementally maintained part of a query, and a `Tree` is a node of DuckDB's syntax
+A relation is an incrementally maintained part of a query, and a `SyntaxTree` is a node of DuckDB's syntax
 tree. A table is preserved if no outer join can leave it out.
 """
 
@@ -17,7 +17,7 @@ from aegis_cluster.stream.views import syntax
 from aegis_cluster.stream.views.syntax import Unsupported
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.query.trees import SyntaxTree
     from aegis_cluster.stream.views.relations import Relation, Tables
 
 _CLAUSES: Final = ("select_list", "where_clause", "group_expressions", "having", "qualify")
@@ -40,16 +40,16 @@ class Sources(Protocol):
     def define(self, label: str, source: NamedRelation) -> str:
         """Return a name under which queries can read a relation."""
 
-    def source(self, query: Tree) -> NamedRelation:
+    def source(self, query: SyntaxTree) -> NamedRelation:
         """Compile a query. Raises `duckdb.Error` if it is wrong."""
 
     def checked(self, relation: Relation) -> Relation:
         """Create the tables of a relation, and bind its statements. Raises `duckdb.Error`."""
 
-    def of_table(self, table: Tree) -> NamedRelation:
+    def of_table(self, table: SyntaxTree) -> NamedRelation:
         """Return what an entry of FROM reads. Raises `Unsupported`."""
 
-    def of_subquery(self, query: Tree) -> NamedRelation | None:
+    def of_subquery(self, query: SyntaxTree) -> NamedRelation | None:
         """Return None for a query that uses columns of an outer one."""
 
 
@@ -92,7 +92,7 @@ class Link(NamedTuple):
     """
 
     target: Item
-    equal: list[tuple[Tree, Tree]]
+    equal: list[tuple[SyntaxTree, SyntaxTree]]
     is_membership: bool = False
 
 
@@ -107,7 +107,7 @@ class Scope:
     aliases: Collection[str]
     items: list[Item] = field(default_factory=list)
 
-    def owners(self, reference: Tree) -> list[Item]:
+    def owners(self, reference: SyntaxTree) -> list[Item]:
         """Return the items that have a column; several for one of `USING`."""
         first, *rest = reference["column_names"]
         found = [item for item in self.items if item.alias.lower() == first.lower()]
@@ -117,11 +117,11 @@ class Scope:
             return found
         return self.outer.owners(reference)
 
-    def owners_in(self, expression: Tree) -> set[Item]:
+    def owners_in(self, expression: SyntaxTree) -> set[Item]:
         columns = filter(syntax.is_column, syntax.expressions_in(expression))
         return {item for column in columns for item in self.owners(column)}
 
-    def is_over_columns(self, expression: Tree) -> bool:
+    def is_over_columns(self, expression: SyntaxTree) -> bool:
         """Whether the value of an expression follows from the columns that it names."""
         return not any(
             part["class"] in ("SUBQUERY", "WINDOW")
@@ -130,12 +130,12 @@ class Scope:
             for part in syntax.expressions_in(expression)
         )
 
-    def only_item(self, expression: Tree) -> Item | None:
+    def only_item(self, expression: SyntaxTree) -> Item | None:
         """Return the one item from whose row an expression is computed."""
         owners = self.owners_in(expression)
         return owners.pop() if len(owners) == 1 and self.is_over_columns(expression) else None
 
-    def stored_name(self, expression: Tree) -> str:
+    def stored_name(self, expression: SyntaxTree) -> str:
         """Return the name of a column in its item's relation; empty for other expressions."""
         if not syntax.is_column(expression) or (item := self.only_item(expression)) is None:
             return ""
@@ -143,10 +143,10 @@ class Scope:
         name = expression["column_names"][-1].lower()
         return f"c{names.index(name)}" if name in names else ""
 
-    def identity(self, expression: Tree) -> str:
+    def identity(self, expression: SyntaxTree) -> str:
         """Return a text that is the same for all spellings of an expression's columns."""
 
-        def qualified(part: Tree) -> Tree | None:
+        def qualified(part: SyntaxTree) -> SyntaxTree | None:
             if not syntax.is_column(part) or len(owners := self.owners(part)) != 1:
                 return None
             names = [name.lower() for name in part["column_names"]]
@@ -166,7 +166,7 @@ class Reader:
     is_repeatable: whether the same rows give the same results to the bit, in any order.
     """
 
-    def __init__(self, query: Tree, sources: Sources) -> None:
+    def __init__(self, query: SyntaxTree, sources: Sources) -> None:
         self._query = query
         self._sources = sources
         self._missing: list[Item] = []
@@ -216,11 +216,11 @@ class Reader:
 
     # ---- FROM
 
-    def _from(self, query: Tree, outer: Scope | None) -> tuple[Scope, list[Tree]]:
+    def _from(self, query: SyntaxTree, outer: Scope | None) -> tuple[Scope, list[SyntaxTree]]:
         scope = Scope(outer, {selected["alias"].lower() for selected in query["select_list"]})
-        conditions: list[tuple[Tree | None, list[Item], list[Item], set[Item]]] = []
+        conditions: list[tuple[SyntaxTree | None, list[Item], list[Item], set[Item]]] = []
 
-        def read(table: Tree) -> tuple[list[Item], list[Tree]]:
+        def read(table: SyntaxTree) -> tuple[list[Item], list[SyntaxTree]]:
             if table["type"] == "EMPTY":
                 return [], []
             if table["type"] != "JOIN":
@@ -249,7 +249,7 @@ class Reader:
             self._link(condition, scope, sources, targets, nullable)
         return scope, shown
 
-    def _item(self, source: NamedRelation, table: Tree) -> Item:
+    def _item(self, source: NamedRelation, table: SyntaxTree) -> Item:
         number = len(self._items)
         item = Item(source.relation, source.columns, table["alias"] or f"#{number}", number)
         self._items.append(item)
@@ -262,7 +262,7 @@ class Reader:
 
     def _link(
         self,
-        condition: Tree | None,
+        condition: SyntaxTree | None,
         scope: Scope,
         sources: Collection[Item],
         targets: Collection[Item],
@@ -286,7 +286,7 @@ class Reader:
                     source.relation.look_up_by(scope.stored_name(side))
                     target.relation.look_up_by(scope.stored_name(other))
 
-    def _clauses(self, query: Tree, scope: Scope) -> None:
+    def _clauses(self, query: SyntaxTree, scope: Scope) -> None:
         nullable = {item for item in self._items if item.is_nullable}
         self._link(query["where_clause"], scope, scope.items, self._items, nullable)
         clauses = [*(query[name] for name in _CLAUSES), query["modifiers"]]
@@ -299,7 +299,7 @@ class Reader:
         for expression in found.values():
             self._subquery(expression, scope)
 
-    def _subquery(self, expression: Tree, scope: Scope) -> None:
+    def _subquery(self, expression: SyntaxTree, scope: Scope) -> None:
         query = expression["subquery"]["node"]
         if (source := self._sources.of_subquery(query)) is None:
             if query["type"] != "SELECT_NODE" or query["cte_map"]["map"] or has_sets(query):
@@ -317,7 +317,7 @@ class Reader:
                 self._links[item][target] = Link(target, equal, is_membership=True)
 
 
-def halves(table: Tree) -> list[Tree]:
+def halves(table: SyntaxTree) -> list[SyntaxTree]:
     """Return forms of a FROM that together have its rows, and each preserve some table. A full join
     is a left join, and the rows of its right side that have no partner."""
     if table["type"] != "JOIN":
@@ -338,24 +338,24 @@ def halves(table: Tree) -> list[Tree]:
     return found
 
 
-def has_sets(query: Tree) -> bool:
+def has_sets(query: SyntaxTree) -> bool:
     """Whether a query has grouping sets, as with `ROLLUP`."""
     return query["group_sets"] not in ([], [[*range(len(query["group_expressions"]))]])
 
 
-def _is_plain(query: Tree) -> bool:
+def _is_plain(query: SyntaxTree) -> bool:
     """Whether the order of its rows cannot change the results of a query."""
     clauses = [query[name] for name in _CLAUSES]
     has_windows = any(node["class"] == "WINDOW" for node in syntax.expressions_in(clauses))
     return not (query["modifiers"] or has_windows or syntax.has_aggregate(clauses))
 
 
-def _is_strict(expression: Tree, may_be_missing: bool) -> bool:
+def _is_strict(expression: SyntaxTree, may_be_missing: bool) -> bool:
     """Whether only rows that exist can make an expression equal to something."""
     return syntax.is_column(expression) or not may_be_missing
 
 
-def _check_join(join: Tree) -> None:
+def _check_join(join: SyntaxTree) -> None:
     if join["ref_type"] not in ("REGULAR", "CROSS"):
         raise Unsupported(f"its {join['ref_type']} JOIN")
     if join["join_type"] not in ("INNER", "LEFT", "RIGHT", "FULL"):
@@ -366,7 +366,7 @@ def _check_join(join: Tree) -> None:
         raise Unsupported("a join with a name")
 
 
-def _using(join: Tree, left: list[Item], right: list[Item]) -> list[Tree]:
+def _using(join: SyntaxTree, left: list[Item], right: list[Item]) -> list[SyntaxTree]:
     """Return the equalities that `USING` stands for, where one table of each side has the name."""
     equalities = []
     for name in join["using_columns"]:
@@ -378,11 +378,13 @@ def _using(join: Tree, left: list[Item], right: list[Item]) -> list[Tree]:
     return equalities
 
 
-def _shown(using: Sequence[str], left: list[Tree], right: list[Tree]) -> list[Tree]:
+def _shown(
+    using: Sequence[str], left: list[SyntaxTree], right: list[SyntaxTree]
+) -> list[SyntaxTree]:
     """Return the columns of a join for `*`. Those of `USING` come once, without a table."""
     shared = {name.lower() for name in using}
 
-    def name_of(column: Tree) -> Any:
+    def name_of(column: SyntaxTree) -> Any:
         return column["column_names"][-1]
 
     return [

@@ -21,7 +21,7 @@ from aegis_cluster.stream.views.syntax import Unsupported
 from aegis_cluster.stream.views.top import Top, wanted_rows
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.query.trees import SyntaxTree
     from aegis_cluster.stream.views.relations import Relation
 
 _STAR_OPTIONS: Final = ("columns", "replace_list", "rename_list", "qualified_exclude_list")
@@ -31,18 +31,18 @@ _UNNESTING: Final = ("unnest", "unlist", "generate_subscripts", "regexp_split_to
 class _Columns:
     """Distinct expressions in the order of their first use, which become a relation's columns."""
 
-    def __init__(self, identity: Callable[[Tree], str]) -> None:
+    def __init__(self, identity: Callable[[SyntaxTree], str]) -> None:
         self._identity = identity
         self._numbers: dict[str, int] = {}
-        self.expressions: list[Tree] = []
+        self.expressions: list[SyntaxTree] = []
 
     def __len__(self) -> int:
         return len(self.expressions)
 
-    def find(self, expression: Tree) -> int | None:
+    def find(self, expression: SyntaxTree) -> int | None:
         return self._numbers.get(self._identity(expression))
 
-    def add(self, expression: Tree) -> int:
+    def add(self, expression: SyntaxTree) -> int:
         number = self._numbers.setdefault(self._identity(expression), len(self))
         if number == len(self):
             self.expressions.append(syntax.named(expression, ""))
@@ -52,7 +52,7 @@ class _Columns:
 class Select:
     """Compiles a query without WITH. Raises `Unsupported`, `duckdb.Error`."""
 
-    def __init__(self, query: Tree, compiler: Sources) -> None:
+    def __init__(self, query: SyntaxTree, compiler: Sources) -> None:
         self._query = query
         self._compiler = compiler
         self._tables = compiler.tables
@@ -87,7 +87,7 @@ class Select:
 
     # ---- spelling the query out
 
-    def _expanded(self, expression: Tree) -> list[Tree]:
+    def _expanded(self, expression: SyntaxTree) -> list[SyntaxTree]:
         if expression["class"] != "STAR":
             return [expression]
         if any(expression[option] for option in _STAR_OPTIONS) or expression["alias"]:
@@ -114,7 +114,7 @@ class Select:
     def _column_names(self) -> set[str]:
         return {name.lower() for item in self._scope.items for name in item.columns}
 
-    def _modifiers(self) -> list[Tree]:
+    def _modifiers(self) -> list[SyntaxTree]:
         """Return those that decide which rows there are, with expressions for names and numbers."""
         distinct, order, limit = (
             syntax.modifier(self._query, kind) for kind in ("DISTINCT", "ORDER", "LIMIT")
@@ -132,7 +132,7 @@ class Select:
             order = None
         return [each for each in (distinct, order, limit) if each]
 
-    def _sorted_by(self, expression: Tree) -> Tree:
+    def _sorted_by(self, expression: SyntaxTree) -> SyntaxTree:
         """In ORDER BY and DISTINCT ON, the name of a result goes before that of a column."""
         name = syntax.bare_name(expression)
         found = [
@@ -144,19 +144,19 @@ class Select:
             raise Unsupported("two results of the same name")
         return syntax.named(found[0], "") if found else self._numbered(expression)
 
-    def _grouped_by(self, expression: Tree) -> Tree:
+    def _grouped_by(self, expression: SyntaxTree) -> SyntaxTree:
         name = syntax.bare_name(expression)
         if name and not self._scope.owners(expression):
             return self._sorted_by(expression)
         return self._numbered(expression)
 
-    def _numbered(self, expression: Tree) -> Tree:
+    def _numbered(self, expression: SyntaxTree) -> SyntaxTree:
         number = syntax.ordinal(expression)
         return expression if number is None else syntax.named(self._selected[number], "")
 
     # ---- joins
 
-    def _joined(self, expressions: Sequence[Tree]) -> Relation:
+    def _joined(self, expressions: Sequence[SyntaxTree]) -> Relation:
         """Return the relation for these expressions over the query's FROM and WHERE."""
         if any(node["class"] == "WINDOW" for node in syntax.expressions_in([*expressions])):
             raise Unsupported("a window function beside a subquery")
@@ -170,7 +170,7 @@ class Select:
         ]
         return self._compiler.checked(Union(self._tables, parts)) if others else first
 
-    def _one_join(self, query: Tree) -> Relation:
+    def _one_join(self, query: SyntaxTree) -> Relation:
         width = len(query["select_list"])
         reader = Reader(query, self._compiler)
         reader.read_conditions()
@@ -181,16 +181,16 @@ class Select:
             return self._compiler.checked(Whole(self._tables, text, ()))
         return self._compiler.checked(Joined(self._tables, text, width, reader))
 
-    def _from_below(self, expression: Tree) -> Tree:
+    def _from_below(self, expression: SyntaxTree) -> SyntaxTree:
         return syntax.column(input_name(self._below.add(expression)))
 
-    def _is_of_rows(self, expression: Tree) -> bool:
+    def _is_of_rows(self, expression: SyntaxTree) -> bool:
         """Whether the joins have to deliver an expression, whatever surrounds it."""
         is_column = syntax.is_column(expression) and bool(self._scope.owners(expression))
         return is_column or expression["class"] == "SUBQUERY"
 
-    def _replaced(self, tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
-        def outside_of_lambdas(expression: Tree) -> Tree | None:
+    def _replaced(self, tree: Any, replace: Callable[[SyntaxTree], SyntaxTree | None]) -> Any:
+        def outside_of_lambdas(expression: SyntaxTree) -> SyntaxTree | None:
             other = replace(expression)
             is_lambda = expression.get("syntax_type") == "LAMBDA_KEYWORD"
             if other is None and is_lambda and self._scope.owners_in(expression["lhs"]):
@@ -201,7 +201,7 @@ class Select:
 
     # ---- aggregates
 
-    def _aggregated(self, modifiers: list[Tree]) -> Relation:
+    def _aggregated(self, modifiers: list[SyntaxTree]) -> Relation:
         """Compute the keys and aggregates first, and the rest as a query over these."""
         keys = [*map(self._grouped_by, self._query["group_expressions"])]
         if self._query["aggregate_handling"] == "FORCE_AGGREGATES":
@@ -213,7 +213,7 @@ class Select:
             above.add(key)
         key_count = len(above)
 
-        def from_groups(expression: Tree) -> Tree | None:
+        def from_groups(expression: SyntaxTree) -> SyntaxTree | None:
             is_made = syntax.is_aggregate(expression) or above.find(expression) is not None
             if not is_made or expression["class"] == "CONSTANT":
                 return None
@@ -235,8 +235,8 @@ class Select:
         rest["from_table"] = syntax.table(self._compiler.define("groups", source), "#groups")
         return self._compiler.source(rest).relation
 
-    def _aggregates(self, keys: int, calls: Sequence[Tree]) -> Relation:
-        def argument(expression: Tree) -> Tree | None:
+    def _aggregates(self, keys: int, calls: Sequence[SyntaxTree]) -> Relation:
+        def argument(expression: SyntaxTree) -> SyntaxTree | None:
             is_varying = any(map(self._is_of_rows, syntax.expressions_in(expression)))
             return self._from_below(expression) if is_varying else None
 
@@ -247,7 +247,7 @@ class Select:
 
     # ---- windows, DISTINCT ON and limits
 
-    def _by_group(self, modifiers: list[Tree], windows: list[Tree]) -> Relation:
+    def _by_group(self, modifiers: list[SyntaxTree], windows: list[SyntaxTree]) -> Relation:
         """Rows are independent of each other if they differ in what all of these divide by."""
         divisions = [window["partitions"] for window in windows]
         names = [f"{window['function_name']}() OVER" for window in windows]
@@ -266,7 +266,7 @@ class Select:
                 self._below.add(key)
         keys = len(self._below)
 
-        def from_rows(expression: Tree) -> Tree | None:
+        def from_rows(expression: SyntaxTree) -> SyntaxTree | None:
             return self._from_below(expression) if self._is_of_rows(expression) else None
 
         selected = self._replaced(self._selected, from_rows)
@@ -284,7 +284,7 @@ class Select:
         return self._compiler.checked(Groups(source, keys, selected, clauses, names))
 
 
-def _has_unnest(expressions: Sequence[Tree]) -> bool:
+def _has_unnest(expressions: Sequence[SyntaxTree]) -> bool:
     """Whether they may turn a row into none or several."""
     parts = syntax.expressions_in([*expressions])
     return any(part.get("function_name") in _UNNESTING for part in parts)

@@ -21,7 +21,7 @@ from aegis_cluster.stream.views import clock, syntax
 from aegis_cluster.stream.views.scopes import has_sets
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.query.trees import SyntaxTree
 
 _VARYING: Final = re.compile(
     r"random|uuid(v4|v7)?|gen_random_uuid|(next|curr|set)val|setseed|stats|sleep_ms|write_log"
@@ -102,7 +102,7 @@ def within(name: str, text: str, database: str, feed: str) -> str:
     return syntax.sql_of(query)
 
 
-def _read(name: str, text: str) -> tuple[Statement, Tree]:
+def _read(name: str, text: str) -> tuple[Statement, SyntaxTree]:
     try:
         read = parsed(syntax.parser(), text)
         query = syntax.query_of(read.text)
@@ -117,7 +117,7 @@ def _read(name: str, text: str) -> tuple[Statement, Tree]:
 
 
 def _sources(
-    query: Tree, earlier: Mapping[str, View], feed: str | None
+    query: SyntaxTree, earlier: Mapping[str, View], feed: str | None
 ) -> tuple[set[ViewSource], list[View]]:
     """Return the sources and the views of a query. Afterwards it names each source by its path."""
     by_small = {other.lower(): view for other, view in earlier.items()}
@@ -134,7 +134,7 @@ def _sources(
     return sources, [view for view in earlier.values() if view in views]
 
 
-def _problem(query: Tree, table_functions: Collection[str]) -> str:
+def _problem(query: SyntaxTree, table_functions: Collection[str]) -> str:
     for function in sorted({*table_functions} - _TABLE_FUNCTIONS):
         return f"reads {function}(), whose changes no feed reports; capture its rows as a table"
     for node in nodes_in(query):
@@ -148,7 +148,7 @@ def _problem(query: Tree, table_functions: Collection[str]) -> str:
     return ""
 
 
-def _key(query: Tree) -> tuple[str, ...]:
+def _key(query: SyntaxTree) -> tuple[str, ...]:
     # `has_sets`: it has grouping sets, as with ROLLUP.
     if query["type"] != "SELECT_NODE" or has_sets(query):
         return ()
@@ -167,7 +167,7 @@ def _key(query: Tree) -> tuple[str, ...]:
     return tuple(dict.fromkeys(names)) if all(names) else ()
 
 
-def _selected_as(key: Tree, selected: list[Tree]) -> str:
+def _selected_as(key: SyntaxTree, selected: list[SyntaxTree]) -> str:
     """Return the name of the result that is this key; empty if there is none."""
     word = syntax.bare_name(key)
     for number, expression in enumerate(selected):
@@ -188,7 +188,7 @@ def _selected_as(key: Tree, selected: list[Tree]) -> str:
     return ""
 
 
-def _may_be_column(name: str | None, expression: Tree) -> bool:
+def _may_be_column(name: str | None, expression: SyntaxTree) -> bool:
     """Whether it shows in a result that its alias is also a column's name."""
     used = (
         node["column_names"][-1].lower() for node in nodes_in(expression) if syntax.is_column(node)

@@ -9,7 +9,7 @@ from typing import Any, Final
 import duckdb
 
 from aegis_cluster.query import trees
-from aegis_cluster.query.trees import SETTINGS, Tree, nodes_in, rename_table, tree_of
+from aegis_cluster.query.trees import SETTINGS, SyntaxTree, nodes_in, rename_table, tree_of
 
 _PLACES: Final = ("query_location", "query_location_length")
 
@@ -28,9 +28,9 @@ def parser() -> Any:
     return _parser().cursor()
 
 
-def query_of(text: str) -> Tree:
+def query_of(text: str) -> SyntaxTree:
     """Return the tree of one valid query. Equal expressions have equal trees."""
-    node: Tree = _without_places(tree_of(parser(), text)["statements"][0]["node"])
+    node: SyntaxTree = _without_places(tree_of(parser(), text)["statements"][0]["node"])
     return node
 
 
@@ -42,15 +42,15 @@ def _without_places(tree: Any) -> Any:
     return tree
 
 
-def sql_of(query: Tree) -> str:
+def sql_of(query: SyntaxTree) -> str:
     return trees.sql_of(parser(), query)
 
 
-def text_of(expression: Tree) -> str:
+def text_of(expression: SyntaxTree) -> str:
     return sql_of(select([named(expression, "")])).removeprefix("SELECT ")
 
 
-def order_text(order: Tree) -> str:
+def order_text(order: SyntaxTree) -> str:
     """Return the terms of an ORDER BY."""
     return sql_of({**_empty_select(), "modifiers": [order]}).partition(" ORDER BY ")[2]
 
@@ -62,41 +62,41 @@ def quoted(name: str) -> str:
 # ---- making nodes
 
 
-def select(expressions: Sequence[Tree], **clauses: Any) -> Tree:
+def select(expressions: Sequence[SyntaxTree], **clauses: Any) -> SyntaxTree:
     return {**_empty_select(), "select_list": [*expressions], **clauses}
 
 
 @cache
-def _empty_select() -> Tree:
+def _empty_select() -> SyntaxTree:
     return query_of("SELECT 1")
 
 
-def column(*names: str) -> Tree:
+def column(*names: str) -> SyntaxTree:
     return {"class": "COLUMN_REF", "type": "COLUMN_REF", "alias": "", "column_names": [*names]}
 
 
-def table(name: str, alias: str = "") -> Tree:
+def table(name: str, alias: str = "") -> SyntaxTree:
     node = {**_plain_table(), "alias": alias or name}
     rename_table(node, [name])
     return node
 
 
 @cache
-def _plain_table() -> Tree:
-    node: Tree = query_of("FROM t")["from_table"]
+def _plain_table() -> SyntaxTree:
+    node: SyntaxTree = query_of("FROM t")["from_table"]
     return node
 
 
-def star() -> Tree:
-    node: Tree = query_of("SELECT *")["select_list"][0]
+def star() -> SyntaxTree:
+    node: SyntaxTree = query_of("SELECT *")["select_list"][0]
     return node
 
 
-def named(expression: Tree, alias: str) -> Tree:
+def named(expression: SyntaxTree, alias: str) -> SyntaxTree:
     return {**expression, "alias": alias}
 
 
-def become(node: Tree, other: Tree) -> None:
+def become(node: SyntaxTree, other: SyntaxTree) -> None:
     """Change a node in place, for all trees that it is a part of."""
     node.clear()
     node.update(other)
@@ -105,17 +105,17 @@ def become(node: Tree, other: Tree) -> None:
 # ---- reading nodes
 
 
-def is_column(expression: Tree) -> bool:
+def is_column(expression: SyntaxTree) -> bool:
     return expression.get("class") == "COLUMN_REF"
 
 
-def bare_name(expression: Tree) -> str | None:
+def bare_name(expression: SyntaxTree) -> str | None:
     """Return the name of a column without its table, in lower case."""
     names = expression.get("column_names", ())
     return names[0].lower() if len(names) == 1 else None
 
 
-def result_name(expression: Tree) -> str:
+def result_name(expression: SyntaxTree) -> str:
     """Return the name of a selected expression; empty if DuckDB makes one up."""
     name: str = expression["alias"] or expression.get("column_names", [""])[-1]
     return name
@@ -126,18 +126,18 @@ def bare_names(tree: Any) -> set[str]:
     return {name for node in nodes_in(tree) if (name := bare_name(node))}
 
 
-def ordinal(expression: Tree) -> int | None:
+def ordinal(expression: SyntaxTree) -> int | None:
     """Return the index of the selected column that a number stands for, as in `GROUP BY 1`."""
     number = whole_number(expression)
     return None if number is None else number - 1
 
 
-def whole_number(expression: Tree) -> int | None:
+def whole_number(expression: SyntaxTree) -> int | None:
     literal = expression.get("literal", {})
     return int(literal["text"]) if literal.get("kind") == "INTEGER" else None
 
 
-def modifier(query: Tree, kind: str) -> Tree | None:
+def modifier(query: SyntaxTree, kind: str) -> SyntaxTree | None:
     """Return a query's `DISTINCT`, `ORDER` or `LIMIT`."""
     return next(
         (modifier for modifier in query["modifiers"] if modifier["type"] == f"{kind}_MODIFIER"),
@@ -145,7 +145,7 @@ def modifier(query: Tree, kind: str) -> Tree | None:
     )
 
 
-def conjuncts(condition: Tree | None) -> Iterator[Tree]:
+def conjuncts(condition: SyntaxTree | None) -> Iterator[SyntaxTree]:
     if condition is not None and condition["type"] == "CONJUNCTION_AND":
         for child in condition["children"]:
             yield from conjuncts(child)
@@ -153,7 +153,7 @@ def conjuncts(condition: Tree | None) -> Iterator[Tree]:
         yield condition
 
 
-def expressions_in(tree: Any) -> Iterator[Tree]:
+def expressions_in(tree: Any) -> Iterator[SyntaxTree]:
     """Yield all expressions at any depth, except for those within subqueries."""
     if isinstance(tree, list):
         for item in tree:
@@ -164,7 +164,7 @@ def expressions_in(tree: Any) -> Iterator[Tree]:
         yield from expressions_in([child for name, child in tree.items() if name != "subquery"])
 
 
-def replaced(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
+def replaced(tree: Any, replace: Callable[[SyntaxTree], SyntaxTree | None]) -> Any:
     """Return a copy in which the largest possible expressions are replaced, outside of subqueries.
     The function returns None to go into an expression."""
     if isinstance(tree, list):
@@ -179,7 +179,7 @@ def replaced(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
     }
 
 
-def is_aggregate(expression: Tree) -> bool:
+def is_aggregate(expression: SyntaxTree) -> bool:
     return expression["class"] == "FUNCTION" and expression["function_name"] in _aggregates()
 
 

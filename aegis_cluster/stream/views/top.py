@@ -22,7 +22,7 @@ from aegis_cluster.stream.views.groups import input_columns, input_name
 from aegis_cluster.stream.views.relations import Change, Relation, renamed
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.trees import Tree
+    from aegis_cluster.query.trees import SyntaxTree
 
 SPARE_ROWS: Final = 100
 """A `Top` stores twice as many rows as are wanted, and this many."""
@@ -35,7 +35,7 @@ class Top(Relation):
     wanted: their number.
     """
 
-    def __init__(self, source: Relation, order: Tree | None, wanted: int) -> None:
+    def __init__(self, source: Relation, order: SyntaxTree | None, wanted: int) -> None:
         super().__init__(source.tables, source.width, [source])
         self._source = source
         self._wanted = wanted
@@ -92,7 +92,7 @@ class Top(Relation):
         return f"(SELECT {self._names} FROM ({ranked}) QUALIFY {is_known}) EXCEPT ALL {removed}"
 
 
-def wanted_rows(limit: Tree, types: Sequence[object]) -> int | None:
+def wanted_rows(limit: SyntaxTree, types: Sequence[object]) -> int | None:
     """Return how many rows a LIMIT looks at; None if a `Top` cannot keep them.
 
     types: those of the input's columns.
