@@ -102,8 +102,8 @@ class Audit:
         env = self._env
         local = env.partitions.get(log_id)
         replicas = env.replicas_of(log_id)
-        # `linked_leader` is None unless the leader is known and connected.
-        leader = (local and local.replica.linked_leader) or replicas[self._tries % len(replicas)]
+        # `connected_leader` is None unless the leader is known and connected.
+        leader = (local and local.replica.connected_leader) or replicas[self._tries % len(replicas)]
         waited_ms = env.now_ms - self._taken_ms
         entries = [entry._replace(age_ms=entry.age_ms + waited_ms) for entry in self._entries]
         self._send_ms = None

@@ -199,8 +199,8 @@ class Environment:
     def controller(self) -> PeerKey | None:
         """The shard that leads `__cluster/0`. None if no local replica knows the leader."""
         partition = self.partitions.get(METADATA_LOG)
-        # `linked_leader` is None unless the leader is known and connected.
-        leader = partition.replica.linked_leader if partition else None
+        # `connected_leader` is None unless the leader is known and connected.
+        leader = partition.replica.connected_leader if partition else None
         return PeerKey(leader.node, ShardId(0)) if leader else None
 
     def call_controller(self, request: Request[Any], done: Done, *, wait_ms: int) -> None:

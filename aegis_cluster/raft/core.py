@@ -141,7 +141,7 @@ class Core:
     # -- terms and roles ------------------------------------------------------------------------
 
     @property
-    def predates_recovery(self) -> bool:
+    def predates_forced_recovery(self) -> bool:
         """Whether it has heard of a forced recovery from a lost majority, which shows as a leap (a
         very large increase) of the term, and has no entry from since then. Its log may differ from
         the recovered one even where it is committed."""

@@ -34,7 +34,7 @@ from aegis_cluster.raft.messages import (
     HeartbeatReply,
     TimeoutNow,
 )
-from aegis_cluster.raft.progress import REPLICATE, Following, MemberProgress
+from aegis_cluster.raft.progress import REPLICATE, MemberProgress, ReplicationState
 from aegis_cluster.raft.quorum import majority_value, quorum_size
 from aegis_cluster.raft.reads import Reads
 from aegis_cluster.raft.voters import is_single_step
@@ -192,11 +192,11 @@ class Leadership:
         if progress.state is REPLICATE:
             self._fill_pipeline(progress)
         elif not self._log.can_follow(LogIndex(progress.next_index - 1)):
-            progress.become(Following.SNAPSHOT)
+            progress.become(ReplicationState.SNAPSHOT)
             progress.waiting = True
             self._core.snapshots.append(SnapshotNeed(progress.member, self._log.first_index))
             self._core.has_effects = True
-        elif progress.state is Following.PROBE:
+        elif progress.state is ReplicationState.PROBE:
             self._send_append(progress, self._probe_end(progress))
         elif progress.next_index <= self._log.last_index:
             # The shell cuts the range to its byte budget, and the reply says how far it went.
@@ -211,7 +211,7 @@ class Leadership:
                 # The sizes of these entries are not in memory, so only one append is sent at a
                 # time.
                 if not progress.in_flight:
-                    progress.become(Following.CATCH_UP)
+                    progress.become(ReplicationState.CATCH_UP)
                     self._replicate(progress)
                 return
             upto = log.fit(progress.next_index, config.append_bytes_max)
@@ -255,13 +255,13 @@ class Leadership:
 
     def _probe_end_of_log(self, progress: MemberProgress) -> None:
         """Search for the last entry in common, starting at the end of the log."""
-        if progress.state is not Following.SNAPSHOT:
+        if progress.state is not ReplicationState.SNAPSHOT:
             progress.probe(LogIndex(self._log.last_index + 1))
 
     def snapshot_failed(self, member: Member) -> None:
         """Probe a member again after the shell failed to deliver its snapshot."""
         progress = self.progress.get(member)
-        if progress is not None and progress.state is Following.SNAPSHOT:
+        if progress is not None and progress.state is ReplicationState.SNAPSHOT:
             progress.probe(LogIndex(self._log.last_index + 1))
             self._replicate_soon()
 
@@ -329,7 +329,7 @@ class Leadership:
         moved = progress.acknowledge(reply.matched)
         # If the reply to a repeated append caused the next one to be sent again, every later one
         # would go twice (the Sorcerer's Apprentice of RFC 1123, 4.2.3.1).
-        is_repeat = not moved and progress.waiting and progress.state is Following.CATCH_UP
+        is_repeat = not moved and progress.waiting and progress.state is ReplicationState.CATCH_UP
         if progress.state is not REPLICATE and not is_repeat:
             self._leave_probe(progress, reply.matched)
         if progress.next_index <= self._log.last_index:
@@ -346,14 +346,14 @@ class Leadership:
             return  # a late reply to an earlier append, not the one to the probe
         if not self._log.can_follow(matched):
             # The next entries were compacted in the meantime, so the member needs a snapshot.
-            if progress.state is not Following.SNAPSHOT:
+            if progress.state is not ReplicationState.SNAPSHOT:
                 progress.probe(LogIndex(progress.matched + 1))
                 self._replicate_soon()
             return
         in_memory = progress.matched >= self._log.tail_first - 1
         # A new learner gets what was there before it one append at a time, so it can be slowed.
         is_new = matched < self._core.membership_index and progress.member not in self._core.voters
-        progress.become(REPLICATE if in_memory and not is_new else Following.CATCH_UP)
+        progress.become(REPLICATE if in_memory and not is_new else ReplicationState.CATCH_UP)
         progress.next_index = LogIndex(progress.matched + 1)
         progress.had_all = progress.matched == self._log.last_index
 
@@ -591,7 +591,7 @@ class Leadership:
         resend_ticks = self._config.resend_ticks * self._core.slowdown
         return (
             progress.owes_answer()
-            and progress.state is not Following.SNAPSHOT
+            and progress.state is not ReplicationState.SNAPSHOT
             and self._core.now - progress.sent_at >= resend_ticks << progress.resends
         )
 
@@ -604,7 +604,9 @@ class Leadership:
             return
         if progress.state is REPLICATE:
             progress.probe(progress.next_index)  # the log no longer has the entries that follow
-        elif progress.state is Following.CATCH_UP:  # copies of megabytes make a slow member slower
+        elif (
+            progress.state is ReplicationState.CATCH_UP
+        ):  # copies of megabytes make a slow member slower
             progress.resends = min(progress.resends + 1, RAFT_RESEND_DOUBLINGS_MAX)
         progress.waiting = False
         self._replicate(progress)

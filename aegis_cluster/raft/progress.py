@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import Member
 
 
-class Following(Enum):
+class ReplicationState(Enum):
     """The state of replication to a member."""
 
     PROBE = "probe"
@@ -32,7 +32,7 @@ class Following(Enum):
     SNAPSHOT = "snapshot"
 
 
-REPLICATE: Final = Following.REPLICATE
+REPLICATE: Final = ReplicationState.REPLICATE
 """Python 3.11 is slow to find a member of an enum."""
 
 
@@ -47,7 +47,7 @@ class MemberProgress:
     """The tick of the last append or its reply, which determines when to ask again."""
     heard_at: int
     """The tick of the last message from this member in this term (check-quorum)."""
-    state: Following = Following.PROBE
+    state: ReplicationState = ReplicationState.PROBE
     matched: LogIndex = NO_INDEX
     """The highest index that the member acknowledged to this leader in this term."""
     in_flight: deque[LogIndex] = field(default_factory=deque)
@@ -69,7 +69,7 @@ class MemberProgress:
     held: bool = False
     """The member accepts no entries for now, so none are sent; see `Replica.hold`."""
 
-    def become(self, state: Following) -> None:
+    def become(self, state: ReplicationState) -> None:
         """Change the state, with no append in flight."""
         self.state = state
         self.in_flight.clear()
@@ -78,7 +78,7 @@ class MemberProgress:
 
     def probe(self, next_index: LogIndex) -> None:
         """Search for the last entry in common, starting before `next_index`."""
-        self.become(Following.PROBE)
+        self.become(ReplicationState.PROBE)
         self.next_index = LogIndex(max(next_index, self.matched + 1))
 
     def acknowledge(self, matched: LogIndex) -> bool:
@@ -107,7 +107,7 @@ class MemberProgress:
         """Whether a refusal belongs to an append that no longer matters."""
         if self.state is REPLICATE:
             return prev_index <= self.matched
-        return self.state is not Following.PROBE or prev_index != self.next_index - 1
+        return self.state is not ReplicationState.PROBE or prev_index != self.next_index - 1
 
     def keeps_up(self, commit_index: LogIndex) -> bool:
         """Whether the member has all committed entries that it was sent (see

@@ -214,14 +214,14 @@ class Replica(Core):
     # -- campaigning ------------------------------------------------------------------------------
 
     @property
-    def linked_leader(self) -> Member | None:
+    def connected_leader(self) -> Member | None:
         """The leader if it is known and the link to it works, else None."""
         return None if self.leader in self.links_lost else self.leader
 
     @property
     def lacks_leader(self) -> bool:
         """Whether no leader is known or the link to it is lost."""
-        return self.linked_leader is None
+        return self.connected_leader is None
 
     def campaign(self) -> None:
         """Ask for pre-votes now. Does nothing on a leader or a replica that may not campaign."""
@@ -235,7 +235,7 @@ class Replica(Core):
         A replica whose own removal is not yet committed may have the newest log, so it still
         campaigns, without counting itself (thesis §4.2.2).
         """
-        if self.damaged or self.predates_recovery or self.conflict is not None:
+        if self.damaged or self.predates_forced_recovery or self.conflict is not None:
             return False
         return self.is_voter or self.me in self.membership_at(self.commit_index).voters
 
@@ -346,7 +346,7 @@ class Replica(Core):
         The replica is rebuilt if an operator has accepted such a loss, by a recovery or by
         `may_lose_tail`. Otherwise a disk has gone back in time, and only this one may be right.
         """
-        if self.config.may_lose_tail or self.predates_recovery:
+        if self.config.may_lose_tail or self.predates_forced_recovery:
             self.mark_damaged()
         else:
             self.conflict = index
@@ -565,12 +565,12 @@ class Replica(Core):
         self._hear_leader(sender)
         if self.damaged:
             return
-        if not self.predates_recovery and self.contradicts(snapshot):
+        if not self.predates_forced_recovery and self.contradicts(snapshot):
             self.contradicted(min(snapshot.index, self.commit_index))
             return
         if snapshot.index > self.commit_index:
             self.install(snapshot.index, snapshot.index_term, snapshot.membership)
-        elif self.predates_recovery:
+        elif self.predates_forced_recovery:
             if self.log.matches(snapshot.index, snapshot.index_term):
                 self._acknowledge(sender, snapshot.index)
             else:

@@ -48,13 +48,13 @@ def test_a_new_leader_serves_soon_after_the_links_to_the_old_one_break(voters: i
 
 def test_a_leader_is_not_named_while_the_link_to_it_is_lost() -> None:
     cluster = led_by_one(3, 0)
-    assert cluster[2].linked_leader == member(1)
+    assert cluster[2].connected_leader == member(1)
     cluster[2].link_lost(member(1))
-    assert cluster[2].linked_leader is None
+    assert cluster[2].connected_leader is None
     assert cluster[2].lacks_leader
     cluster[2].link_up(member(1))
-    assert cluster[2].linked_leader == member(1)
-    assert cluster[1].linked_leader == member(1)
+    assert cluster[2].connected_leader == member(1)
+    assert cluster[1].connected_leader == member(1)
 
 
 def test_failover_is_quick_even_if_links_break_one_after_the_other() -> None:

@@ -53,7 +53,7 @@ def test_replicas_that_have_nothing_more_go_on_with_their_logs():
     readmit(cluster)
     assert cluster.hosts[2].entries() == cluster.hosts[1].entries()
     assert not cluster[2].damaged
-    assert not cluster[2].predates_recovery
+    assert not cluster[2].predates_forced_recovery
 
 
 def test_a_majority_that_has_heard_of_the_recovery_elects_nobody_even_after_a_restart():

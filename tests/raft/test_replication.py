@@ -21,7 +21,7 @@ from aegis_cluster.raft.messages import (
     InstallSnapshot,
     TimeoutNow,
 )
-from aegis_cluster.raft.progress import Following
+from aegis_cluster.raft.progress import ReplicationState
 from tests.raft.harness import DATA, Cluster, Host, log_of, member, membership, prepare
 
 if TYPE_CHECKING:
@@ -120,10 +120,10 @@ def test_a_refused_append_starts_a_probe_and_its_success_resumes_the_pipeline() 
         leader.effects_done(leader.take_effects())
     progress = leader.progress[TWO]
     leader.receive(TWO, AppendRefusal(leader.term, LogIndex(3), LogIndex(2), leader.term))
-    assert progress.state is Following.PROBE
+    assert progress.state is ReplicationState.PROBE
     assert appends(leader) == [(3, 4)]
     acknowledge(leader, 4)
-    assert leader.progress[TWO].state is Following.REPLICATE
+    assert leader.progress[TWO].state is ReplicationState.REPLICATE
     assert appends(leader) == []
 
 
@@ -133,7 +133,7 @@ def test_a_late_refusal_is_ignored() -> None:
     leader.effects_done(leader.take_effects())
     acknowledge(leader, 2)
     leader.receive(TWO, AppendRefusal(leader.term, LogIndex(1), LogIndex(0), Term(0)))
-    assert leader.progress[TWO].state is Following.REPLICATE
+    assert leader.progress[TWO].state is ReplicationState.REPLICATE
 
 
 def test_refusals_start_at_most_one_probe_per_tick() -> None:
@@ -154,11 +154,11 @@ def test_refusals_start_at_most_one_probe_per_tick() -> None:
     for refusal in refusals[1:]:
         leader.receive(TWO, refusal)
         assert appends(leader) == []
-    assert leader.progress[TWO].state is Following.REPLICATE
+    assert leader.progress[TWO].state is ReplicationState.REPLICATE
 
     leader.tick()
     leader.receive(TWO, refusals[-1])
-    assert leader.progress[TWO].state is Following.PROBE
+    assert leader.progress[TWO].state is ReplicationState.PROBE
 
 
 def test_an_empty_append_asks_for_an_overdue_reply() -> None:
@@ -195,7 +195,7 @@ def test_a_follower_far_behind_gets_one_append_at_a_time(monkeypatch: pytest.Mon
     leader.receive(TWO, AppendRefusal(leader.term, LogIndex(41), LogIndex(5), leader.term))
     assert appends(leader) == [(6, 5)]  # a probe without entries, because it may be refused
     acknowledge(leader, 5)
-    assert leader.progress[TWO].state is Following.CATCH_UP
+    assert leader.progress[TWO].state is ReplicationState.CATCH_UP
     assert appends(leader) == [(6, 41)]
     acknowledge(leader, 20)  # the shell sent fewer entries
     assert appends(leader) == [(21, 41)]
@@ -208,7 +208,7 @@ def test_a_follower_far_behind_gets_one_append_at_a_time(monkeypatch: pytest.Mon
         repeats += appends(leader)
     assert repeats == [(21, 41)] * 4
     acknowledge(leader, 41)
-    assert leader.progress[TWO].state is Following.REPLICATE
+    assert leader.progress[TWO].state is ReplicationState.REPLICATE
 
 
 def test_a_lost_link_stops_appends_and_a_new_link_starts_with_an_empty_append() -> None:

@@ -16,7 +16,7 @@ from aegis_cluster.broker.replica.replicas import REPLICA_REMOVED
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import NodeId
 from aegis_cluster.limits import MIB, OPEN_TRANSACTIONS_PER_PARTITION_MAX
-from aegis_cluster.raft.progress import Following
+from aegis_cluster.raft.progress import ReplicationState
 from aegis_cluster.wire.messages.records import AskStatus, ReplicaReport
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ def _lagging(partition: Partition) -> list[tuple[NodeId, str, int]]:
     rows: list[tuple[NodeId, str, int]] = []
     for member, progress in replica.progress.items():
         if not progress.keeps_up(replica.commit_index):
-            reason = "snapshot" if progress.state is Following.SNAPSHOT else "behind"
+            reason = "snapshot" if progress.state is ReplicationState.SNAPSHOT else "behind"
             if progress.link_lost or progress.held:
                 reason = "no_link" if progress.link_lost else "disk_full"
             rows.append((member.node, reason, replica.commit_index - progress.matched))

@@ -266,8 +266,8 @@ class Retention:
 
     def _ask_leader(self, partition: Partition) -> None:
         env = self._env
-        # `linked_leader` is None unless the leader is known and connected.
-        leader = partition.replica.linked_leader
+        # `connected_leader` is None unless the leader is known and connected.
+        leader = partition.replica.connected_leader
 
         def answered(reply: Reply | AegisError) -> None:
             if (

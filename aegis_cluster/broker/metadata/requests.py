@@ -193,8 +193,8 @@ class MetadataRequests:
     def _leader_of(self, log_id: LogId) -> tuple[int, int]:
         """Return the node that leads the log, and its term; zeros if this shard knows neither."""
         partition = self._env.partitions.get(log_id)
-        # `linked_leader` is None unless the leader is known and connected.
-        leader = partition.replica.linked_leader if partition else None
+        # `connected_leader` is None unless the leader is known and connected.
+        leader = partition.replica.connected_leader if partition else None
         return (leader.node, partition.replica.term) if partition and leader else (0, 0)
 
     # ---- topics

@@ -299,8 +299,8 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
         return _about_conflict(partition)
     if partition.replica.leader is not None:
         return None
-    # `predates_recovery`: its log is from before a forced recovery from a lost majority.
-    if partition.replica.predates_recovery:
+    # `predates_forced_recovery`: its log is from before a forced recovery from a lost majority.
+    if partition.replica.predates_forced_recovery:
         return (
             f"{partition.name} waits for the replica that a recovery has chosen. If that is lost"
             " too, or the command has died, run `aegis cluster recover` again."

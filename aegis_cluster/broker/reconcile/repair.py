@@ -220,8 +220,8 @@ class Repairs:
         # `REPLICA_REMOVED` marks a replica that was removed from its partition.
         if partition.integrity.damage == REPLICA_REMOVED and is_elsewhere(self._env, log_id):
             return  # a late message has named a leader, but nobody wants this replica back
-        # `predates_recovery`: its log is from before a forced recovery from a lost majority.
-        if partition.integrity.damage is None and partition.replica.predates_recovery:
+        # `predates_forced_recovery`: its log is from before a forced recovery from a lost majority.
+        if partition.integrity.damage is None and partition.replica.predates_forced_recovery:
             partition.integrity.damage = (
                 "it has frames that were given up when the partition was recovered"
             )

@@ -74,8 +74,10 @@ class Integrity:
     def is_alone(self) -> bool:
         """Whether no other replica could repair this one."""
         replica = self._replica
-        # `predates_recovery`: its log is from before a forced recovery from a lost majority.
-        return set(replica.membership.voters) <= {replica.me} and not replica.predates_recovery
+        # `predates_forced_recovery`: its log is from before a forced recovery from a lost majority.
+        return (
+            set(replica.membership.voters) <= {replica.me} and not replica.predates_forced_recovery
+        )
 
     def not_serving_error(self) -> AegisError:
         """Return the error for a request that only a leader can handle."""
@@ -147,8 +149,8 @@ class Integrity:
 
 def not_leader(name: TopicPartition, replica: Replica) -> NotLeader:
     """Return the error that sends a client to the leader, if another replica is known to lead."""
-    # `linked_leader` is None unless the leader is known and connected.
-    leader = replica.linked_leader
+    # `connected_leader` is None unless the leader is known and connected.
+    leader = replica.connected_leader
     return NotLeader(
         f"This node does not lead {name}; ask the leader.",
         leader=None if leader is None or replica.leadership is not None else leader.node,

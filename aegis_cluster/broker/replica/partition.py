@@ -216,8 +216,10 @@ class Partition:
         replica = self.replica
         if replica.transferring:
             return True
-        # `linked_leader` is None unless the leader is known and connected.
-        is_led = replica.is_ready_leader or (not self.leads and replica.linked_leader is not None)
+        # `connected_leader` is None unless the leader is known and connected.
+        is_led = replica.is_ready_leader or (
+            not self.leads and replica.connected_leader is not None
+        )
         return not is_led and self.integrity.is_usable and self.integrity.damage is None
 
     @property
@@ -346,8 +348,11 @@ class Partition:
         elif not (
             self.admission.lacks_space_for(request) or self._lacks_state_for(leader, request)
         ):
-            # `predates_recovery`: its log is from before a forced recovery from a lost majority.
-            if self.applier.loaded > self.replica.commit_index and self.replica.predates_recovery:
+            # `predates_forced_recovery`: its log is from before a forced recovery from a lost majority.
+            if (
+                self.applier.loaded > self.replica.commit_index
+                and self.replica.predates_forced_recovery
+            ):
                 # Its state may come from frames that a recovery has given up.
                 self.integrity.start_over()
             self.replica.receive(leader, self._after_known_gap(request))
@@ -380,7 +385,9 @@ class Partition:
     def _passes(self, sender: Member, message: RaftMessage) -> bool:
         """Do the shard's part for a message, and return whether the core gets it."""
         if isinstance(message, InstallSnapshot):
-            is_refused = self.replica.contradicts(message) and not self.replica.predates_recovery
+            is_refused = (
+                self.replica.contradicts(message) and not self.replica.predates_forced_recovery
+            )
             return (
                 self.replica.damaged
                 or is_refused

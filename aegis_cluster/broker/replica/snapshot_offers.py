@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.ids import LogId, LogIndex, Member
 from aegis_cluster.raft.messages import InstallSnapshot
-from aegis_cluster.raft.progress import Following
+from aegis_cluster.raft.progress import ReplicationState
 
 if TYPE_CHECKING:
     from aegis_cluster.raft.messages import Message
@@ -70,7 +70,7 @@ class SnapshotOffers:
         for member in list(self.open):
             self.open[member] += 1
             progress = self._replica.progress.get(member)
-            if progress is None or progress.state is not Following.SNAPSHOT:
+            if progress is None or progress.state is not ReplicationState.SNAPSHOT:
                 del self.open[member]
             elif (
                 self.open[member] >= AGAIN_TICKS

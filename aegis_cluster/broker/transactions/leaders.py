@@ -35,8 +35,8 @@ class LeaderCache:
         if not replicas:
             return None
         here = env.partitions.get(log)
-        # `linked_leader` is None unless the leader is known and connected.
-        leader = None if here is None else here.replica.linked_leader
+        # `connected_leader` is None unless the leader is known and connected.
+        leader = None if here is None else here.replica.connected_leader
         if leader is not None:
             node = leader.node
         elif log in self._leaders:
