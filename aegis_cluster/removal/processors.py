@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream import StreamProcessor
 
 
-class Footprint(NamedTuple):
+class ExternalOutputs(NamedTuple):
     """Where an application writes outside of the cluster, which does not store addresses.
 
     databases: addresses, and functions that connect.
@@ -51,7 +51,7 @@ class Footprint(NamedTuple):
     shared_tables: Collection[str] = ()
 
     @classmethod
-    def of(cls, processor: StreamProcessor) -> Footprint:
+    def of(cls, processor: StreamProcessor) -> ExternalOutputs:
         topology = processor.topology
         tables = [node.spec.target for node in topology.nodes if isinstance(node.spec, WriteTable)]
         connects = [getattr(sink, "connect", None) for sink in topology.database_sinks]
@@ -66,7 +66,7 @@ async def plan_processor(
     removal: Removal,
     engine: StreamingEngine,
     consumers: ConsumerIndex,
-    footprint: Footprint,
+    footprint: ExternalOutputs,
     *,
     drops_tables: bool,
 ) -> None:
@@ -112,7 +112,7 @@ async def _plan_dead_letters(
 
 
 def _plan_tables(
-    removal: Removal, footprint: Footprint, address: Address, drops_tables: bool
+    removal: Removal, footprint: ExternalOutputs, address: Address, drops_tables: bool
 ) -> None:
     app = footprint.application_id
 
@@ -130,7 +130,7 @@ def _plan_tables(
     plan_writer(removal, address, f"sink:{app}", is_key, table_of, keeps)
 
 
-def _plan_files(removal: Removal, engine: StreamingEngine, footprint: Footprint) -> None:
+def _plan_files(removal: Removal, engine: StreamingEngine, footprint: ExternalOutputs) -> None:
     app = footprint.application_id
     paths = [state_directory(engine, app, given) for given in (*footprint.state_dirs, None)]
     for path in dict.fromkeys([*paths, temporary_state_directory(engine, app)]):

@@ -2,7 +2,7 @@
 remove-projection` and `schedule remove`.
 
 Each command plans a `Removal`: the artifacts to delete, and the obstacles that prevent it. A feed
-is the topic of a CDC connector, and a mirror applies a feed to another database. A `Footprint`
+is the topic of a CDC connector, and a mirror applies a feed to another database. An `ExternalOutputs`
 lists the databases and directories in which a stream processor stores something.
 """
 
@@ -171,10 +171,12 @@ async def remove_processor(
     """
     from aegis_cluster.removal.consumers import ConsumerIndex
     from aegis_cluster.removal.plan import Removal
-    from aegis_cluster.removal.processors import Footprint, plan_processor
+    from aegis_cluster.removal.processors import ExternalOutputs, plan_processor
 
     footprint = (
-        Footprint.of(processor_maker(target)(engine)) if ":" in target else Footprint(target)
+        ExternalOutputs.of(processor_maker(target)(engine))
+        if ":" in target
+        else ExternalOutputs(target)
     )
     footprint = footprint._replace(
         databases=[*footprint.databases, *map(_address, into)],
@@ -217,11 +219,11 @@ async def remove_views(
     from aegis_cluster.removal.capture import plan_feed
     from aegis_cluster.removal.consumers import ConsumerIndex
     from aegis_cluster.removal.plan import Removal
-    from aegis_cluster.removal.processors import Footprint, plan_processor
+    from aegis_cluster.removal.processors import ExternalOutputs, plan_processor
 
     name = given.application_id(name)
     removal = Removal(f"the views of {name!r}")
-    footprint = Footprint(name, [_address(into)])
+    footprint = ExternalOutputs(name, [_address(into)])
     consumers = await ConsumerIndex.of(engine)
     await plan_processor(removal, engine, consumers, footprint, drops_tables=not keep_tables)
     if not removal.obstacles:
