@@ -21,7 +21,7 @@ from aegis_cluster.cdc import names
 from aegis_cluster.cdc.control_topic import POLL_S, newest, store
 from aegis_cluster.cdc.verify.checkpoints import feed_ends
 from aegis_cluster.errors import AegisError, SourceError
-from aegis_cluster.schemas.feed_notes import NOTES, Note
+from aegis_cluster.schemas.feed_notes import NOTES, SnapshotNote
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -41,12 +41,12 @@ class RowsRequest(NamedTuple):
     offset: int
 
 
-def notes_in(messages: Mapping[str, Any], feed: TopicInfo) -> dict[str, Note]:
+def notes_in(messages: Mapping[str, Any], feed: TopicInfo) -> dict[str, SnapshotNote]:
     """Return the notes about this feed, by table."""
-    notes: dict[str, Note] = {}
+    notes: dict[str, SnapshotNote] = {}
     for message in messages.values():
         with suppress(msgspec.ValidationError):  # any client may write there
-            note = msgspec.convert(message.payload, Note)
+            note = msgspec.convert(message.payload, SnapshotNote)
             if note.feed == str(feed.identity):
                 notes |= {note.table: note}
     return notes
@@ -65,7 +65,7 @@ class NotedSnapshots:
         self._checkpoints = checkpoints
         self._settings = checkpoints.tracker.settings
         self._wishes: asyncio.Queue[RowsRequest] = asyncio.Queue()
-        self._open: dict[str, Note] = {}
+        self._open: dict[str, SnapshotNote] = {}
         """The notes without an end, by table."""
         self._has_open = asyncio.Event()
         self._writing = asyncio.Lock()
@@ -112,7 +112,7 @@ class NotedSnapshots:
     async def _begin(self, table: str, begin: list[int], *, error: str) -> None:
         name = self._full_name(table)
         feed = str(self._feed.identity)
-        note = Note(uuid.uuid4().hex, feed, name, begin, error=error)
+        note = SnapshotNote(uuid.uuid4().hex, feed, name, begin, error=error)
         async with self._writing:
             await self._store(note)
             self._open[name] = note
@@ -128,7 +128,7 @@ class NotedSnapshots:
             if not self._open:
                 self._has_open.clear()
 
-    async def _end(self, notes: list[Note]) -> None:
+    async def _end(self, notes: list[SnapshotNote]) -> None:
         end = (await self._checkpoints.reach()).offsets
         async with self._writing:
             for note in notes:
@@ -136,7 +136,7 @@ class NotedSnapshots:
                     await self._store(msgspec.structs.replace(note, end=end))
                     del self._open[note.table]
 
-    async def _store(self, note: Note) -> None:
+    async def _store(self, note: SnapshotNote) -> None:
         name = f"{self._feed.name}/{note.table}"
         await store(self._engine, NOTES, name, msgspec.to_builtins(note))
 

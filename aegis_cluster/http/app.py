@@ -1,7 +1,7 @@
 """Builds the ASGI application of an HTTP listener: all routes, and the form of errors.
 
 Each feature is a module or package that returns its routes, with their permissions; add a new one
-in `routes`. A `GatewayListener` holds a listener's access control, and the `Examiner` parses and
+in `routes`. A `GatewayListener` holds a listener's access control, and the `SchemaJobRunner` parses and
 compares schemas for the registry.
 """
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.http.access import GatewayListener
     from aegis_cluster.http.own_node import OwnNode
-    from aegis_cluster.schemas.examiner import Examiner
+    from aegis_cluster.schemas.examiner import SchemaJobRunner
 
 MONITORED: Final = ("/metrics", "/metrics/node", "/health", "/ready")
 """The only routes at the address for metrics."""
@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 def routes(
     session: Session,
     node: OwnNode,
-    examiner: Examiner,
+    examiner: SchemaJobRunner,
     table_sizes: Callable[[], dict[str, int]] = dict,
 ) -> list[DeclaredRoute]:
     """The routes of all features.

@@ -1,7 +1,7 @@
 """Runs the HTTP gateway's application in uvicorn, with limits for connections.
 
 The `AccessControl` checks logins and ACLs, for each listening address (`GatewayListener`). The
-`Examiner` parses schemas in worker processes, the `ClusterMonitor` collects the dashboard's figures, and the
+`SchemaJobRunner` parses schemas in worker processes, the `ClusterMonitor` collects the dashboard's figures, and the
 `ShardHeartbeats` shows which of the node's processes have stalled.
 """
 
@@ -30,7 +30,7 @@ from aegis_cluster.http.guards import HAS_LEFT, REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
 from aegis_cluster.network.shard_board import ShardHeartbeats
-from aegis_cluster.schemas.examiner import Examiner
+from aegis_cluster.schemas.examiner import SchemaJobRunner
 from aegis_cluster.schemas.workers import Workers
 
 if TYPE_CHECKING:
@@ -104,7 +104,9 @@ def session_of(given: GatewayArguments) -> Session:
 class HttpGateway:
     """The routes of one node, which all its addresses share."""
 
-    def __init__(self, session: Session, given: GatewayArguments, examiner: Examiner) -> None:
+    def __init__(
+        self, session: Session, given: GatewayArguments, examiner: SchemaJobRunner
+    ) -> None:
         self.gate = AccessControl(session)
         self._has_users = given.users
         self._proxy = Proxy(given.public_url, given.allowed_origins, given.trusted_proxies)
@@ -173,7 +175,7 @@ async def serve(start: GatewayStart) -> None:
     tasks = Tasks()
     session = session_of(given)
     workers = Workers()
-    gateway = HttpGateway(session, given, Examiner(workers.answer))
+    gateway = HttpGateway(session, given, SchemaJobRunner(workers.answer))
     gc.freeze()  # or probes wait while a collection looks through all modules
 
     def configured(listener: socket.socket, *, is_monitor: bool) -> uvicorn.Config:

@@ -3,7 +3,7 @@ has had a value for.
 
 A feed is a CDC topic, and its catalog has the definitions of the database's tables. A table's
 `parts` store its rows: itself, its partitions, or its inheritance children (heirs). Its `obstacle`
-says why it is not captured. `Declared` is the name of a type, or a nested structure of such names.
+says why it is not captured. `DeclaredTypes` is the name of a type, or a nested structure of such names.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from aegis_cluster.schemas.declared import of_column
 if TYPE_CHECKING:
     from aegis_cluster.query.records import Records
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
 
 _ORDERING: Final = re.compile(r"\b(min|max|order\s+by|between)\b|[<>]", re.IGNORECASE)
 
@@ -30,13 +30,15 @@ def _asked(catalog: Catalog, names: Collection[str]) -> list[CatalogTable]:
     return [table for table in catalog.tables if table.name in names or not names]
 
 
-def declared_columns(catalog: Catalog, tables: Collection[str], names: Collection[str]) -> Declared:
+def declared_columns(
+    catalog: Catalog, tables: Collection[str], names: Collection[str]
+) -> DeclaredTypes:
     """Return the types of the columns that a query names, where its tables agree on them.
 
     tables: those that it asks for; none: all.
     """
     wanted = {name.lower() for name in names}
-    found: dict[str, list[Declared]] = {}
+    found: dict[str, list[DeclaredTypes]] = {}
     for table in _asked(catalog, tables):
         for column in (
             candidate for candidate in table.columns if candidate.name.lower() in wanted

@@ -26,14 +26,14 @@ from aegis_cluster.query.records import Records
 from aegis_cluster.query.remarks import NulledValues
 from aegis_cluster.query.rows import BinaryColumn
 from aegis_cluster.query.wanted import WantedColumns
-from aegis_cluster.schemas.declared import inside, merged, of_column
+from aegis_cluster.schemas.declared import merged, nested_type, of_column
 from aegis_cluster.wire.types import PLACEHOLDER
 
 if TYPE_CHECKING:
     from aegis_cluster.query.records import PartitionRecords
     from aegis_cluster.query.source import Topics
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
     from aegis_cluster.schemas.feed_notes import FeedNotes
 
 _UNCHANGED: Final = msgspec.json.encode(PLACEHOLDER)
@@ -72,7 +72,7 @@ def current_rows(
     _require_all_rows(records, notes, catalog, table)
     rows: list[bytes] = []
     remarks = []
-    types: Declared = None
+    types: DeclaredTypes = None
     for number, offsets in records.ranges.items():
         partition = _Partition([part.full_name for part in catalog.parts(table)])
         for part in records.parts({number: offsets}, Bounds()):
@@ -86,7 +86,7 @@ def current_rows(
             remarks = [f"The connector reads {feed}.{name} again; these are its earlier rows."]
         rows += partition.rows()
     losses = NulledValues()
-    arrow = _as_arrow(rows, _columns(catalog, table, wanted, inside(types, "after")), losses)
+    arrow = _as_arrow(rows, _columns(catalog, table, wanted, nested_type(types, "after")), losses)
     return arrow, [*remarks, *losses.remarks(f"{feed}.{name}")]
 
 
@@ -145,7 +145,7 @@ class _Partition:
     def rows(self) -> Iterator[bytes]:
         return (row for rows in self._rows.values() for row in rows.values())
 
-    def take(self, part: PartitionRecords, noted: int | None) -> Declared:
+    def take(self, part: PartitionRecords, noted: int | None) -> DeclaredTypes:
         """Follow records. Returns the types that those of the table declare."""
         rows = part.rows
         envelopes = rows.values.array
@@ -169,7 +169,7 @@ class _Partition:
                 self.is_being_read = not {*change.incomplete}.isdisjoint({*self._rows, _ALL_TABLES})
                 if not self.is_being_read:
                     self._settle()
-        types: Declared = None
+        types: DeclaredTypes = None
         if is_own.any():
             for declared in of_changes(envelopes.filter(is_own)):
                 types = merged(types, declared)
@@ -228,18 +228,20 @@ def _completed(row: bytes, old: bytes | None) -> bytes:
 
 
 def _columns(
-    catalog: Catalog, table: CatalogTable, wanted: WantedColumns, seen: Declared
-) -> dict[str, Declared]:
+    catalog: Catalog, table: CatalogTable, wanted: WantedColumns, seen: DeclaredTypes
+) -> dict[str, DeclaredTypes]:
     """Return the type of each column that a query may read, and at least of one."""
     names = {name.lower() for name in wanted.names}
     used = [column for column in table.columns if wanted.takes_all or column.name.lower() in names]
     return {
-        column.name: of_column(catalog.connector, column) or inside(seen, column.name)
+        column.name: of_column(catalog.connector, column) or nested_type(seen, column.name)
         for column in used or table.columns[:1]
     }
 
 
-def _as_arrow(rows: Sequence[bytes], columns: dict[str, Declared], losses: NulledValues) -> Any:
+def _as_arrow(
+    rows: Sequence[bytes], columns: dict[str, DeclaredTypes], losses: NulledValues
+) -> Any:
     fields = Fields(WantedColumns(frozenset(columns)))
     fields.declare([{name: kind for name, kind in columns.items() if kind}])
     pages = [BinaryColumn.of(rows[at : at + _PAGE_ROWS]) for at in range(0, len(rows), _PAGE_ROWS)]

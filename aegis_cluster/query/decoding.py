@@ -1,6 +1,6 @@
 """Makes JSON of a topic's payloads, and finds the types that they declare.
 
-Types (`Declared`) come from a header, the schema registry, or the Debezium envelopes of a CDC topic
+Types (`DeclaredTypes`) come from a header, the schema registry, or the Debezium envelopes of a CDC topic
 (a feed). `NulledValues` counts the payloads that cannot be decoded.
 """
 
@@ -25,7 +25,7 @@ from aegis_cluster.wire.payload import TYPES_HEADER, declared_types
 if TYPE_CHECKING:
     from aegis_cluster.query.records import PartitionRecords
     from aegis_cluster.query.remarks import NulledValues
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
     from aegis_cluster.schemas.decoder import Codec, Decoder
 
 NO_FIELDS: Final = b"{}"
@@ -50,13 +50,13 @@ class Decoding:
         self._registry = registry
         self._is_feed = is_feed
 
-    def of_subject(self, *, is_empty: bool) -> Declared:
+    def of_subject(self, *, is_empty: bool) -> DeclaredTypes:
         registry = self._registry(is_needed=False)
         return registry.declared_by(f"{self._topic}-value", of_any_format=is_empty)
 
     def json(
         self, part: PartitionRecords, losses: NulledValues
-    ) -> tuple[BinaryColumn, list[Declared]]:
+    ) -> tuple[BinaryColumn, list[DeclaredTypes]]:
         rows = part.rows
         values = part.rows.values
         for _ in (each for each in part.more if each.get("is_encrypted")):
@@ -67,7 +67,7 @@ class Decoding:
         has_lone = str in map(type, declared)
         if not has_lone and values.sizes.min() > 0 and values.first_bytes().all():
             return values, declared
-        of_schemas: dict[int, Declared] = {}
+        of_schemas: dict[int, DeclaredTypes] = {}
         subject = f"{self._topic}-value"
 
         def read(codec: Codec, data: bytes) -> bytes:
@@ -121,7 +121,7 @@ class Decoding:
             return json.dumps(jsonable(data))
 
 
-def of_changes(envelopes: Any) -> Iterator[Declared]:
+def of_changes(envelopes: Any) -> Iterator[DeclaredTypes]:
     """Yield the types of the rows in an Arrow array of a feed's envelopes."""
     halves = pc.split_pattern(envelopes, _OPERATION, max_splits=1)
     ends = halves.values.take(pc.subtract(halves.offsets[1:], 1))

@@ -1,7 +1,7 @@
 """Infers columns from the fields of JSON payloads, and builds their Arrow arrays.
 
 A field's `InferredType` is its inferred type, which is `MIXED_TYPE` (text) if no type holds all values.
-`Declared` types come from a schema or the user. A name's stem ignores case and the prefix
+`DeclaredTypes` types come from a schema or the user. A name's stem ignores case and the prefix
 `payload_`. `NulledValues` counts values that become null.
 """
 
@@ -29,7 +29,7 @@ from aegis_cluster.query.shapes import (
     with_text,
 )
 from aegis_cluster.query.wanted import overridden
-from aegis_cluster.schemas.declared import inside, merged
+from aegis_cluster.schemas.declared import merged, nested_type
 from aegis_cluster.wire.exact_json import Number
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.query.rows import BinaryColumn
     from aegis_cluster.query.shapes import InferredType, Path
     from aegis_cluster.query.wanted import WantedColumns
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
 
 COLUMNS_MAX: Final = 1_000
 """Further fields are only in the column `payload`, unless the query names them."""
@@ -55,10 +55,10 @@ class Fields:
         self._wanted = wanted
         self._stems = set(map(stem_of, wanted.names))
         self._is_named = lru_cache(4 * COLUMNS_MAX)(lambda name: stem_of(name) in self._stems)
-        self._declared: dict[str, Declared] = {}
-        self._of_all: Declared = None
+        self._declared: dict[str, DeclaredTypes] = {}
+        self._of_all: DeclaredTypes = None
         """The type of every field, if payloads are maps."""
-        self._types: dict[str, Declared] = wanted.types or {}
+        self._types: dict[str, DeclaredTypes] = wanted.types or {}
         """The declared ones, with the user's."""
         self._seen: dict[str, InferredType] = {}
         self._outline: Any = None
@@ -76,7 +76,7 @@ class Fields:
     def is_used(self, name: str) -> bool:
         return self._wanted.takes_all or self._is_named(name)
 
-    def _type_of(self, name: str) -> Declared:
+    def _type_of(self, name: str) -> DeclaredTypes:
         return self._types.get(name, self._of_all)
 
     def _renew(self) -> None:
@@ -99,11 +99,11 @@ class Fields:
             self.as_text = paths
             self._renew()
 
-    def declare(self, found: Sequence[Declared]) -> None:
+    def declare(self, found: Sequence[DeclaredTypes]) -> None:
         """Declare the types of fields. The values seen of a field no longer count if the field gets
         another declaration."""
         declared = reduce(merged, (each for each in found if type(each) is dict), self._declared)
-        of_maps = (inside(each) for each in found if type(each) in (list, tuple))
+        of_maps = (nested_type(each) for each in found if type(each) in (list, tuple))
         of_all = reduce(merged, of_maps, self._of_all)
         if (declared, of_all) != (self._declared, self._of_all):
             before = {name: self._type_of(name) for name in self._seen}

@@ -6,7 +6,7 @@ of all fields; or `MIXED_TYPE`, which is text: strings as they are, and other va
 
 The rule it protects: a value is never forced into a shape. Either it fits, or the shape widens.
 
-`Declared` types come from a schema or, if forced, from the user, and nest as shapes do.
+`DeclaredTypes` types come from a schema or, if forced, from the user, and nest as shapes do.
 `PLACEHOLDER` stands for a TOAST value that a captured change lacks.
 """
 
@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import pyarrow as pa
 
 from aegis_cluster.query.scalars import CONVERSION_ERRORS, EXACT, WHOLE, Scalar, scalar_of
-from aegis_cluster.schemas.declared import DEPTH_MAX, inside
+from aegis_cluster.schemas.declared import DEPTH_MAX, nested_type
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.exact_json import Number
 from aegis_cluster.wire.types import PLACEHOLDER
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
 
 InferredType: TypeAlias = Any
 Path: TypeAlias = tuple[str, ...]
@@ -45,7 +45,7 @@ class Mismatch(Exception):
 
 
 def widened(
-    shape: InferredType, value: Any, declared: Declared = None, depth: int = 0
+    shape: InferredType, value: Any, declared: DeclaredTypes = None, depth: int = 0
 ) -> InferredType:
     """The narrowest shape for this value and all of that shape, which it may change."""
     kind = float if type(value) is Number else type(value)
@@ -69,7 +69,7 @@ def widened(
     return float if shape in (int, float) and kind in (int, float) else MIXED_TYPE
 
 
-def _first(declared: Declared, kind: type[Any]) -> InferredType:
+def _first(declared: DeclaredTypes, kind: type[Any]) -> InferredType:
     if type(declared) is tuple:
         return (None,)
     if type(declared) is str and kind is not list:
@@ -77,14 +77,18 @@ def _first(declared: Declared, kind: type[Any]) -> InferredType:
     return declared if type(declared) is Scalar else None
 
 
-def _with_parts(shape: InferredType, value: Any, declared: Declared, depth: int) -> InferredType:
+def _with_parts(
+    shape: InferredType, value: Any, declared: DeclaredTypes, depth: int
+) -> InferredType:
     if shape is None:
         shape = [None] if type(value) is list else {}
     if type(shape) is type(value) is dict:
         for name, item in value.items():
             if name not in shape and not is_name(name):
                 return MIXED_TYPE
-            shape[name] = widened(shape.get(name), item, declared and inside(declared, name), depth)
+            shape[name] = widened(
+                shape.get(name), item, declared and nested_type(declared, name), depth
+            )
         is_record = type(declared) is dict and len(shape) <= FIELDS_MAX + len(declared)
         return shape if is_record or len(shape) <= FIELDS_MAX else MIXED_TYPE
     if (type(shape), type(value)) not in ((list, list), (tuple, dict)):
@@ -96,21 +100,22 @@ def _with_parts(shape: InferredType, value: Any, declared: Declared, depth: int)
     return type(shape)([inner])
 
 
-def _of_items(declared: Declared) -> Declared:
+def _of_items(declared: DeclaredTypes) -> DeclaredTypes:
     """A user's path leads through lists. The types of single items do not count."""
     if type(declared) is dict:
         return {name: inner for name, inner in declared.items() if not name.isdigit()}
-    return inside(declared)
+    return nested_type(declared)
 
 
-def completed(shape: InferredType, declared: Declared, depth: int = 0) -> InferredType:
+def completed(shape: InferredType, declared: DeclaredTypes, depth: int = 0) -> InferredType:
     """A copy, with the declared parts that no value has had."""
     kind = type(declared if shape is None and depth < DEPTH_MAX else shape)
     if kind is dict:
         fields = shape or {}
         names = filter(is_name, fields | (declared if type(declared) is dict else {}))
         return {
-            name: completed(fields.get(name), inside(declared, name), depth + 1) for name in names
+            name: completed(fields.get(name), nested_type(declared, name), depth + 1)
+            for name in names
         }
     if kind is list or kind is tuple:
         return kind([completed(shape and shape[0], _of_items(declared), depth + 1)])

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster.errors import Misuse
 from aegis_cluster.query.scalars import parse_type_override
-from aegis_cluster.schemas.declared import DEPTH_MAX, inside
+from aegis_cluster.schemas.declared import DEPTH_MAX, nested_type
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
 
 
 class WantedColumns(NamedTuple):
@@ -26,13 +26,13 @@ class WantedColumns(NamedTuple):
 
     names: frozenset[str] = frozenset()
     takes_all: bool = False
-    types: Declared = None
+    types: DeclaredTypes = None
     may_stop: bool = False
     tables: Collection[str] = ()
     ordered: frozenset[str] = frozenset()
 
 
-def types_by_topic(types: Mapping[str, str], topics: Collection[str]) -> dict[str, Declared]:
+def types_by_topic(types: Mapping[str, str], topics: Collection[str]) -> dict[str, DeclaredTypes]:
     """Parse the declared types.
 
     types: by paths such as "orders.customer.id". With one topic, its name may be left out.
@@ -64,10 +64,10 @@ def _names_in(path: str) -> list[str]:
     return names
 
 
-def overridden(declared: Declared, by: Declared) -> Declared:
+def overridden(declared: DeclaredTypes, by: DeclaredTypes) -> DeclaredTypes:
     if type(by) is not dict:
         return by or declared
     if type(declared) is list:
-        return [overridden(inside(declared), by)]
+        return [overridden(nested_type(declared), by)]
     fields = declared if type(declared) is dict else {}
     return fields | {name: overridden(fields.get(name), inner) for name, inner in by.items()}

@@ -64,13 +64,13 @@ class SchemaComparison(Generic[T]):
                 raise InvalidSchema("The schemas are too large to be compared.")
             self._reasons[pair] = []
             reasons = self._compare(self, reader, writer, path[-REASON_CHARS_MAX // 2 :])
-            self._reasons[pair] = few(reasons)
+            self._reasons[pair] = first_distinct(reasons)
             if self._reasons[pair]:
                 self._failed[pair] = self._reasons[pair]
         return self._reasons[pair]
 
 
-def few(reasons: Iterable[str]) -> list[str]:
+def first_distinct(reasons: Iterable[str]) -> list[str]:
     """The first reasons, each once."""
     return list(dict.fromkeys(reason[:REASON_CHARS_MAX] for reason in islice(reasons, REASONS_MAX)))
 

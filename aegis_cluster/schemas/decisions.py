@@ -58,7 +58,7 @@ class RegistryDecision(Generic[T]):
 
 
 @dataclass(frozen=True, slots=True)
-class Posted:
+class SubmittedSchema:
     """A schema in a request.
 
     id, version: those that it had in another registry.
@@ -127,7 +127,7 @@ def no_schema(schema_id: int) -> RegistryError:
 
 
 def find(
-    registry: Registry, ask: Ask, subject: str, posted: Posted, *, deleted: bool = False
+    registry: Registry, ask: Ask, subject: str, posted: SubmittedSchema, *, deleted: bool = False
 ) -> Version:
     """The newest version of a subject with this schema. Raises `RegistryError`."""
     equal = _equal(registry, ask, known(registry, subject, deleted=deleted), posted)
@@ -136,14 +136,14 @@ def find(
     return equal
 
 
-def _as_stored(registry: Registry, ask: Ask, posted: Posted) -> Schema:
+def _as_stored(registry: Registry, ask: Ask, posted: SubmittedSchema) -> Schema:
     # `pinned` replaces "latest" in references with version numbers.
     schema = registry.pinned(posted.schema)
     job = SchemaJob("normal" if posted.normalize else "text", (source_of(schema, registry),))
     return replace(schema, text=ask([job])[0].result()[0])
 
 
-def _checked(registry: Registry, ask: Ask, posted: Posted) -> Schema:
+def _checked(registry: Registry, ask: Ask, posted: SubmittedSchema) -> Schema:
     """The schema as it is stored. Only one that has no id yet has to be without faults."""
     schema = _as_stored(registry, ask, posted)
     if posted.id is None and registry.id_of(schema) is None:
@@ -154,7 +154,7 @@ def _checked(registry: Registry, ask: Ask, posted: Posted) -> Schema:
 
 
 def _equal(
-    registry: Registry, ask: Ask, versions: dict[int, Version], posted: Posted
+    registry: Registry, ask: Ask, versions: dict[int, Version], posted: SubmittedSchema
 ) -> Version | None:
     """The newest of these versions that has this schema."""
     given = registry.pinned(posted.schema)
@@ -179,7 +179,7 @@ def _equal(
 
 
 def register(
-    registry: Registry, ask: Ask, subject: str, posted: Posted
+    registry: Registry, ask: Ask, subject: str, posted: SubmittedSchema
 ) -> RegistryDecision[Version]:
     """Add a schema to a subject, unless it is there. Raises `RegistryError`."""
     versions = registry.versions(subject)
@@ -210,7 +210,7 @@ def register(
     return RegistryDecision(new, (version_record(new),))
 
 
-def _imported(registry: Registry, subject: str, schema: Schema, posted: Posted) -> Version:
+def _imported(registry: Registry, subject: str, schema: Schema, posted: SubmittedSchema) -> Version:
     """A version with the id and number that it has in another registry."""
     assert posted.id is not None
     number = posted.version or registry.next_number(subject)
@@ -278,7 +278,7 @@ def incompatibilities(
 
 
 def compatibility(
-    registry: Registry, ask: Ask, subject: str, posted: Posted, versions: list[Version]
+    registry: Registry, ask: Ask, subject: str, posted: SubmittedSchema, versions: list[Version]
 ) -> list[str]:
     """The problems of a schema with these versions, at the subject's level; none if it could be
     registered."""

@@ -21,13 +21,13 @@ from aegis_cluster.wire.declared import of_change, of_type
 from aegis_cluster.wire.exact_json import decimal_of
 from aegis_cluster.wire.types import PLACEHOLDER, TYPES
 
-Declared: TypeAlias = Any
+DeclaredTypes: TypeAlias = Any
 """The `Types` of `wire.types`, with more names: "boolean", "integer", "float", "string",
 "decimal(10,2)" and `ANY`. A tuple has the type of the values of a map."""
 
 ANY: Final = "any"
 """Declarations disagree, so only the values show the type."""
-BRANCH: Final = "@type"
+UNION_BRANCH_FIELD: Final = "@type"
 """The field that names the branch of a union."""
 DEPTH_MAX: Final = 8
 FIELDS_MAX: Final = 1_000
@@ -52,14 +52,14 @@ def base_of(name: str) -> str:
     return name.partition("(")[0]
 
 
-def inside(declared: Declared, name: str = "") -> Declared:
+def nested_type(declared: DeclaredTypes, name: str = "") -> DeclaredTypes:
     """The type of a field, or of all items."""
     if type(declared) in (list, tuple):
         return declared[0] if declared else None
     return declared.get(name) if type(declared) is dict else declared
 
 
-def within_limits(walk: Callable[[int, Iterator[int]], Declared]) -> Declared:
+def with_limited_depth(walk: Callable[[int, Iterator[int]], DeclaredTypes]) -> DeclaredTypes:
     """As many levels of a schema as `PARTS_MAX` allows.
 
     walk: begins at a depth, ends at `DEPTH_MAX`, and takes one number for each part that has
@@ -73,7 +73,7 @@ def within_limits(walk: Callable[[int, Iterator[int]], Declared]) -> Declared:
     return declared
 
 
-def merged(first: Declared, other: Declared) -> Declared:
+def merged(first: DeclaredTypes, other: DeclaredTypes) -> DeclaredTypes:
     """The type for the values of both."""
     if first is None or other is None or first == other:
         return other if first is None else first
@@ -82,7 +82,7 @@ def merged(first: Declared, other: Declared) -> Declared:
         names = list(first | other)[:FIELDS_MAX]
         return {name: merged(first.get(name), other.get(name)) for name in names}
     if kinds <= {list, tuple}:
-        items = merged(inside(first), inside(other))
+        items = merged(nested_type(first), nested_type(other))
         return (items,) if tuple in kinds else [items]
     return _merged_names(first, other) if kinds == {str} else ANY
 
@@ -97,9 +97,9 @@ def _merged_names(name: str, other: str) -> str:
     return "timestamp" if names == {"timestamp", "timestamptz"} else ANY
 
 
-def of_envelope(envelope: Any) -> Declared:
+def of_envelope(envelope: Any) -> DeclaredTypes:
     """The types of the rows in a feed's change."""
-    row: dict[str, Declared] = {}
+    row: dict[str, DeclaredTypes] = {}
     for name, column in of_change(envelope).items():
         # `digits` are a decimal's precision and scale, and `depth` counts array dimensions.
         row[name] = "decimal({},{})".format(*column.digits) if column.digits else column.type
@@ -116,7 +116,7 @@ def of_envelope(envelope: Any) -> Declared:
     return {"before": row, "after": row} if row else None
 
 
-def of_column(connector: str, column: Column) -> Declared:
+def of_column(connector: str, column: Column) -> DeclaredTypes:
     """The type of a column in a feed's catalog; None if only its values show the type."""
     name: str | None
     if (known := of_type(connector, column.type)) is not None:
@@ -140,7 +140,7 @@ def number_in(value: Any) -> Decimal:
     raise ValueError(f"{value!r:.60} is no number")
 
 
-def typed(value: Any, declared: Declared) -> Any:
+def typed(value: Any, declared: DeclaredTypes) -> Any:
     """A copy of a JSON value with Python's types. What these cannot hold stays as it is."""
     if declared is None or value is None:
         return value
@@ -148,9 +148,9 @@ def typed(value: Any, declared: Declared) -> Any:
         with suppress(ValueError, TypeError, OverflowError):
             return _typed_leaf(value, base_of(declared))
     if isinstance(value, list):
-        return [typed(item, inside(declared, str(at))) for at, item in enumerate(value)]
+        return [typed(item, nested_type(declared, str(at))) for at, item in enumerate(value)]
     if isinstance(value, dict):
-        return {name: typed(item, inside(declared, name)) for name, item in value.items()}
+        return {name: typed(item, nested_type(declared, name)) for name, item in value.items()}
     return value
 
 

@@ -21,7 +21,7 @@ from aegis_cluster.schemas.json.codec import JsonCodec
 from aegis_cluster.schemas.model import AVRO, JSON, InvalidSchema
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
     from aegis_cluster.schemas.jobs import SchemaSource
 
 T = TypeVar("T")
@@ -56,8 +56,8 @@ class Codec(Protocol):
     def name(self, data: bytes) -> str:
         """The name of the record or message, if it has one."""
 
-    # `Declared` is a tree of type names with the shape of the value.
-    def declared(self, data: bytes) -> Declared:
+    # `DeclaredTypes` is a tree of type names with the shape of the value.
+    def declared(self, data: bytes) -> DeclaredTypes:
         """The types of the bare value; the same object each time."""
 
 
@@ -153,7 +153,7 @@ class Decoder:
                 return number, source
         return None
 
-    def declared_by(self, subject: str, *, of_any_format: bool = False) -> Declared:
+    def declared_by(self, subject: str, *, of_any_format: bool = False) -> DeclaredTypes:
         """The types for JSON without an id: those of the subject's JSON Schema."""
         latest = self.latest(subject)
         if latest is not None and (of_any_format or latest[1].kind == JSON):

@@ -28,7 +28,7 @@ class _Unanswered(Exception):
         self.jobs = jobs
 
 
-class Examiner:
+class SchemaJobRunner:
     """Answers the jobs of one gateway, and remembers the last answers."""
 
     def __init__(self, answer: Callable[[SchemaJob], Awaitable[Answer]]) -> None:

@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import Record
 
 NOTES: Final = "snapshots"
-"""The kind of the messages in the control topic that have a `Note`."""
+"""The kind of the messages in the control topic that have a `SnapshotNote`."""
 
 
-class Note(msgspec.Struct, frozen=True):
+class SnapshotNote(msgspec.Struct, frozen=True):
     """The last requested snapshot of a table.
 
     feed: the identity of the feed's topic.
@@ -62,7 +62,7 @@ class FeedNotes(msgspec.Struct):
 
     consistent: list[int | None]
     has_lost: bool
-    snapshots: dict[str, Note]
+    snapshots: dict[str, SnapshotNote]
 
 
 async def feed_notes(cluster: ClusterClient, feed: str, deadline: float) -> FeedNotes:
@@ -90,7 +90,7 @@ class _Notes(TopicFollower):
     def __init__(self, topic: str, feed: TopicInfo) -> None:
         super().__init__(topic)
         self._feed = feed
-        self.by_table: dict[str, Note] = {}
+        self.by_table: dict[str, SnapshotNote] = {}
 
     def reset(self) -> None:
         self.by_table = {}
@@ -98,6 +98,8 @@ class _Notes(TopicFollower):
     def apply(self, partition: int, record: Record) -> None:
         if (record.key or b"").startswith(f"{NOTES}/{self._feed.name}/".encode()):
             with suppress(Corruption, msgspec.ValidationError):  # any client may write here
-                note = msgspec.convert(from_record(self.topic, partition, record).payload, Note)
+                note = msgspec.convert(
+                    from_record(self.topic, partition, record).payload, SnapshotNote
+                )
                 if note.feed == str(self._feed.identity):
                     self.by_table[note.table] = note

@@ -18,7 +18,7 @@ import msgspec
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.schemas.avro.codec import AvroCodec
-from aegis_cluster.schemas.declared import BRANCH, Declared, inside
+from aegis_cluster.schemas.declared import UNION_BRANCH_FIELD, DeclaredTypes, nested_type
 from aegis_cluster.schemas.decoder import PREFIX_BYTES, Undecodable, id_in, names_a_schema
 from aegis_cluster.schemas.json.codec import JsonCodec
 from aegis_cluster.schemas.payloads import Payloads, typed_value
@@ -103,15 +103,15 @@ def _value(codec: Codec, data: bytes) -> Any:
     return _with_branches(typed_value(codec, data), codec.declared(data), codec.name(data))
 
 
-def _with_branches(value: Any, declared: Declared, name: str = "") -> Any:
+def _with_branches(value: Any, declared: DeclaredTypes, name: str = "") -> Any:
     """Copy a value, with a `Branch` for each record that has the name of its type."""
     if isinstance(value, list):
-        return [_with_branches(item, inside(declared)) for item in value]
+        return [_with_branches(item, nested_type(declared)) for item in value]
     if not isinstance(value, dict):
         return float(value) if isinstance(value, float) else value
-    fields = {key: _with_branches(item, inside(declared, key)) for key, item in value.items()}
-    # `declared` is a tree of type names, with a tuple for a map. The field `BRANCH` names a
+    fields = {key: _with_branches(item, nested_type(declared, key)) for key, item in value.items()}
+    # `declared` is a tree of type names, with a tuple for a map. The field `UNION_BRANCH_FIELD` names a
     # record's type within a union.
-    if type(declared) is not tuple and isinstance(fields.get(BRANCH), str):
-        name = fields.pop(BRANCH)
+    if type(declared) is not tuple and isinstance(fields.get(UNION_BRANCH_FIELD), str):
+        name = fields.pop(UNION_BRANCH_FIELD)
     return Branch(name, fields) if name else fields

@@ -48,7 +48,7 @@ class Payloads(Decoder):
         self._refusal = ""
         self._tried: set[int] = set()
         """The ids for which the registry was read."""
-        self._of_subjects: dict[str, declared.Declared] = {}
+        self._of_subjects: dict[str, declared.DeclaredTypes] = {}
 
     async def decoded(self, message: ReceivedMessage) -> ReceivedMessage:
         """The message with the JSON value of its payload, and that of its key as text."""

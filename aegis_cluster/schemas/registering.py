@@ -1,6 +1,6 @@
 """Registers the schema of a program's type, for `engine.register_schema`.
 
-Without an address, the client itself checks compatibility (by an `Examiner`), assigns the version,
+Without an address, the client itself checks compatibility (by a `SchemaJobRunner`), assigns the version,
 and writes to the registry's topic. That needs no HTTP server, but all permissions on the topic.
 With an address, a node's HTTP gateway does this work, and checks the permissions on one subject.
 """
@@ -31,7 +31,7 @@ from aegis_cluster.errors import (
     Unavailable,
 )
 from aegis_cluster.schemas import decisions
-from aegis_cluster.schemas.examiner import Examiner, in_this_process
+from aegis_cluster.schemas.examiner import SchemaJobRunner, in_this_process
 from aegis_cluster.schemas.model import JSON, RegistryError, Schema
 from aegis_cluster.schemas.store import SchemaStore
 from aegis_cluster.wire.models.schema import schema_of
@@ -70,12 +70,12 @@ async def _in_topic(session: Session, subject: str, text: str, deadline: float) 
             " address of a node that has it."
         )
     store = SchemaStore(session)
-    posted = decisions.Posted(Schema(text, JSON))
+    posted = decisions.SubmittedSchema(Schema(text, JSON))
     until = session.cluster.delays.moving(deadline)  # extended by the throttling of quotas
     try:
         # `with_acl_hint` adds to a permission error the command that grants the access.
         async with with_acl_hint(session.cluster, "registry"):
-            version = await Examiner(in_this_process).run(
+            version = await SchemaJobRunner(in_this_process).run(
                 lambda ask: store.change(
                     lambda registry: decisions.register(registry, ask, subject, posted), until()
                 )

@@ -12,7 +12,7 @@ from aegis_cluster.http.access import AccessControl, GatewayListener
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.own_node import OwnNode
 from aegis_cluster.ids import NodeId
-from aegis_cluster.schemas.examiner import Examiner, in_this_process
+from aegis_cluster.schemas.examiner import SchemaJobRunner, in_this_process
 from aegis_cluster.schemas.model import InvalidSchema
 from tests.http.listening import listening
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 async def served(session: Session, node: int = 1) -> AsyncIterator[str]:
     """Serve a door for this session. Returns its address."""
     own = OwnNode(NodeId(node), tuple(session.cluster._bootstrap))
-    table, gate = routes(session, own, Examiner(in_this_process)), AccessControl(session)
+    table, gate = routes(session, own, SchemaJobRunner(in_this_process)), AccessControl(session)
     app = application(table, GatewayListener(gate, has_users=False), host="127.0.0.1")
     try:
         async with listening(app) as (host, port):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from aegis_cluster.schemas import decisions
-from aegis_cluster.schemas.decisions import Posted
+from aegis_cluster.schemas.decisions import SubmittedSchema
 from aegis_cluster.schemas.formats import answer
 from aegis_cluster.schemas.model import JSON, LEVELS, Reference, RegistryError, Schema
 from aegis_cluster.schemas.registry import GLOBAL, Registry
@@ -37,7 +37,7 @@ class MemoryRegistry:
         return [self.registry.apply(*one) for one in new]
 
     def register(self, subject: str, schema: str | Schema, **more: Any) -> Any:
-        posted = Posted(Schema(schema) if isinstance(schema, str) else schema, **more)
+        posted = SubmittedSchema(Schema(schema) if isinstance(schema, str) else schema, **more)
         return self(decisions.register, lambda asked: list(map(answer, asked)), subject, posted)
 
     def restarted(self) -> Registry:

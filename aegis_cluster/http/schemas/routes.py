@@ -1,6 +1,6 @@
 """The routes of the schema registry, as Confluent's clients use them.
 
-The `Examiner` parses and compares schemas in worker processes, and gives a function an `Ask`
+The `SchemaJobRunner` parses and compares schemas in worker processes, and gives a function an `Ask`
 callback for those results. `request_access` gives a request's user, and writes to the audit log.
 """
 
@@ -22,7 +22,7 @@ from aegis_cluster.http.responses import Refusal, flag, json_response, path_para
 from aegis_cluster.http.responses import json_body as posted_json
 from aegis_cluster.http.schemas.visibility import IMPORT, WITHHELD, Visibility
 from aegis_cluster.schemas import decisions
-from aegis_cluster.schemas.decisions import Posted, number_in
+from aegis_cluster.schemas.decisions import SubmittedSchema, number_in
 from aegis_cluster.schemas.jobs import SchemaJob, source_of
 from aegis_cluster.schemas.model import (
     AVRO,
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.session import Session
     from aegis_cluster.http.access import RouteRequirement
-    from aegis_cluster.schemas.examiner import Examiner
+    from aegis_cluster.schemas.examiner import SchemaJobRunner
     from aegis_cluster.schemas.jobs import Ask
     from aegis_cluster.schemas.registry import Registry
 
@@ -76,7 +76,7 @@ meaning."""
 class SchemaRoutes:
     """The registry of one gateway, and its routes."""
 
-    def __init__(self, session: Session, examiner: Examiner) -> None:
+    def __init__(self, session: Session, examiner: SchemaJobRunner) -> None:
         self._session = session
         self._store = SchemaStore(session)
         self._examiner = examiner
@@ -473,7 +473,7 @@ def _unreadable(why: str) -> RegistryError:
     return RegistryError(42201, why)
 
 
-async def _posted(request: Request) -> Posted:
+async def _posted(request: Request) -> SubmittedSchema:
     """The schema in the body. Raises `RegistryError`."""
     value = await posted_json(request, _unreadable)
     text = value.get("schema")
@@ -491,6 +491,6 @@ async def _posted(request: Request) -> Posted:
         ) from None
     kind = str(value.get("schemaType") or AVRO).upper()
     attachments = attached(value.get("metadata")), attached(value.get("ruleSet"))
-    return Posted(
+    return SubmittedSchema(
         Schema(text, kind, references, *attachments), flag(request, "normalize"), schema_id, version
     )

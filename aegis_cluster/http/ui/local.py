@@ -4,7 +4,7 @@ The rule it protects: only who has the secret of its link gets the permissions o
 secret is no cookie, because a browser would send that to every port of this machine.
 
 An `AccessControl` checks logins and ACLs for a listening address (`GatewayListener`). The `ClusterMonitor`
-collects the dashboard's figures, and the `Examiner` parses schemas in worker processes.
+collects the dashboard's figures, and the `SchemaJobRunner` parses schemas in worker processes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from aegis_cluster.http.server import STOP_S, HttpConnection, config_of
 from aegis_cluster.http.ui.pages import page_routes
 from aegis_cluster.http.ui.routes import dashboard_routes
 from aegis_cluster.http.ui.watch import ClusterMonitor
-from aegis_cluster.schemas.examiner import Examiner
+from aegis_cluster.schemas.examiner import SchemaJobRunner
 from aegis_cluster.schemas.workers import Workers
 from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.security.acl.table import Acls
@@ -109,7 +109,7 @@ async def dashboard(
         metrics.of_cluster(),
         *DataRoutes(engines, dashboard_routes(watch)).routes(),
         *page_routes(AccessLevel.TO_ALL),
-        *SchemaRoutes(session, Examiner(workers.answer)).routes(),
+        *SchemaRoutes(session, SchemaJobRunner(workers.answer)).routes(),
     ]
     app = application(table, GatewayListener(gate, has_users=True), host=host)
 

@@ -6,8 +6,8 @@ would take for another branch.
 The rule it protects: the size of a record limits the work. Null takes no byte, and an array can
 claim 2**62 of them; a type that contains itself could overflow the stack.
 
-A branch is named in the JSON field `BRANCH` ("@type"). With `is_bare`, only records name theirs.
-`Declared` is a tree of type names with the shape of the decoded value.
+A branch is named in the JSON field `UNION_BRANCH_FIELD` ("@type"). With `is_bare`, only records name theirs.
+`DeclaredTypes` is a tree of type names with the shape of the decoded value.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from aegis_cluster.schemas.avro.writer import (
     branch_name,
     has_choice,
 )
-from aegis_cluster.schemas.declared import BRANCH
+from aegis_cluster.schemas.declared import UNION_BRANCH_FIELD
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.types import TYPES
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.avro.schema import Type
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
     from aegis_cluster.schemas.jobs import SchemaSource
 
 Read: TypeAlias = "Callable[[ByteCursor], Any]"
@@ -89,16 +89,16 @@ class AvroCodec:
     def name(self, data: bytes) -> str:
         return self._type.name
 
-    def declared(self, data: bytes) -> Declared:
+    def declared(self, data: bytes) -> DeclaredTypes:
         return self._declared
 
     @cached_property
-    def _declared(self) -> Declared:
-        # `within_limits` repeats the walk with fewer levels until it fits a budget of nodes.
-        return declared.within_limits(partial(_declared, self._type))
+    def _declared(self) -> DeclaredTypes:
+        # `with_limited_depth` repeats the walk with fewer levels until it fits a budget of nodes.
+        return declared.with_limited_depth(partial(_declared, self._type))
 
 
-def _declared(kind: Type, depth: int, budget: Iterator[int]) -> Declared:
+def _declared(kind: Type, depth: int, budget: Iterator[int]) -> DeclaredTypes:
     if logical := logical_of(kind):
         return logical.declared
     if kind.kind in _NAMES:
@@ -109,7 +109,9 @@ def _declared(kind: Type, depth: int, budget: Iterator[int]) -> Declared:
         return {field.name: _declared(field.type, depth + 1, budget) for field in kind.fields}
     if kind.kind == "union":
         parts = (_declared(part, depth, budget) for part in kind.parts)
-        return reduce(declared.merged, parts, {BRANCH: "string"} if _has_objects(kind) else None)
+        return reduce(
+            declared.merged, parts, {UNION_BRANCH_FIELD: "string"} if _has_objects(kind) else None
+        )
     items = _declared(kind.parts[0], depth + 1, budget)
     return [items] if kind.kind == "array" else (items,)
 
@@ -228,16 +230,16 @@ class _ReaderFactory:
         read = self.of(part)
         name = branch_name(part)
         if part.kind == "record":
-            return (lambda cursor: {BRANCH: name, **read(cursor)}) if is_named else read
+            return (lambda cursor: {UNION_BRANCH_FIELD: name, **read(cursor)}) if is_named else read
 
         def unmistakable(cursor: ByteCursor) -> Any:
             value = read(cursor)
             with suppress(ValueError):
                 if branch_for(union, value) is part and not (
-                    part.kind == "map" and BRANCH in value
+                    part.kind == "map" and UNION_BRANCH_FIELD in value
                 ):
                     return value
-            return {BRANCH: name, "value": value}
+            return {UNION_BRANCH_FIELD: name, "value": value}
 
         return read if self._is_bare else unmistakable
 

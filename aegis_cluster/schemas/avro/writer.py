@@ -2,7 +2,7 @@
 
 The rule it protects: a value that two records of a union could take has to name its branch.
 
-A value names its branch in the JSON field `BRANCH` ("@type").
+A value names its branch in the JSON field `UNION_BRANCH_FIELD` ("@type").
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.schemas.avro.logical_types import logical_of
-from aegis_cluster.schemas.declared import BRANCH
+from aegis_cluster.schemas.declared import UNION_BRANCH_FIELD
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.avro.schema import Type
@@ -46,7 +46,9 @@ def branch_for(union: Type, value: Any) -> Type:
                 _scalar(part, value)
                 return part
     names = ", ".join(map(branch_name, union.parts))
-    raise ValueError(f'{value!r:.60} is not exactly one of {names}; name its type in "{BRANCH}"')
+    raise ValueError(
+        f'{value!r:.60} is not exactly one of {names}; name its type in "{UNION_BRANCH_FIELD}"'
+    )
 
 
 def _rank(kind: Type) -> int:
@@ -66,10 +68,10 @@ def _chosen(union: Type, value: Any) -> tuple[Type, Any]:
     if not has_choice(union):
         fitting = (part for part in union.parts if (part.kind == "null") == (value is None))
         return next(fitting, None) or branch_for(union, value), value
-    if not (isinstance(value, dict) and BRANCH in value):
+    if not (isinstance(value, dict) and UNION_BRANCH_FIELD in value):
         return branch_for(union, value), value
-    name = value[BRANCH]
-    rest = {key: item for key, item in value.items() if key != BRANCH}
+    name = value[UNION_BRANCH_FIELD]
+    rest = {key: item for key, item in value.items() if key != UNION_BRANCH_FIELD}
     named = [part for part in union.parts if branch_name(part) == name]
     named = named or [part for part in union.parts if part.name and part.local_name == name]
     if len(named) != 1:

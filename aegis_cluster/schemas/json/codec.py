@@ -1,6 +1,6 @@
 """JSON under a JSON Schema: its text stays as it is, and the schema declares its types.
 
-`Declared` is a tree of type names with the shape of the value; `merged` combines two of them.
+`DeclaredTypes` is a tree of type names with the shape of the value; `merged` combines two of them.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from urllib.parse import unquote
 
 import msgspec
 
-from aegis_cluster.schemas.declared import DEPTH_MAX, merged, within_limits
+from aegis_cluster.schemas.declared import DEPTH_MAX, merged, with_limited_depth
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.types import TYPES
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
     from aegis_cluster.schemas.jobs import SchemaSource
 
 # `TYPES` has the text codec and JSON Schema format of each type that JSON lacks.
@@ -60,15 +60,15 @@ class JsonCodec:
     def name(self, data: bytes) -> str:
         return ""
 
-    def declared(self, data: bytes) -> Declared:
+    def declared(self, data: bytes) -> DeclaredTypes:
         return self._declared
 
     @cached_property
-    def _declared(self) -> Declared:
+    def _declared(self) -> DeclaredTypes:
         root = json.loads(self._source.text)
         others = {name: json.loads(text) for name, text in self._source.references}
-        # `within_limits` repeats the walk with fewer levels until it fits a budget of nodes.
-        return within_limits(lambda at, budget: _Walk(others, budget).declared(root, root, at))
+        # `with_limited_depth` repeats the walk with fewer levels until it fits a budget of nodes.
+        return with_limited_depth(lambda at, budget: _Walk(others, budget).declared(root, root, at))
 
 
 class _Walk:
@@ -81,15 +81,17 @@ class _Walk:
         self._others = others
         self._budget = budget
 
-    def declared(self, schema: Any, document: Any, depth: int) -> Declared:
+    def declared(self, schema: Any, document: Any, depth: int) -> DeclaredTypes:
         """A part that is malformed declares nothing."""
         if isinstance(schema, dict) and depth <= DEPTH_MAX + 1:
             with suppress(LookupError, TypeError, ValueError, AttributeError, RecursionError):
                 return reduce(merged, self._members(schema, document, depth), None)
         return None
 
-    def _members(self, schema: dict[str, Any], document: Any, depth: int) -> Iterator[Declared]:
-        def inner(part: Any) -> Declared:
+    def _members(
+        self, schema: dict[str, Any], document: Any, depth: int
+    ) -> Iterator[DeclaredTypes]:
+        def inner(part: Any) -> DeclaredTypes:
             return self.declared(part, document, depth + 1)
 
         if name := _format(schema):

@@ -21,9 +21,9 @@ from fractions import Fraction
 from functools import cache
 from typing import Any, Final, TypeAlias
 
-from aegis_cluster.schemas.comparison import SchemaComparison, at, few
+from aegis_cluster.schemas.comparison import SchemaComparison, at, first_distinct
 from aegis_cluster.schemas.json.nodes import ANY, KINDS, NOTHING, NUMBERS, Node, in_place
-from aegis_cluster.schemas.json.patterns import are_apart, matches
+from aegis_cluster.schemas.json.patterns import are_disjoint, matches
 
 Parts: TypeAlias = tuple[Node, ...]
 
@@ -72,8 +72,8 @@ class _Proof:
         kinds = self._kinds(writer, 0)
         if not kinds or any(self._same(reader, part) for part in writer):
             return []
-        # `few` keeps the first reasons, without duplicates.
-        problems = few(self._keywords(reader, writer, kinds, path))
+        # `first_distinct` keeps the first reasons, without duplicates.
+        problems = first_distinct(self._keywords(reader, writer, kinds, path))
         cases = self._cases(reader, writer, kinds) if problems else None
         if cases is None:
             return problems
@@ -221,7 +221,7 @@ class _Proof:
             possible = [
                 schema
                 for key, schema in patterns.items()
-                if key not in others and not (pattern and are_apart(key, pattern))
+                if key not in others and not (pattern and are_disjoint(key, pattern))
             ]
             if pattern not in patterns:
                 possible.append(part.get("additionalProperties", ANY))

@@ -24,7 +24,7 @@ def matches(pattern: str, text: str) -> bool | None:
     return compiled.search(text) is not None
 
 
-def are_apart(pattern: str, other: str) -> bool:
+def are_disjoint(pattern: str, other: str) -> bool:
     """Whether no text can match both, because they begin with other letters."""
     first = _LITERAL_START.fullmatch(pattern)
     second = _LITERAL_START.fullmatch(other)

@@ -17,7 +17,7 @@ from typing import Any, Final
 from jsonschema.exceptions import SchemaError
 
 from aegis_cluster.basics.text.json_text import read_json, write_json
-from aegis_cluster.schemas.comparison import few
+from aegis_cluster.schemas.comparison import first_distinct
 from aegis_cluster.schemas.json.comparison import problems_reading
 from aegis_cluster.schemas.json.nodes import VALIDATORS, Linker, draft_of
 from aegis_cluster.schemas.model import InvalidSchema
@@ -75,10 +75,10 @@ class JsonSchema:
             drafts = list(product(mine, theirs))
         for reader, writer in drafts:
             if problems := problems_reading(mine[reader].root, theirs[writer].root):
-                # `few` keeps the first reasons, without duplicates.
-                return few(problems)
+                # `first_distinct` keeps the first reasons, without duplicates.
+                return first_distinct(problems)
         # A schema made from a Python class may refuse or misread documents valid by it.
-        return few(narrowings(self._value, written._value))
+        return first_distinct(narrowings(self._value, written._value))
 
 
 def _parsed(text: str) -> Any:

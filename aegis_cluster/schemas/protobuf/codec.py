@@ -1,7 +1,7 @@
 """Converts Protobuf messages to their standard JSON form, and back.
 
 The data begins with Confluent's message indexes, which select a message type in the `.proto` file.
-`Declared` is a tree of type names with the shape of the JSON value.
+`DeclaredTypes` is a tree of type names with the shape of the JSON value.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from google.protobuf.json_format import ParseDict
 from msgspec import json
 
 from aegis_cluster.schemas.avro.codec import ByteCursor
-from aegis_cluster.schemas.declared import ANY, DEPTH_MAX, within_limits
+from aegis_cluster.schemas.declared import ANY, DEPTH_MAX, with_limited_depth
 from aegis_cluster.schemas.protobuf.schema import ProtobufSchema
 from aegis_cluster.schemas.protobuf.to_json import as_json_values
 from aegis_cluster.wire.exact_json import decimal_of, number
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.declared import Declared
+    from aegis_cluster.schemas.declared import DeclaredTypes
     from aegis_cluster.schemas.jobs import SchemaSource
 
 _FIRST_MESSAGE: Final = b"\0"
@@ -49,8 +49,8 @@ class ProtobufCodec:
 
     def __init__(self, source: SchemaSource) -> None:
         self._class_at = cache(ProtobufSchema(source.text, dict(source.references)).message_class)
-        # `within_limits` repeats the walk with fewer levels until it fits a budget of nodes.
-        self._declared = cache(lambda kind: within_limits(partial(_declared, kind.DESCRIPTOR)))
+        # `with_limited_depth` repeats the walk with fewer levels until it fits a budget of nodes.
+        self._declared = cache(lambda kind: with_limited_depth(partial(_declared, kind.DESCRIPTOR)))
 
     def _class_of(self, data: bytes) -> tuple[Any, int]:
         """The first numbers lead to a message in the file. Returns its class, and their end."""
@@ -83,7 +83,7 @@ class ProtobufCodec:
     def name(self, data: bytes) -> str:
         return str(self._class_of(data)[0].DESCRIPTOR.full_name)
 
-    def declared(self, data: bytes) -> Declared:
+    def declared(self, data: bytes) -> DeclaredTypes:
         return self._declared(self._class_of(data or _FIRST_MESSAGE)[0])
 
 
@@ -134,7 +134,7 @@ def _known(message: Any) -> bytes:
     return bytes(known.SerializePartialToString(deterministic=True))
 
 
-def _declared(message: Any, depth: int, budget: Iterator[int]) -> Declared:
+def _declared(message: Any, depth: int, budget: Iterator[int]) -> DeclaredTypes:
     if message.full_name in _WELL_KNOWN:
         return _WELL_KNOWN[message.full_name]
     if depth > DEPTH_MAX or next(budget, None) is None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.descriptor_pb2 import DescriptorProto
 
-from aegis_cluster.schemas.comparison import SchemaComparison, at, few
+from aegis_cluster.schemas.comparison import SchemaComparison, at, first_distinct
 from aegis_cluster.schemas.protobuf.text import FieldProto
 
 if TYPE_CHECKING:
@@ -69,8 +69,8 @@ def problems_reading(
                 yield f"{name[1:]}: the message was removed."
 
     whole = Message("", readers), Message("", writers)
-    # `few` keeps the first reasons, without duplicates.
-    return few(SchemaComparison(compare, attrgetter("scope")).problems(*whole))
+    # `first_distinct` keeps the first reasons, without duplicates.
+    return first_distinct(SchemaComparison(compare, attrgetter("scope")).problems(*whole))
 
 
 def _compare(

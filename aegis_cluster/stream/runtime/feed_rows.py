@@ -3,7 +3,7 @@
 That is the whole feed while nothing has expired, or all from a snapshot on that the connector has
 noted (`cdc.snapshot_notes`). If that part is mostly history, a new snapshot costs less.
 
-A feed is a CDC topic, and its history is the changes that later ones have replaced. A `Note` has
+A feed is a CDC topic, and its history is the changes that later ones have replaced. A `SnapshotNote` has
 the offsets at which a table's snapshot begins and ends, and a `RowsRequest` is a request for a
 snapshot.
 """
@@ -20,7 +20,7 @@ from aegis_cluster.cdc.snapshot_notes import RowsRequest, notes_in
 from aegis_cluster.client.read.continuity import has_lost_records
 from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.errors import Corruption, Forbidden, SourceError, TopicNotFound
-from aegis_cluster.schemas.feed_notes import NOTES, Note
+from aegis_cluster.schemas.feed_notes import NOTES, SnapshotNote
 from aegis_cluster.security.acl.feed_topics import how_to_allow
 from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
@@ -131,7 +131,7 @@ class FeedRows:
         return since > unread.start and (is_whole or await self._has_connector())
 
     async def _awaits_shorter(
-        self, offsets: range, begins: dict[str, int], notes: dict[str, Note]
+        self, offsets: range, begins: dict[str, int], notes: dict[str, SnapshotNote]
     ) -> bool:
         """Ask for snapshots if these offsets are mostly history. Returns whether to wait."""
         if self._fallback is None:
@@ -177,7 +177,7 @@ class FeedRows:
 
     # ---- the connector
 
-    async def _notes(self) -> dict[str, Note]:
+    async def _notes(self) -> dict[str, SnapshotNote]:
         """Return the note of each table that has one; none if the control topic is hidden."""
         engine = self._engine
         feed = self._source.topic
@@ -215,7 +215,7 @@ class FeedRows:
         why = "no longer has all rows" if self._fallback is None else "is mostly history"
         return f"feed {self._source.topic} {why}"
 
-    async def _ask(self, tables: list[str], offset: int, notes: dict[str, Note]) -> None:
+    async def _ask(self, tables: list[str], offset: int, notes: dict[str, SnapshotNote]) -> None:
         """Ask for snapshots from an offset on. Raises `SourceError` if they were refused."""
         failed = [note for note in notes.values() if note.error]
         self._errors = {note.id for note in failed} if self._errors is None else self._errors

@@ -150,10 +150,10 @@ def _http(given: GatewayArguments) -> Factory:
     from uvicorn.server import ServerState  # of the extra `http`, as is the next one
 
     from aegis_cluster.http.server import HttpConnection, HttpGateway, session_of
-    from aegis_cluster.schemas.examiner import Examiner, in_this_process
+    from aegis_cluster.schemas.examiner import SchemaJobRunner, in_this_process
 
     # Checks schemas for the registry, here without a child process.
-    examiner = Examiner(in_this_process)
+    examiner = SchemaJobRunner(in_this_process)
     state = ServerState()
     config = HttpGateway(session_of(given), given, examiner).configured(given.advertised.host)
     return lambda: HttpConnection(config, state, {})
