@@ -14,7 +14,7 @@ from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.config import SECRET_VARIABLE
 from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.network.gateway_arguments import read_arguments
-from aegis_cluster.security.certificates import RenewedContext, TlsFiles
+from aegis_cluster.security.certificates import ReloadingTlsContext, TlsFiles
 
 if TYPE_CHECKING:
     from aegis_cluster.config import HostPort
@@ -42,7 +42,7 @@ class GatewayStart:
         """The address at which clients reach this gateway."""
         return self.arguments.advertised
 
-    def tls_context(self, *, asks_clients: bool = True) -> RenewedContext | None:
+    def tls_context(self, *, asks_clients: bool = True) -> ReloadingTlsContext | None:
         """The TLS context of a server; None: connections are not encrypted.
 
         asks_clients: for their certificates, if the node has authorities for them.
@@ -53,7 +53,7 @@ class GatewayStart:
         if not given.certificate:
             return None
         clients = given.client_authorities if asks_clients else ""
-        return RenewedContext(TlsFiles(given.certificate, given.certificate_key, clients))
+        return ReloadingTlsContext(TlsFiles(given.certificate, given.certificate_key, clients))
 
 
 def cluster_of(given: GatewayArguments, caller: Caller | None = None) -> ClusterClient:

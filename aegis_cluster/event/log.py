@@ -26,7 +26,7 @@ from aegis_cluster.event.link import EventStoreClient
 from aegis_cluster.event.model import Event, StreamInfo, copy_event
 from aegis_cluster.event.names import check_stream, is_prefix
 from aegis_cluster.limits import KIB, MIB
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.descriptions import EVENT_STORE
 from aegis_cluster.wire.messages.events import NAMES_MAX
 from aegis_cluster.wire.partitioner import partition_for
@@ -327,7 +327,9 @@ class EventLog:
                 await create_named_topic(self._engine.session, topic, config, deadline)
             except Forbidden:
                 if not writes:  # the store may only be hidden
-                    await cluster.check_acls([Need(Operation.READ, Kind.TOPIC, topic)], deadline)
+                    await cluster.check_acls(
+                        [Permission(Operation.READ, Kind.TOPIC, topic)], deadline
+                    )
                 raise
 
     async def _info(self, deadline: float, *, writes: bool = False) -> TopicInfo:

@@ -3,7 +3,7 @@
 The rule it protects: a gateway has only routes that say what they need. The gateway reads with its
 own key and keeps what it has read for all users, so a handler shows only what its `RequestAccess` permits.
 
-A `Need` is a permission: an operation on a resource.
+A `Permission` is a permission: an operation on a resource.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.http.authentication import Logins, unauthorized
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
 from aegis_cluster.http.responses import path_parameter
-from aegis_cluster.security.acl.model import ANONYMOUS, Caller, Kind, Need, Operation
+from aegis_cluster.security.acl.model import ANONYMOUS, Caller, Kind, Operation, Permission
 from aegis_cluster.wire.messages import audit
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ RULES_S: Final = 10.0
 NODE_RULES_S: Final = 1.0
 NEWEST_S: Final = 0.25
 """How long a request waits for the newest ACLs. So a script can add one, and use it at once."""
-SEE_NODES: Final = Need(Operation.DESCRIBE, Kind.CLUSTER)
+SEE_NODES: Final = Permission(Operation.DESCRIBE, Kind.CLUSTER)
 
 log = logging.getLogger(__name__)
 
@@ -64,8 +64,8 @@ class RoutePermission(NamedTuple):
     kind: Kind = Kind.CLUSTER
     part: str = ""
 
-    def need(self, request: Request) -> Need:
-        need = Need(self.operation, self.kind)
+    def need(self, request: Request) -> Permission:
+        need = Permission(self.operation, self.kind)
         return need._replace(name=path_parameter(request, self.part)) if self.part else need
 
 
@@ -100,18 +100,18 @@ class RequestAccess(NamedTuple):
     authorizer: Authorizer
     caller: Caller
     request: str
-    need: Need
+    need: Permission
     # Whether the request has come to the separate address for metrics and probes.
     is_monitor: bool
 
     def permits(self, operation: Operation, kind: Kind, name: str) -> bool:
         """Whether this would be served. Nothing is reported."""
-        return self.authorizer.permits(self.caller, Need(operation, kind, name))
+        return self.authorizer.permits(self.caller, Permission(operation, kind, name))
 
-    def allows(self, need: Need, *instead: Need) -> bool:
+    def allows(self, need: Permission, *instead: Permission) -> bool:
         return self.authorizer.allows(self.caller, self.request, need, *instead)
 
-    def require(self, need: Need, *instead: Need) -> None:
+    def require(self, need: Permission, *instead: Permission) -> None:
         """Check a permission. Raises `Forbidden`."""
         self.authorizer.require(self.caller, self.request, need, *instead)
 

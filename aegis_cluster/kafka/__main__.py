@@ -21,14 +21,14 @@ from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
     from aegis_cluster.client.gateway_start import GatewayStart
-    from aegis_cluster.security.certificates import RenewedContext
+    from aegis_cluster.security.certificates import ReloadingTlsContext
 
 BACKLOG: Final = 1_024
 
 _log = logging.getLogger("aegis_cluster.kafka")
 
 
-async def serve(start: GatewayStart, tls: RenewedContext | None) -> None:
+async def serve(start: GatewayStart, tls: ReloadingTlsContext | None) -> None:
     """Serve clients until SIGTERM."""
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()

@@ -37,11 +37,11 @@ class TlsFiles(NamedTuple):
     clients: str = ""
 
 
-class RenewedContext(ssl.SSLContext):
+class ReloadingTlsContext(ssl.SSLContext):
     """A context for the `ssl` argument of an asyncio server. Connections that are open keep their
     certificate."""
 
-    def __new__(cls, _files: TlsFiles) -> RenewedContext:
+    def __new__(cls, _files: TlsFiles) -> ReloadingTlsContext:
         return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
 
     def __init__(self, files: TlsFiles) -> None:

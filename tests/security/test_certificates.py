@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.security import certificates
-from aegis_cluster.security.certificates import RenewedContext, TlsFiles
+from aegis_cluster.security.certificates import ReloadingTlsContext, TlsFiles
 from tests.waiting import WAIT_MAX_S
 from tools.benchmarks.certificates import certify
 
@@ -31,7 +31,9 @@ def pairs(tmp_path):
 
 def live(tmp_path, clients=""):
     folder = tmp_path / "live"
-    return RenewedContext(TlsFiles(str(folder / "node.pem"), str(folder / "node.key"), clients))
+    return ReloadingTlsContext(
+        TlsFiles(str(folder / "node.pem"), str(folder / "node.key"), clients)
+    )
 
 
 def swap(tmp_path, name):

@@ -7,7 +7,7 @@ another, so all are trusted.
 
 The rule it protects: no handler gets a request whose needs are not declared and met.
 
-A `Need` is a required permission, and `ResourcePermission` finds the resources for one in a request. A client's
+A `Permission` is a required permission, and `ResourcePermission` finds the resources for one in a request. A client's
 `proof` is the authenticated identity of its key.
 
 A shard is one of a node's broker processes.
@@ -46,8 +46,8 @@ from aegis_cluster.security.acl.model import (
     Caller,
     Kind,
     Mode,
-    Need,
     Operation,
+    Permission,
     plain_host,
 )
 from aegis_cluster.security.acl.rules import decide
@@ -73,8 +73,8 @@ NAME_KEPT_CHARS_MAX: Final = 255
 _READ: Final = ResourcePermission(Operation.READ, Kind.TOPIC, lambda log: [log])
 _WRITE: Final = _READ._replace(operation=Operation.WRITE)
 _DELETE: Final = _READ._replace(operation=Operation.DELETE)
-_CONNECT: Final = Need(Operation.ALL, Kind.CLUSTER)
-_AS_GATEWAY: Final = Need(Operation.CLUSTER_ACTION, Kind.CLUSTER)
+_CONNECT: Final = Permission(Operation.ALL, Kind.CLUSTER)
+_AS_GATEWAY: Final = Permission(Operation.CLUSTER_ACTION, Kind.CLUSTER)
 _UNDECLARED: Final = RequestPermissions(for_gateways=True)
 
 
@@ -208,7 +208,7 @@ class Authorization:
             before = topic.settings
             if settings_with(before, request.settings).keeps_less_than(before):
                 self._require(caller, request.api.name, _DELETE, request.name)
-        need = Need(Operation.DELETE, Kind.TOPIC, request.name)
+        need = Permission(Operation.DELETE, Kind.TOPIC, request.name)
         rules = self._env.table.acls.rules
         mode = self._env.table.acls.mode
         if mode is Mode.ENFORCE and not decide_implied(rules, caller, need).is_allowed:
@@ -260,9 +260,9 @@ class Authorization:
         table = self._env.table
         if name in table.topics:
             # `instead` lists other permissions, each of which is enough.
-            needs = Need(creating.operation, Kind.TOPIC, name), *creating.instead
+            needs = Permission(creating.operation, Kind.TOPIC, name), *creating.instead
             may_create = any(decide(table.acls.rules, caller, need).is_allowed for need in needs)
-            seeing = Need(Operation.DESCRIBE, Kind.TOPIC, name)
+            seeing = Permission(Operation.DESCRIBE, Kind.TOPIC, name)
             if not may_create and decide(table.acls.rules, caller, seeing).is_allowed:
                 raise TopicExists(f"Topic {name!r} exists already.", topic=name)
 
@@ -285,7 +285,7 @@ class Authorization:
         name = resource if isinstance(resource, str) else self._topic_of(LogId(resource))
         if name is None:
             return  # there is no replica here, and the handler says so
-        need = Need(on.operation, on.kind, name)
+        need = Permission(on.operation, on.kind, name)
         rules = self._env.table.acls.rules
         # The permission on any resource of this kind is enough.
         if on.for_any:
@@ -304,7 +304,7 @@ class Authorization:
         """Raise unless the caller may write to the transactions of this producer."""
         if isinstance(producer, int):
             name = self._owners.of(caller.user, producer)
-            need = Need(Operation.WRITE, Kind.TRANSACTIONAL_ID, name)
+            need = Permission(Operation.WRITE, Kind.TRANSACTIONAL_ID, name)
             is_own = decide_implied(self._env.table.acls.rules, caller, need).is_allowed
             if not is_own and not self._authorizer.allows(caller, request, need):
                 raise self._authorizer.forbidden(
@@ -384,7 +384,7 @@ class Authorization:
         """Report a missing ACL now that a worker would miss only after a job has failed."""
         opened = convert(Opened, msgspec.to_builtins(fields, builtin_types=(bytes,)))
         if topic := opened.rules.dead_letter:
-            need = Need(Operation.WRITE, Kind.TOPIC, topic)
+            need = Permission(Operation.WRITE, Kind.TOPIC, topic)
             self._authorizer.allows(caller, OpenSubscription.api.name, need)
         return fields
 
@@ -399,7 +399,7 @@ class Authorization:
             listener = "http" if client.caller is client.named else ""
             for operation, kind, name, detail in changes_of(request, fields):
                 named = self._topic_of(LogId(name)) if isinstance(name, int) else name
-                what = request.api.name, Need(operation, kind, str(named or ""))
+                what = request.api.name, Permission(operation, kind, str(named or ""))
                 self._authorizer.report(
                     AuditEvent(client.caller, *what, AccessResult.DONE, None, detail, listener)
                 )

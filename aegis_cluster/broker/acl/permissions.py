@@ -20,7 +20,7 @@ from aegis_cluster.basics.names import is_pattern
 from aegis_cluster.broker.acl import reply_filters
 from aegis_cluster.broker.groups.readers import without_reader
 from aegis_cluster.ids import TRANSACTIONAL_TOPICS
-from aegis_cluster.security.acl.model import ANY, CLUSTER_NAME, Kind, Need, Operation
+from aegis_cluster.security.acl.model import ANY, CLUSTER_NAME, Kind, Operation, Permission
 from aegis_cluster.wire.messages import (
     acls,
     audit,
@@ -68,7 +68,7 @@ class ResourcePermission(NamedTuple):
     operation: Operation
     kind: Kind
     names: Names
-    instead: tuple[Need, ...] = ()
+    instead: tuple[Permission, ...] = ()
     for_any: bool = False
 
 
@@ -206,7 +206,7 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     records.CreateTopic: RequestPermissions(
         (
             _topic(Operation.CREATE, "name")._replace(
-                instead=(Need(Operation.CREATE, Kind.CLUSTER),)
+                instead=(Permission(Operation.CREATE, Kind.CLUSTER),)
             ),
         ),
         is_audited=True,
@@ -229,7 +229,7 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
                 WRITE,
                 Kind.TOPIC,
                 lambda _: [ANY],
-                (Need(Operation.IDEMPOTENT_WRITE, Kind.CLUSTER),),
+                (Permission(Operation.IDEMPOTENT_WRITE, Kind.CLUSTER),),
                 for_any=True,
             ),
         )

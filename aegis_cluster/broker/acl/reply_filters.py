@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
-from aegis_cluster.security.acl.model import ADMINISTER, CLUSTER_NAME, Kind, Need, Operation
+from aegis_cluster.security.acl.model import ADMINISTER, CLUSTER_NAME, Kind, Operation, Permission
 from aegis_cluster.wire.messages.users import User
 from aegis_cluster.wire.report_rights import visible_part
 
@@ -91,7 +91,7 @@ def groups(visibility: Visibility, reply: of_groups.ListedGroups) -> None:
 # The status reports that consumers send for monitoring.
 def reports(visibility: Visibility, reply: Reports) -> None:
     def permits(operation: Operation, kind: Kind, name: str) -> bool:
-        return visibility.authorizer.permits(visibility.caller, Need(operation, kind, name))
+        return visibility.authorizer.permits(visibility.caller, Permission(operation, kind, name))
 
     reply.rows = tuple(seen for row in reply.rows if (seen := visible_part(row, permits)))
 

@@ -36,7 +36,7 @@ from aegis_cluster.broker.delayed.space import SpaceReclaimer
 from aegis_cluster.broker.delayed.staged import Forwarder
 from aegis_cluster.errors import AegisError, Refused, Throttled
 from aegis_cluster.ids import is_internal_topic
-from aegis_cluster.security.acl.model import Kind, Mode, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Mode, Operation, Permission
 from aegis_cluster.security.acl.rules import AclDecision, decide
 from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.messages.delayed import Ship, Shipped
@@ -367,8 +367,8 @@ class Scheduler(Coordinator[Any]):
             self.partition.append(batch, batch_header(batch), note.encode(), frees_space=True)
 
 
-def _need(request: CancelLater) -> Need:
-    return Need(Operation.DELETE, Kind.TOPIC, request.topic)
+def _need(request: CancelLater) -> Permission:
+    return Permission(Operation.DELETE, Kind.TOPIC, request.topic)
 
 
 def _warn_of_drop(target: TargetTopic) -> None:

@@ -28,7 +28,7 @@ from aegis_cluster.broker.groups.report_requests import ReportRequests
 from aegis_cluster.errors import ConfigError, GroupNotFound, NotReady
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition
 from aegis_cluster.limits import GROUP_CONFIGS_MAX
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import hosted
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
@@ -98,7 +98,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 coordinator.topics_are(topics, None if names is None else set(names))
 
     def _may_read(self, reader: Caller, topic: str) -> bool:
-        return self._env.authorizer.permits(reader, Need(Operation.READ, Kind.TOPIC, topic))
+        return self._env.authorizer.permits(reader, Permission(Operation.READ, Kind.TOPIC, topic))
 
     def tick(self) -> None:
         super().tick()

@@ -28,7 +28,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import DELAYED_TOPIC, is_internal_topic
 from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
-from aegis_cluster.security.acl.model import BACK_UP, Kind, Need, Operation
+from aegis_cluster.security.acl.model import BACK_UP, Kind, Operation, Permission
 from aegis_cluster.wire.descriptions import (
     TopicSettings,
     node_to_fields,
@@ -167,14 +167,14 @@ class MetadataRequests:
         if is_limited:
             reply.hidden = hidden
             reply.acl_index = table.acls.version
-            reads = (Need(Operation.READ, Kind.TOPIC, info.name) for info in known)
+            reads = (Permission(Operation.READ, Kind.TOPIC, info.name) for info in known)
             reply.user = caller.user
             reply.unreadable = [need.name for need in reads if not authorizer.permits(caller, need)]
         exchange.reply(reply)
 
     def _describes(self, caller: Caller, topic: str) -> bool:
         """Whether the caller gets a topic that it has named. A refusal is reported."""
-        need = Need(Operation.DESCRIBE, Kind.TOPIC, topic)
+        need = Permission(Operation.DESCRIBE, Kind.TOPIC, topic)
         return is_internal_topic(topic) or self._env.authorizer.allows(
             caller, Api.METADATA.name, need, BACK_UP
         )

@@ -1,6 +1,6 @@
 """`aegis acl log | refusals`, which read the audit topic.
 
-An entry's "door" is its listener. A `Need` is a permission, and a `Grant` is the `aegis acl add`
+An entry's "door" is its listener. A `Permission` is a permission, and a `Grant` is the `aegis acl add`
 command that gives it, as one ACL or as a preset for a role.
 """
 
@@ -26,7 +26,15 @@ from aegis_cluster.ids import AUDIT_TOPIC, CDC_TOPIC
 from aegis_cluster.security.acl.advice import grant_for
 from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.security.acl.implied import WRITE_ANY, decide_implied, may_produce
-from aegis_cluster.security.acl.model import ADMINISTER, ANY, OPERATE, Caller, Kind, Need, Operation
+from aegis_cluster.security.acl.model import (
+    ADMINISTER,
+    ANY,
+    OPERATE,
+    Caller,
+    Kind,
+    Operation,
+    Permission,
+)
 from aegis_cluster.security.acl.rules import IMPLIED_BY, AclDecision, RuleSet, decide
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.messages import audit
@@ -120,13 +128,13 @@ async def refusals(engine: StreamingEngine, since_ms: int, user: str | None) -> 
       aegis acl refusals --since 7d
     """
     rules = (await read_acls(engine.cluster, engine.deadline(None))).rules
-    counts: Counter[tuple[Caller, Need]] = Counter()
+    counts: Counter[tuple[Caller, Permission]] = Counter()
     left_out = 0
     async for entry in _entries(engine, since_ms, user):
         if entry["kind"] == audit.AuditKind.LEFT_OUT and entry["detail"] in _REFUSALS:
             left_out += entry["times"]
         elif entry["kind"] in _REFUSALS and entry["resource"] and entry["request"] != "login":
-            need = Need(Operation(entry["operation"]), Kind(entry["resource"]), entry["name"])
+            need = Permission(Operation(entry["operation"]), Kind(entry["resource"]), entry["name"])
             counts[Caller(entry["user"], entry["host"]), need] += entry["times"]
     await engine.cluster.catch_up(None, engine.deadline(None))
     topics = engine.cluster.metadata.topics
@@ -147,16 +155,16 @@ async def refusals(engine: StreamingEngine, since_ms: int, user: str | None) -> 
 
 
 def _for_control_topics(
-    rules: RuleSet, counts: Counter[tuple[Caller, Need]], feeds: list[str]
-) -> Counter[tuple[Caller, Need]]:
+    rules: RuleSet, counts: Counter[tuple[Caller, Permission]], feeds: list[str]
+) -> Counter[tuple[Caller, Permission]]:
     """Return the permissions that readers of the shared CDC control topic will lack, once the
     preset --connector has given each change feed a control topic of its own.
     """
 
-    def reading(topic: str) -> Need:
-        return Need(Operation.READ, Kind.TOPIC, topic)
+    def reading(topic: str) -> Permission:
+        return Permission(Operation.READ, Kind.TOPIC, topic)
 
-    lacking: Counter[tuple[Caller, Need]] = Counter()
+    lacking: Counter[tuple[Caller, Permission]] = Counter()
     for (caller, need), times in counts.items():
         for feed in feeds if need == reading(CDC_TOPIC) else ():
             if (caller, reading(feed)) in counts or decide(rules, caller, reading(feed)).is_allowed:
@@ -164,15 +172,15 @@ def _for_control_topics(
     return lacking
 
 
-def _missing(rules: RuleSet, counts: Counter[tuple[Caller, Need]]) -> list[dict[str, Any]]:
+def _missing(rules: RuleSet, counts: Counter[tuple[Caller, Permission]]) -> list[dict[str, Any]]:
     """Return a row for each missing permission. Those that one grant gives share its command."""
-    lacking: dict[str, set[Need]] = {}
+    lacking: dict[str, set[Permission]] = {}
     for caller, need in counts:
         lacking.setdefault(caller.user, set()).add(need)
     advice = {(c, need): _grant_for(c.user, need, lacking[c.user]) for c, need in sorted(counts)}
     planned = RuleSet(rules)
     grants: dict[Rule | None, Grant] = {}
-    rows: dict[tuple[str, Need], dict[str, Any]] = {}
+    rows: dict[tuple[str, Permission], dict[str, Any]] = {}
     for (caller, need), attempts in sorted(
         advice.items(), key=lambda item: _rank(item[0][1], item[1])
     ):
@@ -189,11 +197,11 @@ def _missing(rules: RuleSet, counts: Counter[tuple[Caller, Need]]) -> list[dict[
     return [rows[key] for key in sorted(rows)]
 
 
-def _grant_for(user: str, need: Need, others: set[Need]) -> Grant | None:
+def _grant_for(user: str, need: Permission, others: set[Permission]) -> Grant | None:
     return None if need[1:] == (Kind.TOPIC, CDC_TOPIC) else grant_for(user, need, others)
 
 
-def _rank(need: Need, grant: Grant | None) -> int:
+def _rank(need: Permission, grant: Grant | None) -> int:
     """Presets come first, and last the permissions that others may imply."""
     if grant and grant.is_preset and grant.option != "consumer":  # that is for an implied id
         return 0
@@ -201,7 +209,7 @@ def _rank(need: Need, grant: Grant | None) -> int:
     return 2 if is_implied or need == WRITE_ANY else 1
 
 
-def _decision(rules: RuleSet, caller: Caller, need: Need) -> AclDecision:
+def _decision(rules: RuleSet, caller: Caller, need: Permission) -> AclDecision:
     if need == WRITE_ANY:
         return may_produce(rules, caller)
     decision = decide_implied(rules, caller, need)
@@ -210,11 +218,11 @@ def _decision(rules: RuleSet, caller: Caller, need: Need) -> AclDecision:
     return decision
 
 
-def _denies(decision: AclDecision, need: Need) -> bool:
+def _denies(decision: AclDecision, need: Permission) -> bool:
     return decision.rule is not None and decision.rule.kind is need.kind
 
 
-def _row(user: str, need: Need, decision: AclDecision, grant: Grant | None) -> dict[str, Any]:
+def _row(user: str, need: Permission, decision: AclDecision, grant: Grant | None) -> dict[str, Any]:
     why = "lacks write on any topic" if need == WRITE_ANY else f"lacks {need}"
     if _denies(decision, need):  # an administrator has meant that, so it gets no command
         why += f", by the ACL: {decision.rule}"

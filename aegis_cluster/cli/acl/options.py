@@ -1,6 +1,6 @@
 """Turns the options of `aegis acl` into resources and rules.
 
-A `Rule` is one ACL, and a `Need` is an operation on a resource. A `Grant` asks for one ACL or for a
+A `Rule` is one ACL, and a `Permission` is an operation on a resource. A `Grant` asks for one ACL or for a
 preset, the set of ACLs for a role such as `--producer`.
 """
 
@@ -20,8 +20,8 @@ from aegis_cluster.security.acl.model import (
     ANY,
     CLUSTER_NAME,
     Kind,
-    Need,
     Operation,
+    Permission,
     Rule,
     check_rule,
     plain_host,
@@ -170,7 +170,7 @@ def rule_options(command: Command) -> Command:
     )(decorated)
 
 
-def needs_of(wanted: Sequence[Operation], resources: Resources) -> list[Need]:
+def needs_of(wanted: Sequence[Operation], resources: Resources) -> list[Permission]:
     """Return each operation on each resource. Raises `UsageError` for one without a meaning."""
     if not resources:
         raise click.UsageError(f"Name a resource: {_ANY_RESOURCE}.")
@@ -182,7 +182,7 @@ def needs_of(wanted: Sequence[Operation], resources: Resources) -> list[Need]:
                     f" would have no effect. There are: {', '.join(sets.OPERATIONS[kind])}."
                 )
     return [
-        Need(operation, kind, name)
+        Permission(operation, kind, name)
         for kind, names in resources.items()
         for name in names
         for operation in wanted

@@ -1,6 +1,6 @@
 """Warnings about a change of ACLs that may not do what the administrator expects.
 
-A `Rule` is one ACL, and a `Need` is an operation on a resource. A `Grant` asks for one ACL or for a
+A `Rule` is one ACL, and a `Permission` is an operation on a resource. A `Grant` asks for one ACL or for a
 preset, the set of ACLs for a role.
 """
 
@@ -17,8 +17,8 @@ from aegis_cluster.security.acl.model import (
     Caller,
     Effect,
     Kind,
-    Need,
     Pattern,
+    Permission,
     user_of,
 )
 from aegis_cluster.security.acl.rules import decide
@@ -48,7 +48,9 @@ def on_other_rules(
     deciding: dict[Rule, None] = {}
     for rule in changed:
         name = rule.name + "\ud800" * (rule.pattern is Pattern.PREFIXED)  # what no other rule names
-        other = decide(known, Caller(user, rule.host), Need(rule.operation, rule.kind, name)).rule
+        other = decide(
+            known, Caller(user, rule.host), Permission(rule.operation, rule.kind, name)
+        ).rule
         if rule.effect is Effect.ALLOW and other is not None and other.effect is effect:
             deciding[other] = None
     for other in deciding:

@@ -1,7 +1,7 @@
 """Extends a `Forbidden` error with the command that grants all the ACLs that a job needs.
 
 A preset is the set of ACLs for one kind of job, such as "consumer", and a `Grant` gives it to a
-user. A `Need` is one operation on one resource. `GIVES` is the text that begins an error's advice.
+user. A `Permission` is one operation on one resource. `GIVES` is the text that begins an error's advice.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import AegisError, Forbidden
 from aegis_cluster.security.acl.advice import GIVES, gives
 from aegis_cluster.security.acl.grants import Grant
-from aegis_cluster.security.acl.model import ANY, Caller, Kind, Need, Operation
+from aegis_cluster.security.acl.model import ANY, Caller, Kind, Operation, Permission
 from aegis_cluster.security.acl.rules import RuleSet, decide
 
 if TYPE_CHECKING:
@@ -33,22 +33,22 @@ async def with_acl_hint(
         problem, has_advice, _ = str(error).partition(GIVES)
         if not has_advice or "name" not in error.details:
             raise
-        user, operation, kind, name = (error.details[key] for key in ("user", *Need._fields))
+        user, operation, kind, name = (error.details[key] for key in ("user", *Permission._fields))
         named = tuple(
             (option, name) for option, names in resources.items() for name in names if name
         )
         grant = Grant(user, job, value, named)
-        need = Need(Operation(operation), Kind(kind), name)
+        need = Permission(Operation(operation), Kind(kind), name)
         rules = grant.rules()
         is_complete = value or not named or grant.names("topic")  # not with only patterns
         if not is_complete or not decide(RuleSet(rules), Caller(user), need).is_allowed:
             raise
-        needs = [Need(rule.operation, rule.kind, rule.written_name) for rule in rules]
+        needs = [Permission(rule.operation, rule.kind, rule.written_name) for rule in rules]
         await report(cluster, [n for n in needs if ANY not in n.name and n.kind != Kind.SUBJECT])
         raise Forbidden(problem + gives(grant), **error.details) from None
 
 
-async def report(cluster: ClusterClient, needs: list[Need]) -> None:
+async def report(cluster: ClusterClient, needs: list[Permission]) -> None:
     """Have the missing ones of these permissions audited, so `aegis acl refusals` knows them before
     they are needed."""
     with suppress(AegisError):

@@ -58,7 +58,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import LogIndex, NodeId
 from aegis_cluster.network.plain_link import is_plain
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages.records import (
     AlterTopic,
     AskMetadata,
@@ -356,12 +356,12 @@ class ClusterClient:
         if type(name) is not str or name not in self.metadata.topics:
             await self.find([arguments.name(name)], deadline)
             if name in self.metadata.hidden:
-                await self.check_acls([Need(to, Kind.TOPIC, name)], deadline)
+                await self.check_acls([Permission(to, Kind.TOPIC, name)], deadline)
         else:
             self.refresh_in_background(self._loop.time())
         return self.metadata.topic(name)
 
-    async def check_acls(self, needs: list[Need], deadline: float) -> None:
+    async def check_acls(self, needs: list[Permission], deadline: float) -> None:
         """Raise `Forbidden` unless this client has these permissions. Missing ones are audited."""
         from aegis_cluster.wire.messages.acls import CheckAcls, in_chunks
 

@@ -18,7 +18,7 @@ from aegis_cluster.basics.changes import ChangedKeys
 from aegis_cluster.config import base_address_of, control_endpoint, data_endpoint
 from aegis_cluster.errors import Forbidden, TopicNotFound
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, NodeId, TopicPartition
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.descriptions import (
     NodeInfo,
     TopicInfo,
@@ -47,7 +47,7 @@ def hidden_topic(name: str, user: str) -> Forbidden:
     """
     from aegis_cluster.security.acl.advice import forbidden
 
-    return forbidden(user or "NAME", Need(Operation.DESCRIBE, Kind.TOPIC, name))
+    return forbidden(user or "NAME", Permission(Operation.DESCRIBE, Kind.TOPIC, name))
 
 
 class ShardAddress(NamedTuple):

@@ -38,7 +38,7 @@ from aegis_cluster.errors import (
     Unavailable,
 )
 from aegis_cluster.limits import KIB, MIB, REQUEST_PARTS_MAX
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import Batch, Produce, Produced
 from aegis_cluster.wire.protocol import Acks, Reply
@@ -190,7 +190,9 @@ class Sender:
         try:
             await self.start(deadline)
         except Forbidden:  # it may write no topic at all, and the advice should name this one
-            await self.cluster.check_acls([Need(Operation.WRITE, Kind.TOPIC, str(name))], deadline)
+            await self.cluster.check_acls(
+                [Permission(Operation.WRITE, Kind.TOPIC, str(name))], deadline
+            )
             raise
         return await self.cluster.topic(name, deadline, Operation.WRITE)
 

@@ -3,7 +3,7 @@
 A stream's version is its `ETag`, so HTTP's conditions are the expected version of an append.
 
 `following` sends Server-Sent Events. `request_access` gives a request's user and checks its permissions
-(`Need`), and `call.turns.wait()` lets other requests run.
+(`Permission`), and `call.turns.wait()` lets other requests run.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from aegis_cluster.http.data.calls import answer, converted, problem_of
 from aegis_cluster.http.data.publishing import WRITE_S
 from aegis_cluster.http.responses import Refusal, path_parameter
 from aegis_cluster.limits import MIB
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
@@ -76,8 +76,8 @@ async def append(call: HttpCall) -> Response:
         store, _ = await _store(call)
     except TopicNotFound:
         store = EventStore(call.engine, call.topic_name)
-        creating = Need(Operation.CREATE, Kind.TOPIC, store.topic)
-        visit.require(creating, Need(Operation.CREATE, Kind.CLUSTER))
+        creating = Permission(Operation.CREATE, Kind.TOPIC, store.topic)
+        visit.require(creating, Permission(Operation.CREATE, Kind.CLUSTER))
         await store.info()
         # Writes the creation to the audit log.
         visit._replace(need=creating).done("an event store")

@@ -3,7 +3,7 @@
 The rule it protects: a sample needs a permission for each name in its labels. A label that is not
 known here may be a name, so only administrators get its samples.
 
-A `Need` is a permission, and a `RequestAccess` is a request with its user.
+A `Permission` is a permission, and a `RequestAccess` is a request with its user.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.http.access import SEE_NODES
 from aegis_cluster.http.metrics.text import head_of, line_of
-from aegis_cluster.security.acl.model import ADMINISTER, Kind, Mode, Need, Operation
+from aegis_cluster.security.acl.model import ADMINISTER, Kind, Mode, Operation, Permission
 from aegis_cluster.security.acl.rules import decide
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ NAMES: Final = {
     "consumergroup": Kind.GROUP,
     "queue": Kind.QUEUE,
 }
-SEE_QUOTAS: Final = Need(Operation.DESCRIBE_CONFIGS, Kind.CLUSTER)
+SEE_QUOTAS: Final = Permission(Operation.DESCRIBE_CONFIGS, Kind.CLUSTER)
 PLAIN: Final = frozenset(
     {"partition", "node", "id", "address", "reason", "state", "kind", "consumer", "error"}
 )
@@ -56,7 +56,7 @@ class RenderedMetrics:
         audited = set()
 
         @cache
-        def is_shown(need: Need) -> bool:
+        def is_shown(need: Permission) -> bool:
             # `is_monitor`: the request has come to the separate address for metrics.
             if acls.mode is Mode.OFF or (need == SEE_NODES and visit.is_monitor):
                 return True
@@ -76,11 +76,11 @@ class RenderedMetrics:
         return "".join(parts)
 
 
-def _needs(labels: dict[str, str]) -> tuple[Need, ...]:
+def _needs(labels: dict[str, str]) -> tuple[Permission, ...]:
     if "user" in labels:
         return (SEE_QUOTAS,)
     needs = tuple(
-        Need(Operation.DESCRIBE, NAMES[label], name) if label in NAMES else ADMINISTER
+        Permission(Operation.DESCRIBE, NAMES[label], name) if label in NAMES else ADMINISTER
         for label, name in labels.items()
         if label not in PLAIN
     )

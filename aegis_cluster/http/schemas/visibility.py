@@ -3,7 +3,7 @@
 The rule it protects: nothing reveals a subject that the user may not see: no list, id, reference
 or reason. A schema is only shown with all its references, because a part would be another schema.
 
-A `RequestAccess` is a request with its user, and a `Need` is a permission. `SubmittedSchema` is the schema in a
+A `RequestAccess` is a request with its user, and a `Permission` is a permission. `SubmittedSchema` is the schema in a
 request, and `Ask` is the callback that parses and compares schemas.
 """
 
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 from aegis_cluster.schemas import decisions
 from aegis_cluster.schemas.model import RegistryError
-from aegis_cluster.security.acl.model import Kind, Mode, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Mode, Operation, Permission
 
 if TYPE_CHECKING:
     from aegis_cluster.http.access import RequestAccess
@@ -29,7 +29,7 @@ Examine: TypeAlias = "Callable[[Registry, Ask, str, Posted], T]"
 
 QUOTING: Final = (409, 42201)
 """The errors whose messages may quote other schemas."""
-IMPORT: Final = Need(Operation.ALTER_CONFIGS, Kind.CLUSTER)
+IMPORT: Final = Permission(Operation.ALTER_CONFIGS, Kind.CLUSTER)
 """All subjects share the ids, so whoever chooses one can use up those of all others."""
 WITHHELD: Final = "The reasons are about a subject that this user may not read."
 
@@ -108,8 +108,8 @@ class Visibility:
                 )
 
 
-def _reading(subject: str) -> Need:
-    return Need(Operation.READ, Kind.SUBJECT, subject)
+def _reading(subject: str) -> Permission:
+    return Permission(Operation.READ, Kind.SUBJECT, subject)
 
 
 def _used_by(registry: Registry, schemas: list[Schema]) -> Iterator[str]:

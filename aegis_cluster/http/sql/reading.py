@@ -3,7 +3,7 @@
 The rule it protects: a worker learns nothing that its user may not read, whatever it asks.
 
 A feed is a CDC topic, whose catalog has its table schemas. A batch's annotation is the metadata of
-its log entry. `request_access` checks permissions (`Need`), and `turns.wait()` lets other requests run.
+its log entry. `request_access` checks permissions (`Permission`), and `turns.wait()` lets other requests run.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from aegis_cluster.query.source import next_stored
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.schemas.feed_notes import feed_notes
 from aegis_cluster.schemas.model import InvalidSchema
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.fetched_frames import FetchedBatch
@@ -84,7 +84,7 @@ class QueryReader:
             info = await self._call.topic(name)
         except (TopicNotFound, InvalidTopic):
             return None
-        visit.require(Need(Operation.READ, Kind.TOPIC, name))
+        visit.require(Permission(Operation.READ, Kind.TOPIC, name))
         return self._topics.setdefault(name, info)
 
     async def _chunk(self, asked: protocol.AskChunk) -> protocol.ChunkReply:

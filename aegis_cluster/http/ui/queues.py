@@ -34,7 +34,7 @@ from aegis_cluster.http.ui.contents import Codec, content_of, shown
 from aegis_cluster.http.ui.parameters import count, filter_text, page, visibility
 from aegis_cluster.http.ui.watch import SNAPSHOT_S
 from aegis_cluster.limits import MIB
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages.subscription_admin import RUNNING_LISTED_MAX, DescribeSubscription
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ def _row(queue: SubscriptionDescription) -> queue_shapes.QueueRow:
 
 def _handle(call: HttpCall, on_topic: Operation) -> PersistentSubscription:
     """Return the queue that the path names. Raises `Forbidden`."""
-    request_access(call.request).require(Need(on_topic, Kind.TOPIC, call.topic_name))
+    request_access(call.request).require(Permission(on_topic, Kind.TOPIC, call.topic_name))
     return call.engine.persistent_subscription(
         call.topic_name, path_parameter(call.request, "queue")
     )

@@ -13,7 +13,7 @@ from aegis_cluster.errors import Misuse
 from aegis_cluster.http.access import request_access
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import visibility
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
@@ -50,8 +50,8 @@ class _Plot:
             if self._group or not self._topic:
                 raise Misuse("`queue` needs `topic`, and excludes `group`.")
             visit = request_access(call.request)
-            visit.require(Need(Operation.DESCRIBE, Kind.QUEUE, self.queue))
-            visit.require(Need(Operation.DESCRIBE, Kind.TOPIC, self._topic))
+            visit.require(Permission(Operation.DESCRIBE, Kind.QUEUE, self.queue))
+            visit.require(Permission(Operation.DESCRIBE, Kind.TOPIC, self._topic))
         chosen = [group for name, group in groups.by_name.items() if self._has_group(name)]
         self._read = {topic for group in chosen for topic, _ in group.lag.partitions}
         self._lacks = None

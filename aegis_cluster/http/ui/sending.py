@@ -4,7 +4,7 @@ The rule it protects: what is not changed stays as it is stored, and what is typ
 schema of the stored message or of the topic, so the readers of the topic can read it.
 
 A `Draft` is the request's body, whose `like` names the stored message. `request_access` checks the user's
-permissions (`Need`). The shared status cache (`ClusterMonitor`) is not used.
+permissions (`Permission`). The shared status cache (`ClusterMonitor`) is not used.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from aegis_cluster.http.data.shapes import Problem, Receipt
 from aegis_cluster.http.ui import searching, shapes
 from aegis_cluster.http.ui.contents import Codec
 from aegis_cluster.http.ui.topic_schema import TopicSchema
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
@@ -67,7 +67,9 @@ async def _drafted(call: HttpCall) -> NewMessage:
     message = NewMessage(None)
     original = None
     if draft.like is not None:
-        request_access(call.request).require(Need(Operation.READ, Kind.TOPIC, draft.like.topic))
+        request_access(call.request).require(
+            Permission(Operation.READ, Kind.TOPIC, draft.like.topic)
+        )
         original = await searching.at(call, codec, await call.topic(draft.like.topic), draft.like)
         message = read_message(message_to_json(original.stored))
         message.partition = await Partitions(await call.topic(), call.topic).of(message)

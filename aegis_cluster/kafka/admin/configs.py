@@ -48,7 +48,7 @@ from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share import configs as group_configs
 from aegis_cluster.kafka.share import settings as group_settings
-from aegis_cluster.security.acl.model import CLUSTER_NAME, Kind, Need, Operation
+from aegis_cluster.security.acl.model import CLUSTER_NAME, Kind, Operation, Permission
 from aegis_cluster.wire.descriptions import settings_with
 
 if TYPE_CHECKING:
@@ -278,7 +278,7 @@ async def _change_topic(
     """Keeping less needs `delete`. Only the controller knows the changes that are under way."""
     name = info.name
     if settings_with(info.settings, changes).keeps_less_than(info.settings):
-        access.require_also(Need(Operation.DELETE, Kind.TOPIC, name), Kind.TOPIC)
+        access.require_also(Permission(Operation.DELETE, Kind.TOPIC, name), Kind.TOPIC)
     if changes and not dry:
         # With `must_keep`, the controller refuses a change that shortens retention.
         must_keep = not access.has(Operation.DELETE, Kind.TOPIC, name)

@@ -25,7 +25,14 @@ from aegis_cluster.kafka.gateway import CloseConnection
 from aegis_cluster.kafka.security.permissions import REQUIRED_PERMISSIONS
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX, USER_NAME_CHARS_MAX
 from aegis_cluster.security.acl import model
-from aegis_cluster.security.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Need, Operation
+from aegis_cluster.security.acl.model import (
+    ANONYMOUS,
+    CLUSTER_NAME,
+    Kind,
+    Mode,
+    Operation,
+    Permission,
+)
 from aegis_cluster.wire.messages import audit
 
 if TYPE_CHECKING:
@@ -132,9 +139,9 @@ class Access:
         self._authorizer = rules.copy.authorizer
         self._caller = caller
         self._request = request.__name__.removesuffix("Request")
-        # A `Need` is an operation on a resource. For some requests, one on the cluster suffices.
+        # A `Permission` is an operation on a resource. For some requests, one on the cluster suffices.
         self._operations, on_cluster = REQUIRED_PERMISSIONS[request]
-        self._instead = [] if on_cluster is None else [Need(on_cluster, Kind.CLUSTER)]
+        self._instead = [] if on_cluster is None else [Permission(on_cluster, Kind.CLUSTER)]
         self._allowed: set[tuple[Kind, str]] = set()
         """Saves each write and fetch the decision, while the rules are at `_version`."""
         self._version = -1
@@ -178,7 +185,7 @@ class Access:
             return set()
         return {name for name in dict.fromkeys(names) if not self.may(kind, name)}
 
-    def require_also(self, need: Need, reported_as: Kind) -> None:
+    def require_also(self, need: Permission, reported_as: Kind) -> None:
         """Raise `Refusal` without a permission that Kafka does not ask for."""
         if not self._authorizer.allows(self._caller, self._request, need):
             raise Refusal(_CODES[reported_as], str(self._authorizer.forbidden(self._caller, need)))
@@ -187,7 +194,7 @@ class Access:
         """Whether the client may do this to any resource, or has an ACL on the cluster."""
         on_cluster = self._need(Kind.CLUSTER, CLUSTER_NAME)
         return self._authorizer.allows_any(
-            self._caller, self._request, Need(operation, kind, model.ANY), on_cluster
+            self._caller, self._request, Permission(operation, kind, model.ANY), on_cluster
         )
 
     def refusal(self, kind: Kind, name: str = "") -> Refusal:
@@ -205,13 +212,13 @@ class Access:
         """Record a finished administrative change in the audit topic."""
         self._authorizer.done(self._caller, self._request, self._need(kind, name), detail)
 
-    def _need(self, kind: Kind, name: str) -> Need:
-        return Need(self._operations[kind], kind, name)
+    def _need(self, kind: Kind, name: str) -> Permission:
+        return Permission(self._operations[kind], kind, name)
 
     # ---- what the client may see; nothing is recorded
 
     def has(self, operation: Operation, kind: Kind, name: str = CLUSTER_NAME) -> bool:
-        return self._authorizer.permits(self._caller, Need(operation, kind, name))
+        return self._authorizer.permits(self._caller, Permission(operation, kind, name))
 
     def sees(self, kind: Kind, name: str = CLUSTER_NAME) -> bool:
         return self._authorizer.sees(self._caller, kind, name)

@@ -25,7 +25,7 @@ from aegis_cluster.kafka.groups.protocol import SHARE
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.share.settings import ISOLATION, START, rules_with, start_age_ms
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.hosted import AskConfigs, AskMembers, ShareSummary
 from aegis_cluster.wire.messages.subscription_admin import DeleteSubscription, DescribeSubscription
@@ -108,7 +108,7 @@ async def check_permission(
         with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
             if not (await configured(gateway, topic, group, {})).token.startswith(OF_GATEWAY):
                 reported_as = Kind.TOPIC if operation is Operation.READ else Kind.GROUP
-                access.require_also(Need(operation, Kind.QUEUE, group), reported_as)
+                access.require_also(Permission(operation, Kind.QUEUE, group), reported_as)
 
 
 async def configured(

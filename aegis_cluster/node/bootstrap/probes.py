@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.network.probes import start_probe_server
-from aegis_cluster.security.certificates import RenewedContext, TlsFiles
+from aegis_cluster.security.certificates import ReloadingTlsContext, TlsFiles
 
 if TYPE_CHECKING:
     import asyncio
@@ -31,7 +31,10 @@ async def serve_probes(empty_node: EmptyNode, config: NodeConfig, at: HostPort) 
     files = TlsFiles(str(tls.certificate), str(tls.key))
     try:
         return await start_probe_server(
-            answer, host=host, port=port, ssl=RenewedContext(files) if tls.certificate else None
+            answer,
+            host=host,
+            port=port,
+            ssl=ReloadingTlsContext(files) if tls.certificate else None,
         )
     except OSError as error:
         raise ConfigError(

@@ -2,7 +2,7 @@
 
 The rule it protects: no advice contains a name that the library has drawn at random.
 
-A `Need` is a required permission: an operation on a resource. A `Grant` holds the options of one
+A `Permission` is a required permission: an operation on a resource. A `Grant` holds the options of one
 `aegis acl add` command, which adds a single ACL or a preset, the set of ACLs for a role.
 """
 
@@ -17,7 +17,7 @@ from aegis_cluster.errors import Forbidden
 from aegis_cluster.limits import RULE_NAME_BYTES_MAX
 from aegis_cluster.security.acl import implied
 from aegis_cluster.security.acl.grants import Grant
-from aegis_cluster.security.acl.model import ANY, CLUSTER_NAME, Kind, Need, Operation
+from aegis_cluster.security.acl.model import ANY, CLUSTER_NAME, Kind, Operation, Permission
 
 if TYPE_CHECKING:
     from aegis_cluster.security.acl.model import Rule
@@ -42,7 +42,7 @@ preset's option.
 _RANDOM_ID: Final = re.compile(r"(.+[-/])[0-9a-f]{32}")
 
 
-def grant_for(user: str, need: Need, others: Collection[Need] = ()) -> Grant | None:
+def grant_for(user: str, need: Permission, others: Collection[Permission] = ()) -> Grant | None:
     """Return the grant to advise; None if no command can name the resource.
 
     others: what else the user lacks.
@@ -64,7 +64,11 @@ def grant_for(user: str, need: Need, others: Collection[Need] = ()) -> Grant | N
         return Grant(user, "consumer", "", (("queue", found[2]), ("topic", found[1])))
     if kind is Kind.TRANSACTIONAL_ID and (found := _RANDOM_ID.fullmatch(name)):
         app = found[1].removesuffix("-")
-        if writes_id and Need(_READ, Kind.GROUP, app) in others and _is_plain(Kind.TOPIC, app):
+        if (
+            writes_id
+            and Permission(_READ, Kind.GROUP, app) in others
+            and _is_plain(Kind.TOPIC, app)
+        ):
             return Grant(user, "processor", app)
         name = found[1] + ANY
     return Grant(user, "allow", str(operation), ((str(kind), name),))
@@ -78,7 +82,7 @@ def _is_plain(kind: Kind, name: str) -> bool:
 
 
 def forbidden(
-    user: str, need: Need, denying: Rule | None = None, *, is_named: bool = True
+    user: str, need: Permission, denying: Rule | None = None, *, is_named: bool = True
 ) -> Forbidden:
     """Return the error of a denied request. It is the same whether the resource exists or not.
 

@@ -1,6 +1,6 @@
 """Grants: what an administrator has asked for, such as a preset, and the ACLs that follow from it.
 
-A preset is the set of ACLs for a role, such as `--producer`. Each of them allows one `Need`, an
+A preset is the set of ACLs for a role, such as `--producer`. Each of them allows one `Permission`, an
 operation on a resource. Grants may share ACLs. So the cluster records the presets, and the single
 ACLs that overlap with one. The rule it protects: removing a preset leaves the ACLs that another
 grant needs.
@@ -20,8 +20,8 @@ from aegis_cluster.security.acl.model import (
     ANY,
     Effect,
     Kind,
-    Need,
     Operation,
+    Permission,
     Rule,
     name_and_pattern,
     principal_of,
@@ -70,7 +70,9 @@ class Grant(NamedTuple):
 
     def rules(self) -> list[Rule]:
         if not self.is_preset:
-            needs = [Need(Operation(self.value), Kind(kind), name) for kind, name in self.resources]
+            needs = [
+                Permission(Operation(self.value), Kind(kind), name) for kind, name in self.resources
+            ]
         elif preset := sets.PRESETS.get(self.option):
             named = [self.value] if preset.metavar else []
             needs = preset.needs(*named, *map(self.names, preset.resources))
@@ -80,10 +82,10 @@ class Grant(NamedTuple):
 
     def former_rules(self) -> list[Rule]:
         """Return the further ACLs that this preset has in release 0.3."""
-        wide = Need(Operation.WRITE, Kind.TRANSACTIONAL_ID, f"{self.value}-{ANY}")
+        wide = Permission(Operation.WRITE, Kind.TRANSACTIONAL_ID, f"{self.value}-{ANY}")
         return [self._rule(wide)] if self.option == "processor" else []
 
-    def _rule(self, need: Need) -> Rule:
+    def _rule(self, need: Permission) -> Rule:
         effect = Effect.DENY if self.option == Effect.DENY else Effect.ALLOW
         what = need.operation, need.kind, *name_and_pattern(need.name)
         return Rule(principal_of(self.user), effect, *what, self.host)

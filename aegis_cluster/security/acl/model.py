@@ -85,7 +85,7 @@ class Caller(NamedTuple):
     is_trusted: bool = False
 
 
-class Need(NamedTuple):
+class Permission(NamedTuple):
     """An operation on one resource."""
 
     operation: Operation
@@ -97,11 +97,11 @@ class Need(NamedTuple):
         return f"{self.operation} on {what}"
 
 
-ADMINISTER: Final = Need(Operation.ALTER, Kind.CLUSTER)
+ADMINISTER: Final = Permission(Operation.ALTER, Kind.CLUSTER)
 """The permission to change the rules, which makes an *administrator*."""
-OPERATE: Final = Need(Operation.WRITE, Kind.CLUSTER)
+OPERATE: Final = Permission(Operation.WRITE, Kind.CLUSTER)
 """The permission to change nodes and move replicas, as an administrator can."""
-BACK_UP: Final = Need(Operation.CLUSTER_ACTION, Kind.CLUSTER)
+BACK_UP: Final = Permission(Operation.CLUSTER_ACTION, Kind.CLUSTER)
 
 
 class Rule(NamedTuple):
@@ -126,7 +126,9 @@ class Rule(NamedTuple):
     def __str__(self) -> str:
         name = self.written_name
         where = "" if self.host == ANY else f" from {self.host}"
-        return f"{self.effect} {self.principal}{where} {Need(self.operation, self.kind, name)}"
+        return (
+            f"{self.effect} {self.principal}{where} {Permission(self.operation, self.kind, name)}"
+        )
 
 
 def principal_of(user: str) -> str:

@@ -3,7 +3,7 @@
 The rules it protects are Kafka's: nothing is allowed without a rule, and a rule that denies wins
 over all that allow. A decision costs the same however many rules are about other users or names.
 
-A `Need` is the permission that a request requires: an operation on a resource.
+A `Permission` is the permission that a request requires: an operation on a resource.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from aegis_cluster.security.acl.model import (
     EVERYBODY,
     Effect,
     Kind,
-    Need,
     Operation,
     Pattern,
+    Permission,
     plain_host,
     principal_of,
 )
@@ -140,7 +140,7 @@ class RuleSet:
                         yield rule
 
 
-def decide(rules: RuleSet, caller: Caller, need: Need) -> AclDecision:
+def decide(rules: RuleSet, caller: Caller, need: Permission) -> AclDecision:
     """Whether the rules let the caller do this. If several would decide alike, the least is named,
     so that the answer does not depend on the order in which they were added."""
     if caller.is_trusted:
@@ -173,7 +173,7 @@ def decide_for_any(rules: RuleSet, caller: Caller, operation: Operation, kind: K
             is_exact = rule.pattern is Pattern.LITERAL and rule.name != ANY
             start = rule.name if rule.pattern is Pattern.PREFIXED else ""
             name = rule.name if is_exact else f"{start}\ud800"
-            decision = decide(rules, caller, Need(operation, kind, name))
+            decision = decide(rules, caller, Permission(operation, kind, name))
             if decision.is_allowed:
                 return decision
     return AclDecision(False)

@@ -1,6 +1,6 @@
 """ACL presets: the permissions of each role, also on the topics and ids that its client generates.
 
-A `Need` is one permission: an operation on a resource. A feed is the topic of a CDC connector.
+A `Permission` is one permission: an operation on a resource. A feed is the topic of a CDC connector.
 
 Names are written as for people: `orders`, the prefix `orders*`, or `*`.
 """
@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.ids import AUDIT_TOPIC, SCHEMAS_TOPIC
 from aegis_cluster.security.acl.feed_topics import control_topic_of
-from aegis_cluster.security.acl.model import ANY, BACK_UP, OPERATE, Kind, Need, Operation
+from aegis_cluster.security.acl.model import ANY, BACK_UP, OPERATE, Kind, Operation, Permission
 
 READ = Operation.READ
 WRITE = Operation.WRITE
@@ -40,7 +40,7 @@ OPERATIONS: Final = {
 """The operations that mean something for each kind of resource."""
 
 
-def producer(topics: Sequence[str], transactional_ids: Sequence[str] = ()) -> list[Need]:
+def producer(topics: Sequence[str], transactional_ids: Sequence[str] = ()) -> list[Permission]:
     """A producer may create its topics, as with Kafka's `--producer`, and register their
     schemas."""
     return [
@@ -50,7 +50,7 @@ def producer(topics: Sequence[str], transactional_ids: Sequence[str] = ()) -> li
     ]
 
 
-def scheduler(topics: Sequence[str]) -> list[Need]:
+def scheduler(topics: Sequence[str]) -> list[Permission]:
     """A process that runs schedules. It deletes their earlier states."""
     stores = [SCHEDULES_PREFIX + topic for topic in topics]
     return [
@@ -64,7 +64,7 @@ def consumer(
     groups: Sequence[str] = (),
     queues: Sequence[str] = (),
     dead_letters: Sequence[str] = (),
-) -> list[Need]:
+) -> list[Permission]:
     return [
         *_each([READ], Kind.TOPIC, topics),
         *_each([READ], Kind.SUBJECT, _subjects(topics)),
@@ -79,7 +79,7 @@ def processor(
     sources: Sequence[str],
     outputs: Sequence[str] = (),
     dead_letters: Sequence[str] = (),
-) -> list[Need]:
+) -> list[Permission]:
     """A processor's changelogs, repartition topics and so on have the names that
     `stream.deployments.layout` gives. The processor reads the table schemas of a feed from that
     feed's control topic.
@@ -94,7 +94,7 @@ def processor(
 
 def connector(
     feed: str, outputs: Sequence[str] = (), dead_letters: Sequence[str] = ()
-) -> list[Need]:
+) -> list[Permission]:
     """Return a connector's permissions.
 
     outputs: the topics of an outbox, or those in Debezium's format.
@@ -108,41 +108,44 @@ def connector(
     ]
 
 
-def lease(name: str) -> list[Need]:
-    return [Need(READ, Kind.GROUP, name)]
+def lease(name: str) -> list[Permission]:
+    return [Permission(READ, Kind.GROUP, name)]
 
 
-def registry() -> list[Need]:
+def registry() -> list[Permission]:
     """An application that registers schemas without HTTP can change those of all subjects."""
-    return [*_own_topics([SCHEMAS_TOPIC]), Need(WRITE, Kind.TRANSACTIONAL_ID, REGISTRY_ID)]
+    return [*_own_topics([SCHEMAS_TOPIC]), Permission(WRITE, Kind.TRANSACTIONAL_ID, REGISTRY_ID)]
 
 
-def backup() -> list[Need]:
+def backup() -> list[Permission]:
     return [BACK_UP]
 
 
-def monitor() -> list[Need]:
+def monitor() -> list[Permission]:
     """A monitor sees states, lags and settings, and no messages."""
     seeing = [Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS]
     return [
-        *(Need(operation, Kind.CLUSTER) for operation in seeing),
-        *(Need(op, kind, ANY) for kind in _NAMED for op in seeing if op in OPERATIONS[kind]),
+        *(Permission(operation, Kind.CLUSTER) for operation in seeing),
+        *(Permission(op, kind, ANY) for kind in _NAMED for op in seeing if op in OPERATIONS[kind]),
         *_each([Operation.DESCRIBE], Kind.TOPIC, [AUDIT_TOPIC, SCHEMAS_TOPIC]),
     ]
 
 
-def operator() -> list[Need]:
+def operator() -> list[Permission]:
     """An operator can neither read nor delete messages, nor give itself the permission."""
     return [
         *monitor(),
         OPERATE,
-        Need(Operation.ALTER_CONFIGS, Kind.CLUSTER),
+        Permission(Operation.ALTER_CONFIGS, Kind.CLUSTER),
         *_each([Operation.ALTER, Operation.ALTER_CONFIGS], Kind.TOPIC, [ANY]),
     ]
 
 
-def admin() -> list[Need]:
-    return [Need(Operation.ALL, Kind.CLUSTER), *(Need(Operation.ALL, kind, ANY) for kind in _NAMED)]
+def admin() -> list[Permission]:
+    return [
+        Permission(Operation.ALL, Kind.CLUSTER),
+        *(Permission(Operation.ALL, kind, ANY) for kind in _NAMED),
+    ]
 
 
 class Preset(NamedTuple):
@@ -152,7 +155,7 @@ class Preset(NamedTuple):
         `resources`.
     """
 
-    needs: Callable[..., list[Need]]
+    needs: Callable[..., list[Permission]]
     help: str
     resources: tuple[str, ...] = ()
     metavar: str = ""
@@ -179,7 +182,7 @@ PRESETS: Final = {
 }
 
 
-def _own_topics(names: Sequence[str]) -> list[Need]:
+def _own_topics(names: Sequence[str]) -> list[Permission]:
     return _each([READ, WRITE, CREATE], Kind.TOPIC, names)
 
 
@@ -192,5 +195,5 @@ def _subjects(topics: Sequence[str]) -> list[str]:
     ]
 
 
-def _each(operations: Sequence[Operation], kind: Kind, names: Iterable[str]) -> list[Need]:
-    return [Need(operation, kind, name) for name in names for operation in operations]
+def _each(operations: Sequence[Operation], kind: Kind, names: Iterable[str]) -> list[Permission]:
+    return [Permission(operation, kind, name) for name in names for operation in operations]

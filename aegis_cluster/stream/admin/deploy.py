@@ -28,7 +28,7 @@ from aegis_cluster.errors import (
     TopologyChanged,
     UnsupportedVersion,
 )
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.stream.common.reading import read_some
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
@@ -107,9 +107,9 @@ async def deployed(
     sources = topology.source_topics
     sinks = topology.sink_topics
     dead = [settings.dead_letter_topic(name)] if settings.on_error == "dead_letter" else []
-    needs = [Need(Operation.READ, Kind.TOPIC, topic) for topic in sources]
+    needs = [Permission(Operation.READ, Kind.TOPIC, topic) for topic in sources]
     needs += [
-        Need(Operation.WRITE, Kind.TOPIC, t) for t in (*sinks, *dead, topology.topology_topic)
+        Permission(Operation.WRITE, Kind.TOPIC, t) for t in (*sinks, *dead, topology.topology_topic)
     ]
     await report(engine.cluster, needs)  # an audit may end before the first failure or result
     # A permission error in this block gets advice on the ACL preset for processors.

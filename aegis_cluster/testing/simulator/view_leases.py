@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import OutcomeUnknown
 from aegis_cluster.node.view.leases import LeaseTable
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.testing.simulator.scheduler import MS
 from aegis_cluster.wire.messages.records import LeaseState
 
@@ -39,7 +39,7 @@ class ViewLeases:
     async def ask(self, leases: Leases, action: str, lease: Lease, timeout: float) -> LeaseState:
         """Replaces `Leases.ask`."""
         cluster = leases._cluster
-        permission = Need(Operation.READ, Kind.GROUP, lease.name)
+        permission = Permission(Operation.READ, Kind.GROUP, lease.name)
         await cluster.check_acls([permission], cluster.deadline(timeout))
         await asyncio.sleep(random.random() * WAY_S)
         table = self._table

@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from aegis_cluster.limits import RULES_AT_ONCE_MAX
 from aegis_cluster.security.acl.grants import Grant
-from aegis_cluster.security.acl.model import Mode, Need, Rule
+from aegis_cluster.security.acl.model import Mode, Permission, Rule
 from aegis_cluster.wire.messages.base import Message, Nothing, Number, Request, Text
 from aegis_cluster.wire.messages.records import Changed
 from aegis_cluster.wire.protocol import Api
@@ -74,7 +74,7 @@ class CheckAcls(Request[Nothing]):
     """Have the permissions checked that the sender will need. Each missing one is audited."""
 
     api = Api.RULES_CHECK
-    needs: Annotated[list[Need], Meta(max_length=RULES_AT_ONCE_MAX)]
+    needs: Annotated[list[Permission], Meta(max_length=RULES_AT_ONCE_MAX)]
 
 
 class ChangeGrants(Request[Changed]):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from aegis_cluster.security.acl.model import Effect, Kind, Need, Operation, Rule, principal_of
+from aegis_cluster.security.acl.model import Effect, Kind, Operation, Permission, Rule, principal_of
 from aegis_cluster.security.acl.rules import IMPLIED_BY
 
 USER = "tested"
@@ -17,7 +17,7 @@ _KINDS = (Kind.TOPIC, Kind.GROUP, Kind.QUEUE, Kind.TRANSACTIONAL_ID, Kind.SUBJEC
 
 
 def need(operation, kind, *name):
-    return Need(Operation(operation), Kind(kind), *name)
+    return Permission(Operation(operation), Kind(kind), *name)
 
 
 class Case(NamedTuple):
@@ -26,8 +26,8 @@ class Case(NamedTuple):
 
     name: str
     request: Any
-    needs: tuple[Need, ...] = ()
-    instead: tuple[Need, ...] = ()
+    needs: tuple[Permission, ...] = ()
+    instead: tuple[Permission, ...] = ()
     is_for_users: bool = True
 
 
@@ -59,21 +59,21 @@ def _all_but(case, missing):
     names = {OTHER, *(wanted.name for wanted in case.needs if wanted.kind is not Kind.CLUSTER)}
     resources = [(kind, name) for kind in _KINDS[:-1] for name in sorted(names)]
     enough = {
-        Need(operation, *wanted[1:])
+        Permission(operation, *wanted[1:])
         for wanted in (missing, *case.instead)
         for operation in (wanted.operation, *IMPLIED_BY.get(wanted.operation, ()))
     }
     return [
-        _rule(Need(operation, *resource))
+        _rule(Permission(operation, *resource))
         for resource in (*resources, (Kind.CLUSTER,))
         for operation in Operation
-        if operation is not Operation.ALL and Need(operation, *resource) not in enough
+        if operation is not Operation.ALL and Permission(operation, *resource) not in enough
     ]
 
 
 def _denied(case, missing):
-    rules = [_rule(Need(Operation.ALL, kind, "*")) for kind in _KINDS[:-1]]
-    rules.append(_rule(Need(Operation.ALL, Kind.CLUSTER)))
+    rules = [_rule(Permission(Operation.ALL, kind, "*")) for kind in _KINDS[:-1]]
+    rules.append(_rule(Permission(Operation.ALL, Kind.CLUSTER)))
     denied = () if missing is None else (missing, *case.instead)
     return rules + [_rule(wanted, Effect.DENY) for wanted in denied]
 

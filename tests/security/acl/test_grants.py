@@ -8,7 +8,7 @@ import pytest
 
 from aegis_cluster.security.acl.advice import grant_for
 from aegis_cluster.security.acl.grants import Grant, by_rule, removal, to_record
-from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 
 
 def grant(option, value="", **resources):
@@ -61,4 +61,4 @@ def test_one_group_of_a_preset_is_removed(groups):
 
 @pytest.mark.parametrize("name", ["*", "a*", "a`b", "a\nb", "cut…", "", "x" * 600])
 def test_no_command_is_advised_for_a_name_that_would_change_its_meaning(name):
-    assert grant_for("ann", Need(Operation.READ, Kind.GROUP, name)) is None
+    assert grant_for("ann", Permission(Operation.READ, Kind.GROUP, name)) is None

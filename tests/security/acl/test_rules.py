@@ -22,9 +22,9 @@ from aegis_cluster.security.acl.model import (
     Effect,
     Kind,
     Mode,
-    Need,
     Operation,
     Pattern,
+    Permission,
     Rule,
 )
 from aegis_cluster.security.acl.rules import RuleSet, decide, decide_for_any
@@ -73,7 +73,7 @@ def test_the_index_decides_as_a_look_at_every_rule_would_while_rules_come_and_go
         )
         rules.change([new], rng.sample(list(rules), len(rules) // 60))
         for name in (*names, "abcd"):
-            wanted = Need(rng.choice(operations[1:]), rng.choice(kinds), name)
+            wanted = Permission(rng.choice(operations[1:]), rng.choice(kinds), name)
             decision = decide(rules, ANN, wanted)
             assert decision == by_every_rule(rules, ANN, wanted)
             outcomes.add((decision.is_allowed, decision.rule is None))
