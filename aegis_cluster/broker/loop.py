@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.workers import Workers
     from aegis_cluster.cluster.address_book import AddressBook
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
-    from aegis_cluster.storage.journal.tickets import Round
+    from aegis_cluster.storage.journal.tickets import GroupCommit
     from aegis_cluster.storage.store import ShardStore
 
 T = TypeVar("T")
@@ -101,7 +101,7 @@ class ShardLoop:
         self._supervisor = supervisor
         self._syncing = False
         self._pace = SyncPace()
-        self._unsynced: Round | None = None
+        self._unsynced: GroupCommit | None = None
         """The newest round that is acknowledged but not yet synced (`durability = "memory"`)."""
         self._syncing_behind = False
         self._sync_behind_ms = 0
@@ -312,7 +312,7 @@ class ShardLoop:
                 return
             self.shard.turn(monotonic_ms())  # the finished round may have released more to write
 
-    def _sync(self, number: int, written: Round) -> None:
+    def _sync(self, number: int, written: GroupCommit) -> None:
         self._syncing = True
         self._unsynced = None  # this sync covers it
 
@@ -322,13 +322,13 @@ class ShardLoop:
 
         self._workers.submit(SYNC, lambda: self._timed_sync(written), done)
 
-    def _timed_sync(self, written: Round) -> float:
+    def _timed_sync(self, written: GroupCommit) -> float:
         """Sync a round, in whichever thread calls this. Returns the time taken in milliseconds."""
         begun = time.perf_counter()
         self._store.rounds.sync(written)
         return (time.perf_counter() - begun) * 1_000
 
-    def _synced(self, number: int, written: Round, took_ms: float) -> None:
+    def _synced(self, number: int, written: GroupCommit, took_ms: float) -> None:
         self.shard.manager.end_round(number, written)
         if self.shard.links.has_queued:
             self.shard.links.flush()  # writers wait for these acknowledgements
@@ -336,7 +336,7 @@ class ShardLoop:
         self._store.rounds.syncs_at_once = self._pace.is_quick and not self.shard.manager.in_memory
         self.shard.disks.note_sync(round(took_ms))
 
-    def _sync_behind(self, unsynced: Round) -> None:
+    def _sync_behind(self, unsynced: GroupCommit) -> None:
         """Sync acknowledged rounds in a helper thread from time to time."""
         store = self._store
         if self._syncing_behind:

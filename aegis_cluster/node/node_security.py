@@ -24,7 +24,7 @@ from aegis_cluster.security.keys import (
 )
 from aegis_cluster.security.secret import SecretKeys, admin_links, derive, read_secrets
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.files.reserve import NO_SPACE, with_space
+from aegis_cluster.storage.files.reserve import NO_SPACE, retry_with_reserve
 
 if TYPE_CHECKING:
     from aegis_cluster.node_config import NodeConfig
@@ -71,8 +71,8 @@ def new_operator(config: NodeConfig) -> PublicKey | None:
     pair = new_pair("operator")
     file = config.data / OPERATOR_NAME
     try:
-        # On a full disk, `with_space` frees reserved space and tries again.
-        with_space(RealDisk(), str(config.data), lambda: replace_pair(pair, file))
+        # On a full disk, `retry_with_reserve` frees reserved space and tries again.
+        retry_with_reserve(RealDisk(), str(config.data), lambda: replace_pair(pair, file))
         # If root has written the file, hand it to the owner of its directory.
         owners.give(file)
     except OSError as error:

@@ -60,7 +60,7 @@ from aegis_cluster.node.supervisor import Supervisor
 from aegis_cluster.node.view_process import VIEW_MODULE, ViewProcess
 from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.files.reserve import NO_SPACE, with_space
+from aegis_cluster.storage.files.reserve import NO_SPACE, retry_with_reserve
 from aegis_cluster.storage.node_dir import prepare_node_dir
 
 if TYPE_CHECKING:
@@ -185,7 +185,9 @@ def run_node(
             holds_files=lock.holds,
             look=announce,
             deaths=deaths,
-            renew=partial(with_space, disk, directory, partial(renew_incarnation, disk, directory)),
+            renew=partial(
+                retry_with_reserve, disk, directory, partial(renew_incarnation, disk, directory)
+            ),
         )
         was_asked = supervisor.run()
         if lock.holds():
@@ -257,8 +259,8 @@ class _Announcer:
             return
         write = partial(write_run_file, self.config.data, self.mark, boot_id=self.boot_id)
         try:
-            # On a full disk, `with_space` frees reserved space and tries again.
-            with_space(RealDisk(), str(self.config.data), write)
+            # On a full disk, `retry_with_reserve` frees reserved space and tries again.
+            retry_with_reserve(RealDisk(), str(self.config.data), write)
             self.is_done = True
         except OSError as error:
             if error.errno not in NO_SPACE:

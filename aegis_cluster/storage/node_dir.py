@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import StorageFailed
-from aegis_cluster.storage.files.reserve import with_space
+from aegis_cluster.storage.files.reserve import retry_with_reserve
 from aegis_cluster.storage.layout import finish_change, make_node_dirs, settle_layout, write_layout
 from aegis_cluster.storage.store import ShardStore
 
@@ -35,7 +35,7 @@ def prepare_node_dir(
     """
     try:
         # On a full disk, this frees some of the space that the shards have reserved.
-        with_space(disk, node_dir, partial(_prepare, disk, node_dir, shards, limits))
+        retry_with_reserve(disk, node_dir, partial(_prepare, disk, node_dir, shards, limits))
     except OSError as error:
         raise StorageFailed(
             f"{node_dir} cannot be laid out for {shards} shards: {error}", errno=error.errno

@@ -28,12 +28,12 @@ from aegis_cluster.storage.files.manifest import (
     write_manifest,
     write_manifests,
 )
-from aegis_cluster.storage.files.marker import Marker, write_marker
+from aegis_cluster.storage.files.marker import DiskFailureMarker, write_marker
 from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.files.shard_disk import ShardDisk
 from aegis_cluster.storage.layout import read_layout, shard_dir
 from aegis_cluster.storage.log.partition_log import PartitionLog
-from aegis_cluster.storage.log.segment import HandleCache, LogHome
+from aegis_cluster.storage.log.segment import HandleCache, LogDirectory
 from aegis_cluster.storage.log.tail_cache import TailCache
 from aegis_cluster.storage.recovery.assessment import ShardFiles
 from aegis_cluster.storage.recovery.shard import (
@@ -49,10 +49,10 @@ from aegis_cluster.storage.shard.checkpoints import Checkpoints
 from aegis_cluster.storage.shard.compactions import Compactions
 from aegis_cluster.storage.shard.health import Health
 from aegis_cluster.storage.shard.logs import StoredLog, StoredLogs
-from aegis_cluster.storage.shard.rounds import Rounds
+from aegis_cluster.storage.shard.rounds import GroupCommitter
 from aegis_cluster.storage.shard.run_files import RunFiles
 from aegis_cluster.storage.shard.snapshots import Snapshots
-from aegis_cluster.storage.shard.space import Space
+from aegis_cluster.storage.shard.space import DiskSpace
 from aegis_cluster.storage.types import NO_HARD_STATE, HardState, StoreLimits
 from aegis_cluster.wire.frame import Framed, framed
 
@@ -90,8 +90,8 @@ class ShardStore:
             on_failed_sync=lambda error: health.fail("sync a file to close it", error),
         )
         """The disk, also for other small files of the process, which then need no space either."""
-        self.space = space = Space(shard_disk, f"{node_dir}/{PARTITIONS_DIR}", limits)
-        self.rounds = rounds = Rounds(shard_disk, health, logs, space, self.cache, limits)
+        self.space = space = DiskSpace(shard_disk, f"{node_dir}/{PARTITIONS_DIR}", limits)
+        self.rounds = rounds = GroupCommitter(shard_disk, health, logs, space, self.cache, limits)
         self.checkpoints = Checkpoints(
             shard_disk,
             node_dir,
@@ -178,7 +178,7 @@ class ShardStore:
             for log_id, stored in logs.items()
             if stored.log.damage is None
         }
-        marker = Marker(self.rounds.synced_round, durable, reason)
+        marker = DiskFailureMarker(self.rounds.synced_round, durable, reason)
         with suppress(OSError):  # without a marker, the next start uses the normal rules
             write_marker(self.disk, shard_dir(self.node_dir, self._shard), marker)
 
@@ -218,7 +218,7 @@ class ShardStore:
         log_id = entry.log_id
         directory = partition_dir(self.node_dir, entry)
         with self.health.guard(f"create log {log_id}"):
-            home = LogHome(log_id, self.disk, directory, self.limits, self.handles)
+            home = LogDirectory(log_id, self.disk, directory, self.limits, self.handles)
             log = PartitionLog(home, self.cache)
             log.create()
         runs = RunFiles(self.disk, directory)

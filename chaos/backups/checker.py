@@ -20,7 +20,7 @@ from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.storage.log.landmarks import read_log_start
 from aegis_cluster.storage.log.partition_log import PartitionLog
-from aegis_cluster.storage.log.segment import HandleCache, LogHome
+from aegis_cluster.storage.log.segment import HandleCache, LogDirectory
 from aegis_cluster.storage.log.tail_cache import TailCache
 from aegis_cluster.testing.plan import SMALL_STORE
 from aegis_cluster.testing.simulator.machine import new_disk
@@ -112,7 +112,7 @@ def _state_index(
     """Apply the frames after the index `loaded`, as a replica does. Raises `Corruption`."""
     state = state or state_of(log.name)
     time = LogClock(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
-    home = LogHome(log.log_id, new_disk(), "/", SMALL_STORE, HandleCache(1))
+    home = LogDirectory(log.log_id, new_disk(), "/", SMALL_STORE, HandleCache(1))
     applier = Applier(PartitionLog(home, TailCache(0)), state, time, has_checkpoints=True)
     for position, header in iter_frames(frames):
         if header.index > loaded:

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.errors import AegisError
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
-    from aegis_cluster.storage.journal.tickets import Round
+    from aegis_cluster.storage.journal.tickets import GroupCommit
     from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo
     from aegis_cluster.wire.records import Record
 
@@ -180,8 +180,8 @@ class Host:
     """The node greets others as this release does; 0 for today's."""
     wall_offset_ms: int = 0
     """The error of this node's clock, which may change at any time."""
-    under_way: tuple[int, Round | None] | None = None
-    behind: Round | None = None
+    under_way: tuple[int, GroupCommit | None] | None = None
+    behind: GroupCommit | None = None
     """With durability in memory: the round that counts already but is not synced."""
 
     @property

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.errors import NotLeader, OutcomeUnknown
-from aegis_cluster.storage.shard.rounds import Rounds
+from aegis_cluster.storage.shard.rounds import GroupCommitter
 from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import Client, Cluster, Host, batch
 
 if TYPE_CHECKING:
-    from aegis_cluster.storage.journal.tickets import Round
+    from aegis_cluster.storage.journal.tickets import GroupCommit
 
 
 @pytest.fixture
@@ -257,10 +257,10 @@ def _crash_at(
 def test_a_disk_that_lies_about_its_syncs_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The power loss test must fail if syncs do nothing."""
 
-    def lie(_rounds: Rounds, ticket: Round) -> None:
+    def lie(_rounds: GroupCommitter, ticket: GroupCommit) -> None:
         ticket.started = ticket.synced = True
 
-    monkeypatch.setattr(Rounds, "sync", lie)
+    monkeypatch.setattr(GroupCommitter, "sync", lie)
 
     def run_all() -> None:
         for seed in range(12):

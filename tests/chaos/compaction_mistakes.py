@@ -5,7 +5,7 @@ from __future__ import annotations
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.broker.replica.settled import AgreedCompaction
-from aegis_cluster.storage.compaction.rules import Outcomes
+from aegis_cluster.storage.compaction.rules import AbortedTransactions
 from aegis_cluster.storage.recovery import log as recovery
 
 
@@ -36,4 +36,4 @@ def tombstones_go_at_their_first_pass(patch):
 
 
 def aborted_records_count_as_the_latest(patch):
-    patch.setattr(Outcomes, "is_aborted", lambda *_: False)
+    patch.setattr(AbortedTransactions, "is_aborted", lambda *_: False)

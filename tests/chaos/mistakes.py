@@ -33,7 +33,7 @@ from aegis_cluster.raft.voters import MembershipHistory
 from aegis_cluster.storage.log import scan
 from aegis_cluster.storage.recovery.assessment import LogFiles
 from aegis_cluster.storage.recovery.log import LogRecovery
-from aegis_cluster.storage.shard.rounds import Rounds
+from aegis_cluster.storage.shard.rounds import GroupCommitter
 from aegis_cluster.storage.store import ShardStore
 from aegis_cluster.storage.types import HardState, Snapshot
 from aegis_cluster.testing.simulator.node import SimulatedNode
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
 
     from aegis_cluster.ids import LogId, Member
     from aegis_cluster.raft.messages import Entry, Message, VoteRequest
-    from aegis_cluster.storage.compaction.job import Hidden
-    from aegis_cluster.storage.journal.tickets import Round
+    from aegis_cluster.storage.compaction.job import HiddenEventFilter
+    from aegis_cluster.storage.journal.tickets import GroupCommit
     from aegis_cluster.wire.descriptions import TopicSettings
 
 # ---- durability
@@ -97,17 +97,17 @@ def promises_leave_before_the_round(patch: pytest.MonkeyPatch) -> None:
 def sync_does_nothing(patch: pytest.MonkeyPatch) -> None:
     """Every round counts as durable without an fsync (NATS, etcd #14370)."""
 
-    def sync(self: Rounds, ticket: Round) -> None:
+    def sync(self: GroupCommitter, ticket: GroupCommit) -> None:
         ticket.started = ticket.synced = True
 
-    patch.setattr(Rounds, "sync", sync)
+    patch.setattr(GroupCommitter, "sync", sync)
 
 
 def failed_fsync_is_retried(patch: pytest.MonkeyPatch) -> None:
     """The second fsync succeeds although the kernel has dropped the data of the first one."""
-    right = Rounds.sync
+    right = GroupCommitter.sync
 
-    def sync(self: Rounds, ticket: Round) -> None:
+    def sync(self: GroupCommitter, ticket: GroupCommit) -> None:
         try:
             for file in ticket.files.values():
                 file.fdatasync()
@@ -115,7 +115,7 @@ def failed_fsync_is_retried(patch: pytest.MonkeyPatch) -> None:
             pass
         right(self, ticket)
 
-    patch.setattr(Rounds, "sync", sync)
+    patch.setattr(GroupCommitter, "sync", sync)
 
 
 # ---- Raft
@@ -371,7 +371,7 @@ def the_oldest_event_that_is_shown_goes_too(patch: pytest.MonkeyPatch) -> None:
     """Scavenging treats its exclusive bound as an inclusive one."""
     right = EventStateMachine.hidden
 
-    def hidden(self: EventStateMachine, ago: Any) -> Hidden:
+    def hidden(self: EventStateMachine, ago: Any) -> HiddenEventFilter:
         found = right(self, ago)
         return replace(found, below={name: below + 1 for name, below in found.below.items()})
 

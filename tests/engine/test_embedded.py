@@ -37,7 +37,7 @@ from aegis_cluster.node.directory.identity import format_nodes
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.shard.rounds import Rounds
+from aegis_cluster.storage.shard.rounds import GroupCommitter
 from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
@@ -376,7 +376,7 @@ def test_every_call_ends_when_the_shard_fails(
             await engine.publish("t", Message(payload=1))
             async with engine.subscribe("t") as subscriber:
                 reading = asyncio.create_task(subscriber.poll(timeout=30))
-                monkeypatch.setattr(Rounds, "begin", fail)
+                monkeypatch.setattr(GroupCommitter, "begin", fail)
                 with pytest.raises((OutcomeUnknown, Refused, StorageFailed)):
                     await engine.publish("t", Message(payload=2), timeout=1)
                 with pytest.raises((raised, OutcomeUnknown)):

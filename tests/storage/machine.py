@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Sequence
 
-    from aegis_cluster.storage.journal.tickets import JournalCheckpoint, Round
+    from aegis_cluster.storage.journal.tickets import GroupCommit, JournalCheckpoint
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.recovery.shard import RecoveredLog
     from aegis_cluster.storage.types import StoreLimits
@@ -111,7 +111,7 @@ class Machine:
         self.logs: dict[LogId, ModelLog] = {}
         self.next_log_id = 0
         self.staging = 0
-        self.rounds: list[tuple[Round, int, frozenset[LogId]]] = []
+        self.rounds: list[tuple[GroupCommit, int, frozenset[LogId]]] = []
         """(round, staging number at its begin, logs with work left for later rounds)."""
         self.checkpoint: JournalCheckpoint | None = None
         self.now_ms = 0
@@ -405,7 +405,7 @@ class Machine:
             current = self.rng.choice(waiting)[0]
             self.store_with(current).rounds.sync(current)
 
-    def store_with(self, current: Round) -> ShardStore:
+    def store_with(self, current: GroupCommit) -> ShardStore:
         return next(store for store in self.stores if current in store.rounds.open)
 
     def step_end(self) -> None:
@@ -424,7 +424,7 @@ class Machine:
             if ready is not None and ready.synced:
                 self.end(store, ready)
 
-    def end(self, store: ShardStore, current: Round) -> None:
+    def end(self, store: ShardStore, current: GroupCommit) -> None:
         mine = [one for one in self.rounds if one[0] in store.rounds.open]
         ended = [one for one in mine if one[0].number <= current.number]
         durable = store.rounds.end(current)
@@ -436,7 +436,7 @@ class Machine:
         for one, staging, left in ended:
             self.note_ended(one, staging, left)
 
-    def note_ended(self, ended: Round, staging: int, left: frozenset[LogId]) -> None:
+    def note_ended(self, ended: GroupCommit, staging: int, left: frozenset[LogId]) -> None:
         """Drop the versions and hard states from before this round; no crash can restore them."""
         for log_id in set(ended.ends) - left:
             model = self.logs[log_id]

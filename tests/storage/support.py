@@ -12,7 +12,7 @@ from aegis_cluster.storage.files.snapshot import (
     decode_slice,
     encode_slice,
     put_in_place,
-    write_aside,
+    write_temporary,
 )
 from aegis_cluster.storage.node_dir import prepare_node_dir
 from aegis_cluster.storage.store import ShardStore
@@ -125,7 +125,7 @@ def new_disk(shards: int = 1) -> SimulatedDisk:
 
 def write_snapshot(disk: Disk, directory: str, log_id: LogId, snapshot: Snapshot) -> None:
     """Write a snapshot and make it durable."""
-    write_aside(disk, directory, log_id, snapshot)
+    write_temporary(disk, directory, log_id, snapshot)
     put_in_place(disk, directory)
     disk.sync_dir(directory)
 

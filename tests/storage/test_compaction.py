@@ -17,13 +17,13 @@ from aegis_cluster.ids import LogId, RecordOffset
 from aegis_cluster.storage.compaction import segments as compaction
 from aegis_cluster.storage.compaction.job import (
     CompactionJob,
-    Shrinking,
+    ShrinkSettings,
     decode_job,
     decode_result,
     encode,
 )
 from aegis_cluster.storage.compaction.replaced import temporary_paths
-from aegis_cluster.storage.compaction.rules import Outcomes
+from aegis_cluster.storage.compaction.rules import AbortedTransactions
 from aegis_cluster.storage.compaction.segments import segments_of
 from aegis_cluster.storage.inspect.segment import inspect_segment
 from aegis_cluster.testing.simulator.disk import SimulatedCrash, SimulatedDisk
@@ -184,7 +184,7 @@ def job_of(
     memory_bytes: int = 300,
     tombstones_to: int = 0,
     disk_bytes: int = 1_000_000,
-    shrinking: Shrinking | None = None,
+    shrinking: ShrinkSettings | None = None,
 ) -> CompactionJob:
     below = stable_offset(log)
     return CompactionJob(
@@ -480,7 +480,7 @@ def test_a_dropped_or_already_replaced_segment_is_not_replaced() -> None:
 
 
 def believes_aborted_records(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Outcomes, "is_aborted", lambda self, batch: False)
+    patch.setattr(AbortedTransactions, "is_aborted", lambda self, batch: False)
 
 
 def drops_markers(patch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,12 @@ import pytest
 
 from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
 from aegis_cluster.storage.journal.checkpoint import CheckpointState, LogState
-from aegis_cluster.storage.journal.journal import Claim, RoundBuilder, ScannedRound, scan_journal
+from aegis_cluster.storage.journal.journal import (
+    DirectSyncRecord,
+    RoundBuilder,
+    ScannedRound,
+    scan_journal,
+)
 from aegis_cluster.storage.journal.replay import JournalFindings, choose_rounds, replay
 from aegis_cluster.storage.journal.sync_plan import LogWork, sync_plan
 from aegis_cluster.storage.types import LOG_BEGIN, HardState, LogPoint, StoreLimits
@@ -119,7 +124,7 @@ def test_a_replayed_truncation_removes_frames_and_lowers_the_watermark() -> None
 
 
 def test_only_synced_rounds_raise_the_watermark() -> None:
-    first, second = RoundBuilder(), RoundBuilder([Claim(LOG_ID, LogIndex(9))])
+    first, second = RoundBuilder(), RoundBuilder([DirectSyncRecord(LOG_ID, LogIndex(9))])
     first.add_frames(LOG_ID, LogIndex(1), frames(4))
     assert replay(read_rounds(first, synced=10), checkpoint())[LOG_ID].durable == 0
     assert replay(read_rounds(first, synced=11), checkpoint())[LOG_ID].durable == 4

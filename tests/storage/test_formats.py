@@ -17,7 +17,12 @@ from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Ter
 from aegis_cluster.storage.files.checked_file import decode_checked, encode_checked, read_checked
 from aegis_cluster.storage.files.checked_file import write_checked as write_file
 from aegis_cluster.storage.files.manifest import ManifestEntry, read_manifest, write_manifest
-from aegis_cluster.storage.files.marker import Marker, marker_path, read_marker, write_marker
+from aegis_cluster.storage.files.marker import (
+    DiskFailureMarker,
+    marker_path,
+    read_marker,
+    write_marker,
+)
 from aegis_cluster.storage.files.snapshot import SNAPSHOT_NAME, read_snapshot
 from aegis_cluster.storage.journal.checkpoint import (
     CheckpointState,
@@ -28,7 +33,7 @@ from aegis_cluster.storage.journal.checkpoint import (
 )
 from aegis_cluster.storage.journal.journal import (
     SECTOR_BYTES,
-    Claim,
+    DirectSyncRecord,
     ItemType,
     RoundBuilder,
     ScannedRound,
@@ -95,7 +100,7 @@ CHECKPOINT = CheckpointState(
         ),
     ),
 )
-MARKER = Marker(12, {LOG_ID: LogIndex(41)}, "fsync failed")
+MARKER = DiskFailureMarker(12, {LOG_ID: LogIndex(41)}, "fsync failed")
 
 
 def segment() -> bytes:
@@ -113,7 +118,7 @@ def index() -> bytes:
 
 def journal() -> bytes:
     """Return two journal rounds of one generation."""
-    first = RoundBuilder([Claim(LOG_ID, LogIndex(41))])
+    first = RoundBuilder([DirectSyncRecord(LOG_ID, LogIndex(41))])
     first.add_frames(LOG_ID, LogIndex(42), [data_frame(LOG_ID, POINT, term=3)])
     first.add_truncate(LOG_ID, LogIndex(40))
     second = RoundBuilder()

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster.errors import CorruptLog, CorruptRecord
 from aegis_cluster.ids import LogIndex, RecordOffset
-from aegis_cluster.storage.compaction.job import Shrinking
+from aegis_cluster.storage.compaction.job import ShrinkSettings
 from aegis_cluster.storage.inspect.replica import inspect_replica, lone_replica
 from aegis_cluster.storage.inspect.salvage import SalvagedBatch, salvage
 from aegis_cluster.testing.simulator.disk import SimulatedCrash
@@ -41,7 +41,7 @@ from tests.storage.test_compaction import (
     written,
 )
 
-SHRINKING = Shrinking(LogIndex(0), 6_000)
+SHRINKING = ShrinkSettings(LogIndex(0), 6_000)
 
 
 def shrink(store, shrinking=SHRINKING, **options):

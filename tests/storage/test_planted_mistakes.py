@@ -13,14 +13,14 @@ from aegis_cluster.errors import InvariantBroken, StorageFailed
 from aegis_cluster.storage.files.shard_disk import ShardDisk
 from aegis_cluster.storage.journal import checkpoint
 from aegis_cluster.storage.journal.sync_plan import LogWork
-from aegis_cluster.storage.journal.tickets import JournalCheckpoint, Round
+from aegis_cluster.storage.journal.tickets import GroupCommit, JournalCheckpoint
 from aegis_cluster.storage.log.partition_log import FramesOp
 from aegis_cluster.storage.recovery import shard as recovery
 from aegis_cluster.storage.recovery.log import LogRecovery
 from aegis_cluster.storage.shard import checkpoints, rounds
 from aegis_cluster.storage.shard.checkpoints import Checkpoints
 from aegis_cluster.storage.shard.health import Health
-from aegis_cluster.storage.shard.rounds import Rounds
+from aegis_cluster.storage.shard.rounds import GroupCommitter
 from aegis_cluster.storage.store import ShardStore
 from tests.planted import fails, find
 from tests.storage.power_cuts import PowerCuts
@@ -38,10 +38,10 @@ STEPS = 120
 
 
 def says_synced_without_syncing(patch: pytest.MonkeyPatch) -> None:
-    def sync(self: Rounds, ticket: Round) -> None:
+    def sync(self: GroupCommitter, ticket: GroupCommit) -> None:
         ticket.started = ticket.synced = True
 
-    patch.setattr(Rounds, "sync", sync)
+    patch.setattr(GroupCommitter, "sync", sync)
 
 
 def forgets_directories(patch: pytest.MonkeyPatch) -> None:
@@ -51,21 +51,23 @@ def forgets_directories(patch: pytest.MonkeyPatch) -> None:
 def covers_no_earlier_round(patch: pytest.MonkeyPatch) -> None:
     """Earlier rounds count as covered, but their files are not synced."""
 
-    def cover(self: Round, earlier: Sequence[Round]) -> None:
+    def cover(self: GroupCommit, earlier: Sequence[GroupCommit]) -> None:
         if earlier and not earlier[-1].started:
             self.covers = earlier[-1].covers + 1
 
-    patch.setattr(Round, "cover", cover)
+    patch.setattr(GroupCommit, "cover", cover)
 
 
 def cuts_segments_before_the_journal_is_durable(patch: pytest.MonkeyPatch) -> None:
-    def write(self: Rounds, found: StoredLog, ops: Sequence[LogOp], current: Round) -> None:
+    def write(
+        self: GroupCommitter, found: StoredLog, ops: Sequence[LogOp], current: GroupCommit
+    ) -> None:
         for op in ops:
             found.log.write(op)
         if found.entry.log_id in current.direct:
             rounds._take_files(found, current)
 
-    patch.setattr(Rounds, "_write_segments", write)
+    patch.setattr(GroupCommitter, "_write_segments", write)
 
 
 def skips_the_journal_after_a_truncation(patch: pytest.MonkeyPatch) -> None:
@@ -118,7 +120,7 @@ def goes_on_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None:
 
 
 def forgets_what_it_voted(patch: pytest.MonkeyPatch) -> None:
-    def take(found: StoredLog, state, builder: object, current: Round) -> None:
+    def take(found: StoredLog, state, builder: object, current: GroupCommit) -> None:
         found.hard_state, found.staged_hard_state = state, None
         current.hard_states.add(found.entry.log_id)
 
@@ -126,10 +128,10 @@ def forgets_what_it_voted(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignores_truncations_in_rounds_under_way(patch: pytest.MonkeyPatch) -> None:
-    def lower(self: Rounds, log_id: LogId, index: int) -> None:
+    def lower(self: GroupCommitter, log_id: LogId, index: int) -> None:
         return None
 
-    patch.setattr(Rounds, "truncated", lower)
+    patch.setattr(GroupCommitter, "truncated", lower)
 
 
 def frees_the_journal_before_frames_are_in_segments(patch: pytest.MonkeyPatch) -> None:
@@ -137,7 +139,7 @@ def frees_the_journal_before_frames_are_in_segments(patch: pytest.MonkeyPatch) -
 
     def begin(self: Checkpoints) -> JournalCheckpoint:
         with patch.context() as meanwhile:
-            meanwhile.setattr(Rounds, "write_behind", lambda self: None)
+            meanwhile.setattr(GroupCommitter, "write_behind", lambda self: None)
             return right(self)
 
     patch.setattr(Checkpoints, "begin", begin)
@@ -171,21 +173,23 @@ def test_a_planted_mistake_is_found(mistake: Callable[[pytest.MonkeyPatch], None
 
 
 def syncs_no_segment_when_the_journal_is_full(patch: pytest.MonkeyPatch) -> None:
-    right = Rounds._take
+    right = GroupCommitter._take
 
-    def take(self: Rounds, found: StoredLog, work, is_direct: bool, builder, current: Round):
+    def take(
+        self: GroupCommitter, found: StoredLog, work, is_direct: bool, builder, current: GroupCommit
+    ):
         ops = right(self, found, work, is_direct, builder, current)
         if not is_direct:
             current.direct.discard(work.log_id)
         return ops
 
-    patch.setattr(Rounds, "_take", take)
+    patch.setattr(GroupCommitter, "_take", take)
 
 
 def leaves_earlier_frames_to_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
     right = rounds._take_files
 
-    def take(found: StoredLog, current: Round) -> None:
+    def take(found: StoredLog, current: GroupCommit) -> None:
         begun, found.checkpointing = found.checkpointing, None
         right(found, current)
         found.checkpointing = begun
@@ -196,7 +200,7 @@ def leaves_earlier_frames_to_the_checkpoint(patch: pytest.MonkeyPatch) -> None:
 def reports_frames_that_did_not_fit(patch: pytest.MonkeyPatch) -> None:
     right = rounds._note_end
 
-    def note(current: Round, log_id: LogId, taken: list[LogOp], left: list[LogOp]) -> None:
+    def note(current: GroupCommit, log_id: LogId, taken: list[LogOp], left: list[LogOp]) -> None:
         right(current, log_id, taken + left, [])
 
     patch.setattr(rounds, "_note_end", note)

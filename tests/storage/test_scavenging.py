@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
-from aegis_cluster.storage.compaction.job import Hidden
-from aegis_cluster.storage.compaction.rules import Scavenging
+from aegis_cluster.storage.compaction.job import HiddenEventFilter
+from aegis_cluster.storage.compaction.rules import ScavengeRule
 from aegis_cluster.wire.batch import decode_batch, encode_batch
 from aegis_cluster.wire.event_frames import SETTINGS_PREFIX, StreamEvents, encode_annotation
 from aegis_cluster.wire.frame import (
@@ -141,7 +141,7 @@ def test_scavenging_removes_hidden_events_and_nothing_else(seed: int) -> None:
     closed = log.segments[-1].header.before.offset
     below = {"a": 40, "b": 10_000}
     oldest_ms = 1_000 + 150 * writer.rng.randrange(1, 3) // 2
-    hidden = Hidden(below, {"c": oldest_ms})
+    hidden = HiddenEventFilter(below, {"c": oldest_ms})
 
     def goes(offset: int, put: Put) -> bool:
         too_old = put.stream == "c" and put.time_ms < oldest_ms
@@ -157,7 +157,7 @@ def test_scavenging_removes_hidden_events_and_nothing_else(seed: int) -> None:
     # A second pass removes nothing; a pass that hides more events removes just those.
     again = replace(job_of(log), hidden=hidden, token="again")
     assert not store.compactions.run(again).rewritten
-    more = replace(job_of(log), hidden=Hidden({"a": 45, "b": 10_000}, {}), token="more")
+    more = replace(job_of(log), hidden=HiddenEventFilter({"a": 45, "b": 10_000}, {}), token="more")
     one_pass(store, more)
     left = stands(log)[0]
     assert {writer.events[offset].version for offset in wanted - left} <= set(range(40, 45))
@@ -176,14 +176,14 @@ def test_scavenging_keeps_records_with_an_unusable_annotation() -> None:
         writer.add(batch, annotation)
         commit_round(store)
         run_checkpoint(store)
-    job = replace(job_of(log), hidden=Hidden({"a": 1_000}, {"a": 10_000}))
+    job = replace(job_of(log), hidden=HiddenEventFilter({"a": 1_000}, {"a": 10_000}))
     assert not store.compactions.run(job).rewritten
 
 
 def test_scavenging_with_little_space_continues_in_the_next_pass() -> None:
     store, _ = written(1)
     log = store.logs.get(LOG_ID).log
-    hidden = Hidden({"a": 10_000, "b": 10_000}, {})
+    hidden = HiddenEventFilter({"a": 10_000, "b": 10_000}, {})
     whole = replace(job_of(log), hidden=hidden)
     left = len(store.compactions.run(whole).rewritten)
     store.compactions.discard(whole)
@@ -203,21 +203,21 @@ def test_scavenging_with_little_space_continues_in_the_next_pass() -> None:
 
 
 def hides_one_more(patch: pytest.MonkeyPatch) -> None:
-    right = Scavenging.__init__
+    right = ScavengeRule.__init__
 
-    def init(self: Scavenging, *, hidden: Hidden, **others: Any) -> None:
+    def init(self: ScavengeRule, *, hidden: HiddenEventFilter, **others: Any) -> None:
         below = {name: version + 1 for name, version in hidden.below.items()}
-        right(self, hidden=Hidden(below, hidden.before_ms), **others)
+        right(self, hidden=HiddenEventFilter(below, hidden.before_ms), **others)
 
-    patch.setattr(Scavenging, "__init__", init)
+    patch.setattr(ScavengeRule, "__init__", init)
 
 
 def counts_from_what_is_left(patch: pytest.MonkeyPatch) -> None:
     """Counts versions from the first record that is left instead of the original first one."""
-    right = Scavenging.kept
+    right = ScavengeRule.kept
 
     def kept(
-        self: Scavenging,
+        self: ScavengeRule,
         header: FrameHeader,
         batch: BatchHeader,
         records: list[Record],
@@ -226,16 +226,16 @@ def counts_from_what_is_left(patch: pytest.MonkeyPatch) -> None:
         moved = batch._replace(base_offset=records[0].offset) if records else batch
         return right(self, header, moved, records, annotation)
 
-    patch.setattr(Scavenging, "kept", kept)
+    patch.setattr(ScavengeRule, "kept", kept)
 
 
 def forgets_the_age(patch: pytest.MonkeyPatch) -> None:
-    right = Scavenging.__init__
+    right = ScavengeRule.__init__
 
-    def init(self: Scavenging, *, hidden: Hidden, **others: Any) -> None:
-        right(self, hidden=Hidden(hidden.below, {}), **others)
+    def init(self: ScavengeRule, *, hidden: HiddenEventFilter, **others: Any) -> None:
+        right(self, hidden=HiddenEventFilter(hidden.below, {}), **others)
 
-    patch.setattr(Scavenging, "__init__", init)
+    patch.setattr(ScavengeRule, "__init__", init)
 
 
 @pytest.mark.parametrize("mistake", [hides_one_more, counts_from_what_is_left, forgets_the_age])

@@ -43,7 +43,7 @@ from tests.storage.support import (
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.storage.journal.tickets import Round
+    from aegis_cluster.storage.journal.tickets import GroupCommit
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.store import ShardStore
 
@@ -312,7 +312,7 @@ def test_a_full_journal_waits_for_a_checkpoint() -> None:
     assert log.durable_index == log.last_index
 
 
-def _grow(store: ShardStore) -> Round | None:
+def _grow(store: ShardStore) -> GroupCommit | None:
     add(store, 3, size=900)
     return store.rounds.begin()
 

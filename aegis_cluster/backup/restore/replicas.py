@@ -23,10 +23,10 @@ from aegis_cluster.storage.files.manifest import (
     write_manifests,
 )
 from aegis_cluster.storage.files.runs import run_path
-from aegis_cluster.storage.files.snapshot import SNAPSHOT_NAME, write_aside
+from aegis_cluster.storage.files.snapshot import SNAPSHOT_NAME, write_temporary
 from aegis_cluster.storage.layout import make_node_dirs, write_layout
 from aegis_cluster.storage.log.partition_log import PartitionLog
-from aegis_cluster.storage.log.segment import HandleCache, LogHome
+from aegis_cluster.storage.log.segment import HandleCache, LogDirectory
 from aegis_cluster.storage.log.tail_cache import TailCache
 from aegis_cluster.storage.recovery.shard import log_state, sync_log
 from aegis_cluster.storage.shard.run_files import RunFiles
@@ -72,7 +72,7 @@ class NewReplica:
         self._entry = entry
         directory = partition_dir(node.directory, entry)
         node.disk.make_dir(directory)
-        home = LogHome(entry.log_id, node.disk, directory, node.limits, HandleCache(1))
+        home = LogDirectory(entry.log_id, node.disk, directory, node.limits, HandleCache(1))
         self._runs = RunFiles(node.disk, directory)
         self._runs.keep_only(())
         self._cache = TailCache(0)
@@ -126,7 +126,7 @@ class NewReplica:
         log = self._log
         disk = self._node.disk
         self._runs.sync(snapshot.runs)
-        write_aside(disk, log.directory, log.log_id, snapshot, SNAPSHOT_NAME)
+        write_temporary(disk, log.directory, log.log_id, snapshot, SNAPSHOT_NAME)
         sync_log(disk, log)
         log.note_commit(log.last_index)
         self._node.logs.append((self._entry, log_state(log, HardState(log.last_term, None))))

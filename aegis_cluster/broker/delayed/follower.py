@@ -64,11 +64,11 @@ class TimetableReplica:
     @property
     def _is_intact(self) -> bool:
         partition = self.partition
-        # `resetting`: a snapshot is replacing the log.
+        # `is_being_replaced`: a snapshot is replacing the log.
         return (
             self._env.has(partition)
             and partition.integrity.is_usable
-            and not partition.log.resetting
+            and not partition.log.is_being_replaced
         )
 
     @property

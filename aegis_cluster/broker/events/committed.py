@@ -26,7 +26,7 @@ from aegis_cluster.broker.events.rows import (
     StreamState,
 )
 from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.storage.compaction.job import Hidden
+from aegis_cluster.storage.compaction.job import HiddenEventFilter
 from aegis_cluster.storage.files.runs import key_of_name, name_of_key
 from aegis_cluster.wire.event_frames import StreamEvents, stamp_at
 
@@ -105,14 +105,14 @@ class CommittedStreams:
             if not self.max_ages[age_ms]:
                 del self.max_ages[age_ms]
 
-    def hidden(self, ago: Callable[[int], int]) -> Hidden:
+    def hidden(self, ago: Callable[[int], int]) -> HiddenEventFilter:
         """Return which events are hidden now."""
         times = {age_ms: ago(age_ms) for age_ms in self.max_ages}
         runs = tuple([run.ref for run in self.hiding.runs])
         rows = self.hiding.changed.items()
         below = {name: row.below for name, row in rows if row.below or runs}
         before_ms = {name: times[ms] for name, (_, ms) in rows if ms is not None}
-        return Hidden(below, before_ms, runs, times)
+        return HiddenEventFilter(below, before_ms, runs, times)
 
     def prepare(self, producer: ProducerId, prepared: PreparedAppends) -> None:
         self.prepared[producer] = prepared

@@ -59,7 +59,7 @@ from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
 if TYPE_CHECKING:
     from aegis_cluster.broker.events.backing import TableStorage
     from aegis_cluster.broker.replica.state_machine import Restore
-    from aegis_cluster.storage.compaction.job import Hidden
+    from aegis_cluster.storage.compaction.job import HiddenEventFilter
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.markers import Marker
@@ -178,7 +178,7 @@ class EventStateMachine:
         """Whether any stream hides events by their age."""
         return bool(self._table.max_ages)
 
-    def hidden(self, ago: Callable[[int], int]) -> Hidden:
+    def hidden(self, ago: Callable[[int], int]) -> HiddenEventFilter:
         """Return which committed events are hidden.
 
         ago: converts an age to an append time of this log.

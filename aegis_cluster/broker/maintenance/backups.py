@@ -207,8 +207,8 @@ class Backups:
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
         are_alike = versions.may_write(versions.SETTLED, table.release)
         for log_id, partition in env.partitions.items():
-            # `resetting`: a snapshot is replacing the log.
-            if not partition.integrity.is_usable or partition.log.resetting:
+            # `is_being_replaced`: a snapshot is replacing the log.
+            if not partition.integrity.is_usable or partition.log.is_being_replaced:
                 continue
             # Followers report their terms too: a majority of them proves who the leader is.
             cut.terms[log_id] = partition.replica.term

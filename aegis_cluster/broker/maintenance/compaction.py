@@ -45,7 +45,7 @@ from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.limits import COMPACTION_MEMORY_BYTES, INDEX_INTERVAL_BYTES
-from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Shrinking
+from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, ShrinkSettings
 from aegis_cluster.storage.compaction.replaced import BYTES_OF_A_RECORD
 from aegis_cluster.storage.compaction.segments import segments_of
 from aegis_cluster.wire.kafka_configs import (
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.settled import AgreedCompaction
     from aegis_cluster.ids import LogId
-    from aegis_cluster.storage.compaction.job import Rewritten, SegmentSpec
+    from aegis_cluster.storage.compaction.job import RewrittenSegment, SegmentSpec
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.descriptions import TopicSettings
@@ -284,7 +284,7 @@ class Compaction:
         """Make a pass up to `offset` due. Returns how far the replica is compacted already."""
         last = self.last_pass(partition)
         log_ = partition.log
-        if not log_.resetting and offset <= partition.high_watermark:
+        if not log_.is_being_replaced and offset <= partition.high_watermark:
             self._state(partition).wanted_to = offset
             self._watch(partition)
             if log_.segments[-1].header.before.offset < offset:
@@ -315,7 +315,7 @@ class Compaction:
         ):
             return None
         is_empty = not log_.segments or (len(log_.segments) == 1 and log_.end_offset == 0)
-        if log_.resetting or log_.damage is not None or is_empty:
+        if log_.is_being_replaced or log_.damage is not None or is_empty:
             return None
         topic = self._env.topic_of(partition.log_id)
         if topic is None or topic.role.forbids_removal:
@@ -415,10 +415,10 @@ class Compaction:
 
     def _shrinking(
         self, partition: Partition, settings: TopicSettings, settled: AgreedCompaction
-    ) -> Shrinking:
+    ) -> ShrinkSettings:
         most = self._env.store.limits.segment_bytes
         kept_ms = settings.retention_ms if settings.deletes else None
-        return Shrinking(
+        return ShrinkSettings(
             settled.held,
             min(most, partition.log.roll_bytes or most),
             None if kept_ms is None else kept_ms // ROLLS_PER_RETENTION,
@@ -525,7 +525,9 @@ class Compaction:
             under_way.state.not_before_ms = self._env.now_ms + AGAIN_MS
         self._discard(under_way.job)  # a process that was killed has left its files
 
-    def _put(self, under_way: _Pass, result: CompactionResult, left: Iterator[Rewritten]) -> None:
+    def _put(
+        self, under_way: _Pass, result: CompactionResult, left: Iterator[RewrittenSegment]
+    ) -> None:
         """Replace the next segments, and continue once that is durable."""
         store = self._env.store
         job = under_way.job

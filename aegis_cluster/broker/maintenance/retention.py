@@ -96,8 +96,8 @@ class Retention:
         self._reserve_space()
 
     def _check(self, partition: Partition) -> None:
-        # `resetting`: a snapshot is replacing the log.
-        if partition.replica.damaged or partition.log.resetting:
+        # `is_being_replaced`: a snapshot is replacing the log.
+        if partition.replica.damaged or partition.log.is_being_replaced:
             return
         try:
             partition.keep_time()  # updates the clock by which the log's records age
@@ -273,7 +273,7 @@ class Retention:
             if (
                 isinstance(reply, AegisError)
                 or not partition.integrity.is_usable
-                or partition.log.resetting
+                or partition.log.is_being_replaced
             ):
                 return
             with suppress(Refused, PeerViolation, Corruption):  # the next check asks again

@@ -180,7 +180,11 @@ class Scrub:
 def _last(partition: Partition) -> LogIndex:
     """Return the last durable, committed frame that is in a file, or 0 for a damaged replica."""
     log_ = partition.log
-    # `resetting`: a snapshot is replacing the log.
-    if partition.replica.damaged or partition.integrity.damage is not None or log_.resetting:
+    # `is_being_replaced`: a snapshot is replacing the log.
+    if (
+        partition.replica.damaged
+        or partition.integrity.damage is not None
+        or log_.is_being_replaced
+    ):
         return LogIndex(0)
     return LogIndex(min(log_.durable_index, partition.applied, log_.written.index))

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.replicas import ReplicaManager
     from aegis_cluster.broker.replica.snapshots import ReceivedSnapshot
-    from aegis_cluster.storage.journal.tickets import SnapshotTicket
+    from aegis_cluster.storage.journal.tickets import PendingSnapshot
     from aegis_cluster.storage.types import ReadResult
 
 EVERY_MS: Final = 200
@@ -242,7 +242,7 @@ class Repairs:
 
     def _go_on(self, log_id: LogId, partition: Partition, repair: Repair) -> None:
         """Copy more frames, or finish, once everything so far is durable."""
-        if partition.log.last_index >= repair.target and not partition.log.resetting:
+        if partition.log.last_index >= repair.target and not partition.log.is_being_replaced:
             self._finish(log_id, partition, repair)
             return
         if self._env.store.space.is_full and not partition.is_internal:
@@ -291,7 +291,7 @@ class Repairs:
     def _write(self, log_id: LogId, repair: Repair, copied: ReceivedSnapshot) -> None:
         """Write the start of the log, marked as *rebuilding*."""
 
-        def written(ticket: SnapshotTicket | None) -> None:
+        def written(ticket: PendingSnapshot | None) -> None:
             repair.busy = False
             if ticket is not None and self._is_current(log_id, repair):
                 self._env.store.snapshots.install(ticket, rebuild=True)

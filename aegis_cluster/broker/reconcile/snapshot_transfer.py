@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state import StateLoader
     from aegis_cluster.ids import Member
     from aegis_cluster.raft.messages import InstallSnapshot
-    from aegis_cluster.storage.journal.tickets import SnapshotTicket
+    from aegis_cluster.storage.journal.tickets import PendingSnapshot
 
 CAPTURE_MS: Final = 10_000
 """A capture is dropped if nobody has requested a chunk for this time."""
@@ -311,7 +311,7 @@ class SnapshotCopies:
         self,
         log_id: LogId,
         copied: ReceivedSnapshot,
-        done: Callable[[SnapshotTicket | None], None],
+        done: Callable[[PendingSnapshot | None], None],
         *,
         rebuilding: bool,
     ) -> None:
@@ -408,8 +408,8 @@ class SnapshotCopies:
         """
         log_id = partition.log_id
         env = self._env
-        # `resetting`: a snapshot is replacing the log.
-        if log_id in self._installing or partition.log.resetting:
+        # `is_being_replaced`: a snapshot is replacing the log.
+        if log_id in self._installing or partition.log.is_being_replaced:
             return
         self._installing.add(log_id)
         is_empty = not partition.log.last_index
@@ -470,7 +470,7 @@ class SnapshotCopies:
             else:
                 self.write(log_id, copied, partial(written, copied), rebuilding=False)
 
-        def written(copied: ReceivedSnapshot, ticket: SnapshotTicket | None) -> None:
+        def written(copied: ReceivedSnapshot, ticket: PendingSnapshot | None) -> None:
             self._installing.discard(log_id)
             if ticket is not None and self._env.has(partition):
                 partition.install_copied(leader, offer.term, copied, ticket)

@@ -71,11 +71,11 @@ class Offsets:
         self, call: ResultCollector, slot: int, partition: Partition, find: Callable[[], list[Any]]
     ) -> None:
         """Read on the shard's own thread, because the index leads to one short part of a file."""
-        # `resetting`: a snapshot is replacing the log.
+        # `is_being_replaced`: a snapshot is replacing the log.
         if (
             not self._env.has(partition)
             or not partition.integrity.is_usable
-            or partition.log.resetting
+            or partition.log.is_being_replaced
         ):
             call.refuse(slot, NotLeader("This shard no longer has a replica of the partition."))
             return

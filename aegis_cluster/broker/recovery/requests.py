@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.replicas import ReplicaManager
     from aegis_cluster.cluster.metadata_table import MetadataTable
-    from aegis_cluster.storage.journal.tickets import SnapshotTicket
+    from aegis_cluster.storage.journal.tickets import PendingSnapshot
     from aegis_cluster.wire.messages.recovery import NewStart
 
 REGROW_EVERY_MS: Final = 1_000
@@ -164,7 +164,7 @@ class RecoveryRequests:
     ) -> None:
         copied = _snapshot(partition, table, start)
 
-        def written(ticket: SnapshotTicket | None) -> None:
+        def written(ticket: PendingSnapshot | None) -> None:
             self._is_starting = False
             replica = partition.replica
             if ticket is None:

@@ -90,7 +90,7 @@ if TYPE_CHECKING:
     from aegis_cluster.raft.leading import Leadership
     from aegis_cluster.raft.messages import Message as RaftMessage
     from aegis_cluster.raft.replica import Replica
-    from aegis_cluster.storage.journal.tickets import SnapshotTicket
+    from aegis_cluster.storage.journal.tickets import PendingSnapshot
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.storage.types import LogPoint
@@ -187,7 +187,7 @@ class Partition:
         """The Raft core's leader state at the last step."""
         self._handover = ""
         """The reason for the last `step_aside`."""
-        self._copied: tuple[ReceivedSnapshot, SnapshotTicket] | None = None
+        self._copied: tuple[ReceivedSnapshot, PendingSnapshot] | None = None
 
     # ---- queries
 
@@ -417,7 +417,7 @@ class Partition:
         return offer.term >= self.replica.term and offer.index > self.replica.commit_index
 
     def install_copied(
-        self, leader: Member, term: Term, copied: ReceivedSnapshot, ticket: SnapshotTicket
+        self, leader: Member, term: Term, copied: ReceivedSnapshot, ticket: PendingSnapshot
     ) -> None:
         """Install a snapshot that was offered by a leader of this term and is already stored."""
         package = copied.package
@@ -598,7 +598,7 @@ class Partition:
         self.step()
         self._manager.due(self)
 
-    def begin_anew(self, copied: ReceivedSnapshot, ticket: SnapshotTicket) -> None:
+    def begin_anew(self, copied: ReceivedSnapshot, ticket: PendingSnapshot) -> None:
         """Replace log and state by a stored snapshot that no leader has sent, and campaign."""
         package = copied.package
         self._copied = (copied, ticket)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.snapshot_offers import Sender
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.messages import InstallSnapshot
-    from aegis_cluster.storage.journal.tickets import Round
+    from aegis_cluster.storage.journal.tickets import GroupCommit
     from aegis_cluster.storage.store import ShardStore
 
 UNKNOWN_VOTERS: Final = Member(NodeId(0), "unknown")
@@ -317,7 +317,7 @@ class ReplicaManager:
         self._waiting[partition.log_id] = partition
         return self._round_number
 
-    def begin_round(self) -> tuple[int, Round | None] | None:
+    def begin_round(self) -> tuple[int, GroupCommit | None] | None:
         """Write everything that is staged. Returns None if there is nothing, or if the journal is
         full.
 
@@ -340,13 +340,13 @@ class ReplicaManager:
         self._round_number += 1
         return number, written
 
-    def end_round(self, number: int, written: Round | None) -> None:
+    def end_round(self, number: int, written: GroupCommit | None) -> None:
         """Finish a round that is on disk, so that its promises are sent."""
         if written is not None:
             self.store.rounds.end(written)
         self._promise(number)
 
-    def end_in_memory(self, number: int, written: Round) -> bool:
+    def end_in_memory(self, number: int, written: GroupCommit) -> bool:
         """Send a round's promises before it is on disk, for `durability = "memory"`.
 
         The caller then syncs the round later and calls `rounds.end`. Returns false if it has

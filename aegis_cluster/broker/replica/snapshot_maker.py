@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.integrity import RunInThread
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId, LogIndex
-    from aegis_cluster.storage.journal.tickets import SnapshotTicket
+    from aegis_cluster.storage.journal.tickets import PendingSnapshot
     from aegis_cluster.storage.store import ShardStore
 
 AGAIN_MS: Final = 5_000
@@ -38,7 +38,7 @@ class _PendingSnapshot:
     index: LogIndex
     state_index: LogIndex
     # The store's description of the pending file.
-    ticket: SnapshotTicket
+    ticket: PendingSnapshot
     slices: Iterator[bytes]
     blocks: list[bytes] = field(default_factory=list)
     is_written: bool = False
@@ -147,5 +147,5 @@ def _may_snapshot(partition: Partition) -> bool:
         partition.applier.state_index > 0
         and log.begin.index <= partition.applied <= min(durable, log.durable_index)
         and partition.integrity.is_usable
-        and not log.resetting
+        and not log.is_being_replaced
     )

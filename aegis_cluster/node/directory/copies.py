@@ -34,7 +34,7 @@ from aegis_cluster.node.directory.identity import (
 from aegis_cluster.node_config import load_node_config
 from aegis_cluster.storage.files.checked_file import read_typed, write_checked
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.files.reserve import with_space
+from aegis_cluster.storage.files.reserve import retry_with_reserve
 
 if TYPE_CHECKING:
     from aegis_cluster.config import HostPort
@@ -69,8 +69,8 @@ def detach_if_copied(config: NodeConfig, file: Path | None, notify: Callable[[st
         path = f"{config.data}/{HOME_NAME}"
         write = partial(write_checked, disk, path, kind=HOME_NAME, version=HOME_VERSION, body=home)
         with contextlib.suppress(OSError):  # a node must start on a full disk
-            # On a full disk, `with_space` frees reserved space and tries again.
-            with_space(disk, str(config.data), write)
+            # On a full disk, `retry_with_reserve` frees reserved space and tries again.
+            retry_with_reserve(disk, str(config.data), write)
 
 
 def separate_nodes(
@@ -148,7 +148,7 @@ def _separate(
         identity = read_identity(disk, directory)
         if identity is not None and identity.cluster_id == old:
             renamed = identity._replace(cluster_id=new)
-            with_space(disk, directory, partial(write_identity, disk, directory, renamed))
+            retry_with_reserve(disk, directory, partial(write_identity, disk, directory, renamed))
     notify(
         f"This is a copy of {original}, so it is a cluster of its own from now on, with the id"
         f" {new}. To move data instead, leave nothing at the old place before you start it."

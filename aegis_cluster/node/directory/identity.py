@@ -40,7 +40,7 @@ from aegis_cluster.node_config import default_name
 from aegis_cluster.storage.files.checked_file import (
     TEMPORARY_SUFFIX,
     read_checked,
-    shape_of,
+    validating_body,
     write_checked,
 )
 from aegis_cluster.storage.files.disk import RealLock, make_dir_durable
@@ -203,8 +203,8 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
             " node with the release that it had",
             path=path,
         )
-    # `shape_of` reports malformed content as corruption of this file.
-    with shape_of(path):
+    # `validating_body` reports malformed content as corruption of this file.
+    with validating_body(path):
         stored = msgspec.convert(body, _Body)
         initial_members = stored.first
         if initial_members is None:
@@ -555,5 +555,5 @@ def _read_plan(disk: Disk, path: str) -> FormatPlan | None:
             " kept, remove it and the data directories",
             path=path,
         ) from error
-    with shape_of(path):
+    with validating_body(path):
         return msgspec.convert(body, FormatPlan)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster.ids import LogId, LogIndex, RecordOffset  # noqa: TC001 - msgspec reads types
-from aegis_cluster.storage.log.segment import ASIDE_SUFFIX, HandleCache, Segment
+from aegis_cluster.storage.log.segment import COMPACTING_SUFFIX, HandleCache, Segment
 from aegis_cluster.storage.types import (  # noqa: TC001 - msgspec reads types
     LogPoint,
     RunRef,
@@ -36,7 +36,7 @@ class SegmentSpec:
 
 
 @dataclass(frozen=True, slots=True)
-class Hidden:
+class HiddenEventFilter:
     """The events that an event store no longer shows, by stream name."""
 
     below: dict[str, int]
@@ -50,7 +50,7 @@ class Hidden:
 
 
 @dataclass(frozen=True, slots=True)
-class Shrinking:
+class ShrinkSettings:
     """Settings for removing whole frames and merging segments, if a snapshot covers them."""
 
     held: LogIndex
@@ -86,19 +86,19 @@ class CompactionJob:
     index_interval_bytes: int
     disk_bytes: int
     """The most bytes to write in one compaction. The next one continues."""
-    hidden: Hidden | None = None
+    hidden: HiddenEventFilter | None = None
     """Set for an event store, where only these events are removed."""
-    shrinking: Shrinking | None = None
+    shrinking: ShrinkSettings | None = None
     """The rules for gaps; None while the cluster may go back to a release that knows no gaps."""
 
     @property
     def suffix(self) -> str:
         """The ending of temporary file names."""
-        return f".{self.token}{ASIDE_SUFFIX}"
+        return f".{self.token}{COMPACTING_SUFFIX}"
 
 
 @dataclass(frozen=True, slots=True)
-class Rewritten:
+class RewrittenSegment:
     """A rewritten segment."""
 
     header: SegmentHeader
@@ -121,7 +121,7 @@ class Rewritten:
 class CompactionResult:
     """The result of one compaction."""
 
-    rewritten: tuple[Rewritten, ...]
+    rewritten: tuple[RewrittenSegment, ...]
     clean_to: RecordOffset
     """The offset from which the next compaction continues."""
     keys: int

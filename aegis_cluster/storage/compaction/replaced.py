@@ -42,7 +42,7 @@ def temporary_paths(job: CompactionJob) -> tuple[str, str]:
     return f"{job.directory}/keys{job.suffix}", f"{job.directory}/replaced{job.suffix}"
 
 
-class Replaced:
+class SupersededRecords:
     """The replaced records of one compaction: `find` them, then ask `around`.
 
     Hashes and offsets get half of the job's memory and space each.

@@ -13,14 +13,14 @@ from aegis_cluster.wire.event_frames import decode_annotation
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import RecordOffset
-    from aegis_cluster.storage.compaction.job import Hidden
+    from aegis_cluster.storage.compaction.job import HiddenEventFilter
     from aegis_cluster.storage.files.runs import SortedRun
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.records import Record
 
 
-class Outcomes:
+class AbortedTransactions:
     """The aborted transactions of a log.
 
     aborted: the producer, the first offset and the marker's offset of each, in order.
@@ -41,7 +41,7 @@ class Outcomes:
 
 
 @dataclass(slots=True, kw_only=True)
-class Rule:
+class CompactionRule:
     """Decides which records one compaction keeps. Those of aborted transactions always go.
 
     end: records from this offset on are not changed.
@@ -49,7 +49,7 @@ class Rule:
     leaves_some: a batch stays as it is, because it cannot be decoded or rewritten.
     """
 
-    decided: Outcomes
+    decided: AbortedTransactions
     end: RecordOffset
     last_tombstone: int | None = None
     removed_events: dict[str, tuple[int, int]] = field(default_factory=dict)
@@ -63,7 +63,7 @@ class Rule:
 
 
 @dataclass(slots=True, kw_only=True)
-class Scavenging(Rule):
+class ScavengeRule(CompactionRule):
     """Removes events from an event store's log that its streams no longer show.
 
     The idea: each frame (log entry) has an annotation, which is metadata beside its batch. That has
@@ -76,7 +76,7 @@ class Scavenging(Rule):
     and so does any frame whose annotation does not cover all of its records.
     """
 
-    hidden: Hidden
+    hidden: HiddenEventFilter
     runs: Sequence[SortedRun] = ()
     """The opened SSTables of `hidden`, with the limits of further streams."""
 

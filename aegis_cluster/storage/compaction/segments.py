@@ -27,11 +27,11 @@ from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.storage.compaction.job import (
     CompactionJob,
     CompactionResult,
-    Rewritten,
+    RewrittenSegment,
     SegmentSpec,
 )
-from aegis_cluster.storage.compaction.replaced import Replaced, temporary_paths
-from aegis_cluster.storage.compaction.rules import Outcomes, Rule, Scavenging
+from aegis_cluster.storage.compaction.replaced import SupersededRecords, temporary_paths
+from aegis_cluster.storage.compaction.rules import AbortedTransactions, CompactionRule, ScavengeRule
 from aegis_cluster.storage.compaction.writer import SegmentWriter, may_share_gap
 from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.files.runs import open_run
@@ -85,7 +85,7 @@ def compact(disk: Disk, job: CompactionJob) -> CompactionResult:
 
 
 def _compact(disk: Disk, job: CompactionJob) -> CompactionResult:
-    with closing(Replaced(disk, job)) as replaced:
+    with closing(SupersededRecords(disk, job)) as replaced:
         try:
             rule = _rule(disk, job, replaced)
             rewriting = _Rewriting(disk, job, rule)
@@ -107,13 +107,13 @@ def _compact(disk: Disk, job: CompactionJob) -> CompactionResult:
     )
 
 
-def _rule(disk: Disk, job: CompactionJob, replaced: Replaced) -> Rule:
-    decided = Outcomes(job.aborted)
+def _rule(disk: Disk, job: CompactionJob, replaced: SupersededRecords) -> CompactionRule:
+    decided = AbortedTransactions(job.aborted)
     # In an event store, only deleted ("hidden") events go. Runs are SSTables that list them.
     if job.hidden is not None:
         end = job.segments[-1].after.offset if job.segments else job.clean_to
         runs = [open_run(disk, job.directory, ref) for ref in job.hidden.runs]
-        return Scavenging(decided=decided, end=end, hidden=job.hidden, runs=runs)
+        return ScavengeRule(decided=decided, end=end, hidden=job.hidden, runs=runs)
     rule = _Compacting(decided=decided, end=job.clean_to, job=job, replaced=replaced)
     replaced.find(partial(_keys, disk, job, rule))
     return rule
@@ -160,11 +160,11 @@ def _keys(disk: Disk, job: CompactionJob, rule: _Compacting) -> Batches:
 
 
 @dataclass(slots=True, kw_only=True)
-class _Compacting(Rule):
+class _Compacting(CompactionRule):
     """Keeps the latest record of each key; see the module's docstring."""
 
     job: CompactionJob
-    replaced: Replaced
+    replaced: SupersededRecords
 
     def kept(
         self, header: FrameHeader, batch: BatchHeader, records: list[Record], _: Bytes
@@ -195,8 +195,8 @@ class _Compacting(Rule):
 class _Rewriting:
     """Goes through the segments from the oldest on, and writes those that change."""
 
-    def __init__(self, disk: Disk, job: CompactionJob, rule: Rule) -> None:
-        self.done: list[Rewritten] = []
+    def __init__(self, disk: Disk, job: CompactionJob, rule: CompactionRule) -> None:
+        self.done: list[RewrittenSegment] = []
         self.unsettled_bytes = 0
         """The size of the markers and gaps that will go once all replicas are as far."""
         self._disk = disk

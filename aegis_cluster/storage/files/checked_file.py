@@ -95,7 +95,7 @@ def decode_block(data: bytes, position: int, *, kind: str, path: str = "") -> tu
 
 
 @contextmanager
-def shape_of(path: str) -> Iterator[None]:
+def validating_body(path: str) -> Iterator[None]:
     """Raise `CorruptLog` if the code in this context finds a body of the wrong shape.
 
     This can happen despite a correct checksum, if another program wrote the file.
@@ -136,7 +136,7 @@ def read_typed(disk: Disk, path: str, *, kind: str, version: int, shape: type[T]
     stored_version, body = read_checked(disk, path, kind=kind)
     if stored_version != version:
         raise CorruptLog(f"{path}: unknown version {stored_version} of a {kind} file", path=path)
-    with shape_of(path):
+    with validating_body(path):
         return msgspec.convert(body, shape)
 
 

@@ -23,7 +23,7 @@ MARKER_KIND: Final = "damage-marker"
 MARKER_NAME: Final = "failed"
 
 
-class Marker(NamedTuple):
+class DiskFailureMarker(NamedTuple):
     """The durable state when the disk failed."""
 
     synced_round: int
@@ -43,13 +43,13 @@ def marker_path(directory: str) -> str:
     return f"{directory}/{MARKER_NAME}"
 
 
-def write_marker(disk: Disk, directory: str, marker: Marker) -> None:
+def write_marker(disk: Disk, directory: str, marker: DiskFailureMarker) -> None:
     """Write and sync the marker. Raises `OSError` if the failed disk refuses it."""
     body = _Body(marker.synced_round, sorted(marker.durable.items()), marker.reason)
     write_checked(disk, marker_path(directory), kind=MARKER_KIND, version=MARKER_VERSION, body=body)
 
 
-def read_marker(disk: Disk, directory: str) -> Marker | None:
+def read_marker(disk: Disk, directory: str) -> DiskFailureMarker | None:
     """Return the marker, or None if the disk has not failed. Raises `CorruptLog`."""
     path = marker_path(directory)
     if not disk.exists(path):
@@ -57,4 +57,4 @@ def read_marker(disk: Disk, directory: str) -> Marker | None:
     synced_round, durable, reason = read_typed(
         disk, path, kind=MARKER_KIND, version=MARKER_VERSION, shape=_Body
     )
-    return Marker(synced_round, dict(durable), reason)
+    return DiskFailureMarker(synced_round, dict(durable), reason)

@@ -37,7 +37,7 @@ SLACK: Final = 64
 """The size divided by this is left free for the node's log, which cannot take from the reserve."""
 
 
-class Reserve:
+class SpaceReserve:
     """The reserve of one shard. Any thread may take from it."""
 
     def __init__(self, disk: Disk, directory: str, size: int) -> None:
@@ -64,7 +64,7 @@ class Reserve:
         """Whether a start may need more than is left."""
         return 8 * self.left < self._size
 
-    def with_space(self, operation: Callable[[], T]) -> T:
+    def retry_with_reserve(self, operation: Callable[[], T]) -> T:
         """Run an operation, and repeat it while it lacks space, with more of the reserve each time.
         Raises any other error, and this one when nothing is left."""
         step = 0
@@ -127,13 +127,13 @@ class Reserve:
             self.grow(chunk)
 
 
-def with_space(disk: Disk, node_dir: str, write: Callable[[], T]) -> T:
+def retry_with_reserve(disk: Disk, node_dir: str, write: Callable[[], T]) -> T:
     """Run a write that may be repeated, before any shard starts. On a full disk it takes what it
     needs from the shards' reserves. Raises `OSError`."""
     shards = f"{node_dir}/{SHARDS_DIR}"
     for name in disk.list_dir(shards) if disk.exists(shards) else ():
         if name.isdecimal():
-            reserve = Reserve(disk, f"{shards}/{name}", RESERVE_BYTES)
+            reserve = SpaceReserve(disk, f"{shards}/{name}", RESERVE_BYTES)
             reserve.open()
-            write = partial(reserve.with_space, write)
+            write = partial(reserve.retry_with_reserve, write)
     return write()

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from weakref import WeakValueDictionary
 
 from aegis_cluster.storage.files.descriptors import Descriptors
-from aegis_cluster.storage.files.reserve import Reserve
+from aegis_cluster.storage.files.reserve import SpaceReserve
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Buffer, Disk, File, Lock
@@ -86,13 +86,13 @@ class ShardFile:
     def pwrite(self, data: Buffer, position: int) -> None:
         self.is_dirty = True
         file = self._file()
-        self._disk.reserve.with_space(lambda: file.pwrite(data, position))
+        self._disk.reserve.retry_with_reserve(lambda: file.pwrite(data, position))
         self.is_dirty = True
 
     def pwritev(self, buffers: Sequence[Buffer], position: int) -> None:
         self.is_dirty = True
         file = self.opened or self._file()
-        self._disk.reserve.with_space(partial(file.pwritev, buffers, position))
+        self._disk.reserve.retry_with_reserve(partial(file.pwritev, buffers, position))
         self.is_dirty = True
 
     def pread(self, size: int, position: int) -> bytes:
@@ -158,7 +158,7 @@ class ShardDisk:
         self._numbers = itertools.count()
         self._owner = get_ident()
         self.count = Descriptors(disk, self._open.__len__, logs)
-        self.reserve = Reserve(self, directory, reserve_bytes)
+        self.reserve = SpaceReserve(self, directory, reserve_bytes)
 
     # ---- descriptors
 
@@ -220,13 +220,13 @@ class ShardDisk:
     # ---- Disk
 
     def open(self, path: str, *, create: bool = False) -> ShardFile:
-        opened = self.reserve.with_space(lambda: self.take_descriptor(path, create=create))
+        opened = self.reserve.retry_with_reserve(lambda: self.take_descriptor(path, create=create))
         file = ShardFile(self, self._names.setdefault(path, _Name(path)), next(self._numbers))
         self.note_open(file, opened)
         return file
 
     def make_dir(self, path: str) -> None:
-        self.reserve.with_space(lambda: self._disk.make_dir(path))
+        self.reserve.retry_with_reserve(lambda: self._disk.make_dir(path))
 
     def list_dir(self, path: str) -> list[str]:
         return self._with_descriptor(lambda: self._disk.list_dir(path))
@@ -241,7 +241,7 @@ class ShardDisk:
             with suppress(FileNotFoundError):
                 replaced.kept = self.take_descriptor(new)
             replaced.path = None
-        self.reserve.with_space(lambda: self._disk.rename(old, new))
+        self.reserve.retry_with_reserve(lambda: self._disk.rename(old, new))
         moved = self._names.pop(old, None)
         if moved is not None:
             moved.path, self._names[new] = new, moved
@@ -250,10 +250,10 @@ class ShardDisk:
         removed = self._names.pop(path, None)
         if removed is not None:
             removed.path = None
-        self.reserve.with_space(lambda: self._disk.remove(path))
+        self.reserve.retry_with_reserve(lambda: self._disk.remove(path))
 
     def remove_dir(self, path: str) -> None:
-        self.reserve.with_space(lambda: self._disk.remove_dir(path))
+        self.reserve.retry_with_reserve(lambda: self._disk.remove_dir(path))
 
     def sync_dir(self, path: str) -> None:
         self._with_descriptor(lambda: self._disk.sync_dir(path))

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog
-from aegis_cluster.storage.files.checked_file import decode_block, encode_checked, shape_of
+from aegis_cluster.storage.files.checked_file import decode_block, encode_checked, validating_body
 from aegis_cluster.storage.files.disk import read_file
 from aegis_cluster.storage.files.runs import open_run
 from aegis_cluster.storage.types import LogPoint, RunRef, Snapshot
@@ -34,9 +34,9 @@ SLICE_VERSION: Final = versions.SNAPSHOT_BLOCKS.newest
 SNAPSHOT_KIND: Final = "snapshot"
 SLICE_KIND: Final = "slice"
 SNAPSHOT_NAME: Final = "snapshot"
-ASIDE: Final = "snapshot.next"
+TEMPORARY_NAME: Final = "snapshot.next"
 """The temporary name of a snapshot of our own state."""
-INCOMING: Final = "snapshot.incoming"
+INCOMING_NAME: Final = "snapshot.incoming"
 """The temporary name of a snapshot from another replica."""
 
 
@@ -60,8 +60,8 @@ def snapshot_path(directory: str) -> str:
     return f"{directory}/{SNAPSHOT_NAME}"
 
 
-def write_aside(
-    disk: Disk, directory: str, log_id: LogId, snapshot: Snapshot, name: str = ASIDE
+def write_temporary(
+    disk: Disk, directory: str, log_id: LogId, snapshot: Snapshot, name: str = TEMPORARY_NAME
 ) -> None:
     """Write and sync the snapshot under a temporary name. `put_in_place` then renames it."""
     body = [log_id, list(snapshot.point), snapshot.installed, snapshot.body, len(snapshot.slices)]
@@ -78,7 +78,7 @@ def write_aside(
     file.close()
 
 
-def put_in_place(disk: Disk, directory: str, name: str = ASIDE) -> None:
+def put_in_place(disk: Disk, directory: str, name: str = TEMPORARY_NAME) -> None:
     """Give the snapshot its final name. This is durable once the directory is synced."""
     disk.rename(f"{directory}/{name}", snapshot_path(directory))
 
@@ -92,7 +92,7 @@ def read_snapshot(disk: Disk, directory: str, log_id: LogId) -> Snapshot | None:
     version, body, position = decode_block(data, 0, kind=SNAPSHOT_KIND, path=path)
     if version != SNAPSHOT_VERSION:
         raise CorruptLog(f"{path}: unknown version {version} of a snapshot", path=path)
-    with shape_of(path):
+    with validating_body(path):
         owner, point, installed, body_values, count, *later = body
         if owner != log_id:
             raise CorruptLog(f"{path}: it belongs to log {owner}", want=log_id)

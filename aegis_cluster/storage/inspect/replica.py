@@ -20,7 +20,7 @@ from aegis_cluster.storage.files.manifest import (
 )
 from aegis_cluster.storage.inspect.segment import DISK, SegmentReport, inspect_segment
 from aegis_cluster.storage.inspect.shard import HANDLES, LIMITS
-from aegis_cluster.storage.log.segment import LogHome, parse_segment_name, segment_name
+from aegis_cluster.storage.log.segment import LogDirectory, parse_segment_name, segment_name
 from aegis_cluster.storage.recovery.assessment import LogFiles
 from aegis_cluster.storage.recovery.joined import replaced_segments
 from aegis_cluster.wire.frame import frame_index
@@ -63,7 +63,7 @@ class PartitionReport:
 
 def lone_replica(entry: ManifestEntry, directory: str) -> LogFiles:
     """Return the files of a log without the files of its shard."""
-    return LogFiles(entry, LogHome(entry.log_id, DISK, directory, LIMITS, HANDLES))
+    return LogFiles(entry, LogDirectory(entry.log_id, DISK, directory, LIMITS, HANDLES))
 
 
 def replicas_of(node_dir: str, shards: list[ShardFiles]) -> list[LogFiles]:

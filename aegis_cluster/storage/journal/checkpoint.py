@@ -31,7 +31,7 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, RecordOffset
-from aegis_cluster.storage.files.checked_file import pack_body, shape_of, unpack_body
+from aegis_cluster.storage.files.checked_file import pack_body, unpack_body, validating_body
 from aegis_cluster.storage.types import Damage, HardState, LogPoint  # noqa: TC001 - msgspec reads types
 from aegis_cluster.wire.crc import crc32c
 
@@ -133,7 +133,7 @@ def decode_checkpoint(data: bytes) -> CheckpointState:
     if _crc(version, rest) != crc:
         raise CorruptLog("checkpoint checksum", sequence=sequence)
     body = unpack_body(data[_BODY_AT : _BODY_AT + size])
-    with shape_of("checkpoint"):
+    with validating_body("checkpoint"):
         shard, shards, generation, last_round, logs = body
         known = [fields[: len(LogState._fields)] for fields in logs]
         states = msgspec.convert(known, tuple[LogState, ...])

@@ -95,7 +95,7 @@ class Item(NamedTuple):
     data: memoryview
 
 
-class Claim(NamedTuple):
+class DirectSyncRecord(NamedTuple):
     """Records that a segment was synced directly up to this index."""
 
     log_id: LogId
@@ -118,7 +118,7 @@ class RoundHeader(NamedTuple):
 class RoundBuilder:
     """Builds the body of one round without copying frames."""
 
-    claims: list[Claim] = field(default_factory=list)
+    claims: list[DirectSyncRecord] = field(default_factory=list)
     size: int = 0
     """The size of the items so far."""
     items: int = 0
@@ -250,13 +250,13 @@ def _body(data: bytes, position: int, header: RoundHeader) -> memoryview | None:
     return memoryview(body)
 
 
-def round_claims(scanned: ScannedRound) -> list[Claim]:
+def round_claims(scanned: ScannedRound) -> list[DirectSyncRecord]:
     """Return the claims of a valid round: the segments that were synced directly."""
     body = scanned.body
     invariant(body is not None, "only a good round is read")
     end = scanned.header.claims * _CLAIM_BYTES
     return [
-        Claim(LogId(log_id), LogIndex(durable))
+        DirectSyncRecord(LogId(log_id), LogIndex(durable))
         for log_id, durable in _CLAIM.iter_unpack((body or b"")[:end])
     ]
 

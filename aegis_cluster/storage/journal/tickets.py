@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.types import Snapshot
 
 
-class Round(Value):
-    """The work that one `Rounds.begin` wrote and one `sync` makes durable."""
+class GroupCommit(Value):
+    """The work that one `GroupCommitter.begin` wrote and one `sync` makes durable."""
 
     number: int
     files: dict[int, File]
@@ -41,7 +41,7 @@ class Round(Value):
     """Set by the syncing thread before its first fdatasync, which may not cover later writes."""
     synced: bool = False
 
-    def cover(self, earlier: Sequence[Round]) -> None:
+    def cover(self, earlier: Sequence[GroupCommit]) -> None:
         """Also sync the files of the round before and of all that it covers, unless its sync has
         begun."""
         if earlier and not earlier[-1].started:
@@ -67,13 +67,13 @@ class JournalCheckpoint:
     """Whether to write the pages that the slot seems to have already, too."""
     files: list[File] = field(default_factory=list)
     directories: set[str] = field(default_factory=set)
-    doomed: list[Segment] = field(default_factory=list)
+    to_delete: list[Segment] = field(default_factory=list)
     """Segments to delete once the slot is durable."""
     synced: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotTicket:
+class PendingSnapshot:
     """A snapshot that a worker thread writes to a temporary file, which is then put in place."""
 
     log_id: LogId

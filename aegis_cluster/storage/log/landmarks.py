@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.layout import Bytes
 
 
-class Landmarks:
+class LogMetadata:
     """Terms, log starts and memberships by index, oldest first."""
 
     def __init__(

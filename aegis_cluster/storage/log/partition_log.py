@@ -35,7 +35,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import LogIndex, RecordOffset, Term
 from aegis_cluster.limits import PAGE_CACHE_STEP_BYTES
-from aegis_cluster.storage.log.landmarks import Landmarks, read_log_start
+from aegis_cluster.storage.log.landmarks import LogMetadata, read_log_start
 from aegis_cluster.storage.log.scan import Boundary, FrameScanner, entry_boundary, segment_start
 from aegis_cluster.storage.log.segment import HEADER_BYTES, Segment
 from aegis_cluster.storage.log.tail_cache import FrameMeta, Tail, TailCache, read_meta
@@ -53,7 +53,7 @@ from aegis_cluster.wire.gap import Gap, decode_gap, encode_gap, first_index
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import File
-    from aegis_cluster.storage.log.segment import LogHome
+    from aegis_cluster.storage.log.segment import LogDirectory
     from aegis_cluster.wire.frame import FrameHeader
 
 
@@ -216,7 +216,7 @@ class DirtyFiles:
     directory: bool = False
     sealed: list[Segment] = field(default_factory=list)
     """Segments sealed since the last checkpoint, whose handles must stay open."""
-    doomed: list[Segment] = field(default_factory=list)
+    to_delete: list[Segment] = field(default_factory=list)
     """Dropped segments, to be deleted once a checkpoint has the log's new start."""
 
     def add(self, file: File) -> None:
@@ -227,7 +227,7 @@ class DirtyFiles:
 class PartitionLog:
     """The log of one replica. Indexes are inclusive, `end_offset` is exclusive."""
 
-    def __init__(self, home: LogHome, cache: TailCache) -> None:
+    def __init__(self, home: LogDirectory, cache: TailCache) -> None:
         self.log_id = home.log_id
         self.directory = home.directory
         self.durable_index = LogIndex(0)
@@ -262,7 +262,7 @@ class PartitionLog:
         """The segments, oldest first."""
         self._doomed: list[Segment] = []
         """Dropped segments whose files may still exist until the next checkpoint."""
-        self._marks = Landmarks()  # the indexes of new terms, log starts and memberships
+        self._marks = LogMetadata()  # the indexes of new terms, log starts and memberships
         self.cuts = 0
         """The number of times that frames at the end, or all frames, were replaced."""
         self._read_hint: tuple[int, Segment, LogIndex, int, bytes] | None = None
@@ -312,7 +312,7 @@ class PartitionLog:
         return tuple(self._marks.memberships)
 
     @property
-    def resetting(self) -> bool:
+    def is_being_replaced(self) -> bool:
         """Whether the log was replaced in memory but not yet in the files."""
         return self._pending_resets > 0
 
@@ -625,7 +625,7 @@ class PartitionLog:
         self._cache.cut(self._tail, LogIndex(0))
         self.begin = self.end = begin
         self._pending_resets += 1
-        self._marks = Landmarks()
+        self._marks = LogMetadata()
         self.cuts += 1
         self._pending_cuts.append(LogIndex(begin.index + 1))
         self.durable_index = begin.index
@@ -787,7 +787,7 @@ class PartitionLog:
         limit = min(index, self.durable_index, self._on_file)
         keep = max(0, bisect_right(self.segments, limit, key=_base_index) - 1)
         for segment in self.segments[:keep]:
-            self.dirty.doomed.append(segment)
+            self.dirty.to_delete.append(segment)
             self._doomed.append(segment)
         if keep:
             self.segments = self.segments[keep:]
@@ -812,7 +812,7 @@ class PartitionLog:
         directory before. Readers with an old file open continue to read it.
         """
         first, *joined = olds
-        if first not in self.segments or self.resetting or self.damage is not None:
+        if first not in self.segments or self.is_being_replaced or self.damage is not None:
             return False
         start = self.segments.index(first)
         end = start + len(olds)
@@ -833,7 +833,7 @@ class PartitionLog:
         self._disk.rename(aside.index_path, new.index_path)
         self._disk.rename(aside.path, new.path)
         self.dirty.directory = True
-        self.dirty.doomed += joined
+        self.dirty.to_delete += joined
         self._doomed += joined
         self._cache.drop_upto(self._tail, self.segments[end].header.before.index)
         self.segments = (*self.segments[:start], new, *self.segments[end:])
@@ -853,7 +853,7 @@ class PartitionLog:
         """Start an empty log with its first segment."""
         self._start_segment(LOG_BEGIN)
 
-    def open_at(self, segments: Sequence[Segment], end: LogPoint, marks: Landmarks) -> None:
+    def open_at(self, segments: Sequence[Segment], end: LogPoint, marks: LogMetadata) -> None:
         """Use segments that recovery has checked. The last one continues to grow."""
         self.segments = tuple(segments)
         self.begin = segments[0].header.before if segments else end
@@ -875,7 +875,7 @@ class PartitionLog:
 
     def save_end(self) -> None:
         """Let the next recovery begin its scan at the present end of the log."""
-        if self.segments and not self.resetting:
+        if self.segments and not self.is_being_replaced:
             self.segments[-1].save_end(self.written, self._limits.index_interval_bytes // 16)
 
     def take_everything(self) -> DirtyFiles:

@@ -50,9 +50,9 @@ _CRC: Final = struct.Struct("<I")
 HEADER_BYTES: Final = _HEADER.size + _CRC.size
 LOG_SUFFIX: Final = ".log"
 INDEX_SUFFIX: Final = ".index"
-ASIDE_SUFFIX: Final = ".compact"
+COMPACTING_SUFFIX: Final = ".compact"
 """The ending of file names that compaction is still writing."""
-REMOVING: Final = Lock()
+DELETION_LOCK: Final = Lock()
 """Held while files are deleted, by a checkpoint's thread or by the loop for a replaced log."""
 
 
@@ -104,7 +104,7 @@ def parse_segment_name(name: str) -> LogIndex | None:
 
 
 @dataclass(frozen=True, slots=True)
-class LogHome:
+class LogDirectory:
     """The directory of a log, and what is needed to open it."""
 
     log_id: LogId
@@ -296,7 +296,7 @@ class Segment:
         Readers with the file open continue to read it. After the log was replaced, a new segment
         may have the same name, so the files are deleted only once.
         """
-        with REMOVING:
+        with DELETION_LOCK:
             if not self.removed:
                 self.removed = True
                 for path in (self.path, self.index_path):

@@ -26,7 +26,7 @@ from aegis_cluster.storage.files.manifest import (
     manifest_path,
     partition_dir,
 )
-from aegis_cluster.storage.files.marker import Marker, marker_path, read_marker
+from aegis_cluster.storage.files.marker import DiskFailureMarker, marker_path, read_marker
 from aegis_cluster.storage.files.snapshot import check_runs, read_snapshot, snapshot_path
 from aegis_cluster.storage.journal.checkpoint import CheckpointSlots, CheckpointState, LogState
 from aegis_cluster.storage.journal.journal import (
@@ -38,7 +38,7 @@ from aegis_cluster.storage.journal.journal import (
 )
 from aegis_cluster.storage.journal.replay import LogReplay, choose_rounds, replay
 from aegis_cluster.storage.layout import shard_dir
-from aegis_cluster.storage.log.segment import LogHome
+from aegis_cluster.storage.log.segment import LogDirectory
 from aegis_cluster.storage.recovery.log import LogRecovery
 from aegis_cluster.storage.types import Damage
 
@@ -61,7 +61,7 @@ class LogFiles:
     """The directory of one log, and the log's data in its shard's files."""
 
     entry: ManifestEntry
-    home: LogHome
+    home: LogDirectory
     state: LogState | None = None
     """The log's state in the last checkpoint."""
     journal: LogReplay = field(default_factory=LogReplay)
@@ -202,7 +202,7 @@ class ShardFiles:
     def _is_mine(self, log_id: LogId) -> bool:
         return log_id % self._shards == self.shard
 
-    def _read_marker(self) -> Marker | None:
+    def _read_marker(self) -> DiskFailureMarker | None:
         """Return the marker of a failed disk. If it cannot be read, all logs count as damaged."""
         try:
             return read_marker(self.disk, self.directory)
@@ -248,7 +248,7 @@ class ShardFiles:
         directory = partition_dir(self.node_dir, entry)
         return LogFiles(
             entry,
-            LogHome(log_id, self.disk, directory, self._limits, self._handles),
+            LogDirectory(log_id, self.disk, directory, self._limits, self._handles),
             state,
             journal,
             None if self.marker is None else journal.durable,

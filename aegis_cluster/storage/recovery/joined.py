@@ -23,10 +23,10 @@ from aegis_cluster.storage.log.segment import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.storage.log.segment import LogHome
+    from aegis_cluster.storage.log.segment import LogDirectory
 
 
-def replaced_segments(files: LogHome, bases: Sequence[LogIndex]) -> set[LogIndex]:
+def replaced_segments(files: LogDirectory, bases: Sequence[LogIndex]) -> set[LogIndex]:
     """Return the segments that an earlier one includes.
 
     bases: their first indexes, in order.
@@ -41,7 +41,7 @@ def replaced_segments(files: LogHome, bases: Sequence[LogIndex]) -> set[LogIndex
     return replaced
 
 
-def _end_if_compacted(files: LogHome, base: LogIndex) -> LogIndex:
+def _end_if_compacted(files: LogDirectory, base: LogIndex) -> LogIndex:
     """Return the last readable index of a segment that compaction has written; 0 for others."""
     file = files.disk.open(f"{files.directory}/{segment_name(base)}")
     try:

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.errors import CorruptLog, CorruptRecord
 from aegis_cluster.ids import NO_INDEX, LogIndex
 from aegis_cluster.storage.journal.replay import LogReplay, contiguous
-from aegis_cluster.storage.log.landmarks import Landmarks
+from aegis_cluster.storage.log.landmarks import LogMetadata
 from aegis_cluster.storage.log.scan import Boundary, FrameScanner, entry_boundary, segment_start
 from aegis_cluster.storage.log.segment import (
-    ASIDE_SUFFIX,
+    COMPACTING_SUFFIX,
     HEADER_BYTES,
-    LogHome,
+    LogDirectory,
     Segment,
     decode_segment_header,
     encode_segment_header,
@@ -72,7 +72,7 @@ class LogRecovery:
 
     def __init__(
         self,
-        files: LogHome,
+        files: LogDirectory,
         state: LogState | None,
         journal: LogReplay,
         ceiling: LogIndex | None = None,
@@ -92,7 +92,7 @@ class LogRecovery:
         """Segment files that do not belong to the log, to be deleted."""
         self.asides: list[str] = []
         """Files of an unfinished compaction, to be deleted."""
-        self.marks = Landmarks()  # the indexes of new terms, log starts and memberships
+        self.marks = LogMetadata()  # the indexes of new terms, log starts and memberships
         self.appended: Sequence[memoryview] = ()
         self.damage: Damage | None = None
         self.rebuilt: list[Segment] = []
@@ -124,7 +124,7 @@ class LogRecovery:
         if not disk.exists(directory):
             raise Stop(directory, 0, "the directory of the log is missing")
         names = disk.list_dir(directory)
-        self.asides = [name for name in names if name.endswith(ASIDE_SUFFIX)]
+        self.asides = [name for name in names if name.endswith(COMPACTING_SUFFIX)]
         named = (parse_segment_name(name) for name in names)
         bases = sorted(base for base in named if base is not None)
         # A reset: a snapshot has replaced the log since the checkpoint.
@@ -192,7 +192,7 @@ class LogRecovery:
 
     def _walk(self) -> None:
         if self._state is not None and self._journal.reset is None:
-            self.marks = Landmarks(self._state.log_starts, self._state.memberships)
+            self.marks = LogMetadata(self._state.log_starts, self._state.memberships)
             self.marks.cut(LogIndex(self._trusted + 1))
         for number, base in enumerate(self._bases):
             successor = self._bases[number + 1] if number + 1 < len(self._bases) else None
@@ -497,7 +497,7 @@ class LogRecovery:
             log.dirty.add(segment.file)
 
     def _start_empty(self, log: PartitionLog) -> None:
-        log.open_at((), self.point, Landmarks())
+        log.open_at((), self.point, LogMetadata())
         log.write(log.stage_reset(self.point))
 
     def _append(self, log: PartitionLog) -> None:
@@ -525,7 +525,7 @@ def _trusted_index(
     return min(bounds)
 
 
-def salvage_frames(files: LogHome, journal: LogReplay) -> None:
+def salvage_frames(files: LogDirectory, journal: LogReplay) -> None:
     """Save the journal's frames of a damaged log, because the journal will be overwritten."""
     if not journal.frames or not files.disk.exists(files.directory):
         return

@@ -35,7 +35,7 @@ from aegis_cluster.storage.types import LOG_BEGIN, HardState, LogPoint, Snapshot
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk, File
-    from aegis_cluster.storage.files.reserve import Reserve
+    from aegis_cluster.storage.files.reserve import SpaceReserve
     from aegis_cluster.storage.journal.replay import LogReplay
     from aegis_cluster.storage.log.tail_cache import TailCache
     from aegis_cluster.storage.recovery.assessment import LogFiles, ShardFiles
@@ -191,7 +191,7 @@ def _extended(journal: File, size: int, free_bytes: int) -> int:
     return journal.size()
 
 
-def shorten_journals(shard: ShardFiles, limits: StoreLimits, reserve: Reserve) -> None:
+def shorten_journals(shard: ShardFiles, limits: StoreLimits, reserve: SpaceReserve) -> None:
     """Give the journals' unused space to the reserve (the ballast file for a full disk), as a last
     resort at a start. The journals grow again when there is space."""
     short = min(limits.new_journal_bytes, limits.journal_bytes) // SHORT_JOURNAL

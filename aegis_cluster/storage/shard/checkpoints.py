@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.journal.checkpoint import CheckpointSlots
     from aegis_cluster.storage.shard.health import Health
     from aegis_cluster.storage.shard.logs import StoredLog, StoredLogs
-    from aegis_cluster.storage.shard.rounds import Rounds
-    from aegis_cluster.storage.shard.space import Space
+    from aegis_cluster.storage.shard.rounds import GroupCommitter
+    from aegis_cluster.storage.shard.space import DiskSpace
 
 WHOLE_EVERY: Final = 1_000
 """The slots are written whole after a start, and once in this many checkpoints. The system's cache
@@ -45,8 +45,8 @@ class Checkpoints:
     _node_dir: str
     _health: Health
     _logs: StoredLogs
-    _space: Space
-    _rounds: Rounds
+    _space: DiskSpace
+    _rounds: GroupCommitter
     _clock_ms: Callable[[], int]
     _interval_ms: int
     is_urgent: bool = False
@@ -156,7 +156,7 @@ class Checkpoints:
             write_changed_pages(ticket.slot, ticket.data)
         ticket.slot.fdatasync()
         # Dropped segments go last, because the previous checkpoint still names them.
-        for segment in ticket.doomed:
+        for segment in ticket.to_delete:
             segment.remove()
             self._space.fill_reserve()
         ticket.synced = True
@@ -185,6 +185,6 @@ def _take_files(stored: StoredLog, ticket: JournalCheckpoint) -> None:
     taken = stored.checkpointing = stored.log.take_everything()
     ticket.files += taken.files.values()
     ticket.files += taken.indexes
-    ticket.doomed += taken.doomed
+    ticket.to_delete += taken.to_delete
     if taken.directory:
         ticket.directories.add(stored.log.directory)

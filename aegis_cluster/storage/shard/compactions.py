@@ -10,13 +10,17 @@ from aegis_cluster.storage.compaction.segments import compact, discard
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
-    from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Rewritten
+    from aegis_cluster.storage.compaction.job import (
+        CompactionJob,
+        CompactionResult,
+        RewrittenSegment,
+    )
     from aegis_cluster.storage.files.disk import Disk
     from aegis_cluster.storage.files.shard_disk import ShardDisk
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.storage.shard.health import Health
     from aegis_cluster.storage.shard.logs import StoredLogs
-    from aegis_cluster.storage.shard.rounds import Rounds
+    from aegis_cluster.storage.shard.rounds import GroupCommitter
 
 
 @dataclass(slots=True, eq=False)
@@ -28,7 +32,7 @@ class Compactions:
     """The disk for the new files, which must not use the space reserved for a full disk."""
     _health: Health
     _logs: StoredLogs
-    _rounds: Rounds
+    _rounds: GroupCommitter
 
     def roll(self, log_id: LogId) -> None:
         """End the last segment of a log, so that it can be compacted."""
@@ -43,7 +47,7 @@ class Compactions:
         with self._health.guard(f"compaction of log {job.log_id}"):
             return compact(self._bare_disk, job)
 
-    def put(self, job: CompactionJob, olds: Sequence[Segment], new: Rewritten) -> bool:
+    def put(self, job: CompactionJob, olds: Sequence[Segment], new: RewrittenSegment) -> bool:
         """Replace consecutive segments by their compacted file, which is still `aside` (under a
         temporary name). Returns False if the log has changed since.
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import HardState, LogId
     from aegis_cluster.storage.files.manifest import ManifestEntry
     from aegis_cluster.storage.journal.checkpoint import LogState
-    from aegis_cluster.storage.journal.tickets import SnapshotTicket
+    from aegis_cluster.storage.journal.tickets import PendingSnapshot
     from aegis_cluster.storage.log.partition_log import DirtyFiles, LogOp, PartitionLog
     from aegis_cluster.storage.shard.health import Health
     from aegis_cluster.storage.shard.run_files import RunFiles
@@ -42,7 +42,7 @@ class StoredLog:
     """Operations with their round, which wait until a truncation is durable in the journal."""
     installs: int = 0
     """The number of times the log was replaced since the start."""
-    newest_snapshot: SnapshotTicket | None = None
+    newest_snapshot: PendingSnapshot | None = None
     """The last one that was put in place, unless the log was replaced since."""
     cut_round: int = 0
     """The journal round of the newest truncation that no checkpoint covers; 0 for none."""
@@ -51,7 +51,7 @@ class StoredLog:
 
     def state(self) -> LogState:
         """Return what a checkpoint says about the log."""
-        is_settled = self.log.damage is None and not self.log.resetting
+        is_settled = self.log.damage is None and not self.log.is_being_replaced
         if is_settled or self.frozen is None:
             return log_state(self.log, self.hard_state)
         return self.frozen._replace(hard_state=self.hard_state)

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import InvariantBroken, Misuse
 from aegis_cluster.storage.journal.journal import (
     SECTOR_BYTES,
-    Claim,
+    DirectSyncRecord,
     RoundBuilder,
     item_bytes,
     round_bytes,
 )
 from aegis_cluster.storage.journal.sync_plan import LogWork, sync_plan
-from aegis_cluster.storage.journal.tickets import Round
+from aegis_cluster.storage.journal.tickets import GroupCommit
 from aegis_cluster.storage.log.partition_log import FramesOp, ResetOp, TruncateOp
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.log.tail_cache import TailCache
     from aegis_cluster.storage.shard.health import Health
     from aegis_cluster.storage.shard.logs import StoredLog, StoredLogs
-    from aegis_cluster.storage.shard.space import Space
+    from aegis_cluster.storage.shard.space import DiskSpace
     from aegis_cluster.storage.types import StoreLimits
 
 _ITEM_BYTES_MAX: Final = 256
@@ -45,7 +45,7 @@ _ITEM_BYTES_MAX: Final = 256
 _ITEM_SPACE: Final = item_bytes(_ITEM_BYTES_MAX)
 
 
-class Rounds:
+class GroupCommitter:
     """The journal of one shard (broker process), and the rounds that are under way."""
 
     def __init__(
@@ -53,7 +53,7 @@ class Rounds:
         disk: ShardDisk,
         health: Health,
         logs: StoredLogs,
-        space: Space,
+        space: DiskSpace,
         cache: TailCache,
         limits: StoreLimits,
     ) -> None:
@@ -65,7 +65,7 @@ class Rounds:
         self._limits = limits
         self.opened_journal: Journal | None = None
         """The journal; None before the end of recovery, and after the store was closed."""
-        self.open: list[Round] = []
+        self.open: list[GroupCommit] = []
         """Rounds that have begun and not ended, oldest first."""
         self.held: dict[LogId, StoredLog] = {}
         """Logs whose segments wait until a truncation is durable."""
@@ -115,7 +115,7 @@ class Rounds:
 
     # ---- writing
 
-    def begin(self) -> Round | None:
+    def begin(self) -> GroupCommit | None:
         """Write the staged work. Returns None if there is none, or if the journal is full.
 
         In the second case the work stays staged, and a checkpoint is due.
@@ -132,8 +132,10 @@ class Rounds:
             and logs.staged_bytes < self._limits.direct_log_bytes
             and most <= self.journal.free_bytes
         )
-        current = Round(self._begun + 1, {}, {}, set(), set(), set())
-        builder = RoundBuilder([*map(Claim._make, self.claims.items())] if self.claims else [])
+        current = GroupCommit(self._begun + 1, {}, {}, set(), set(), set())
+        builder = RoundBuilder(
+            [*map(DirectSyncRecord._make, self.claims.items())] if self.claims else []
+        )
         try:
             if is_small:
                 self._write_small(builder, current)
@@ -147,7 +149,7 @@ class Rounds:
         self._cache.trim()
         return current
 
-    def _write_small(self, builder: RoundBuilder, current: Round) -> None:
+    def _write_small(self, builder: RoundBuilder, current: GroupCommit) -> None:
         logs = self._logs
         behind = self._behind
         limits = self._limits
@@ -183,13 +185,13 @@ class Rounds:
                     self._logs.all[log_id].log.write(op)
             self._cache.trim()
 
-    def _write_journal(self, builder: RoundBuilder, current: Round) -> None:
+    def _write_journal(self, builder: RoundBuilder, current: GroupCommit) -> None:
         journal = self.journal
         current.journal_round = journal.write(builder, synced_up_to=self.synced_round)
         current.files[id(journal.file)] = journal.file
         self.claims.clear()
 
-    def _write(self, builder: RoundBuilder, current: Round) -> bool:
+    def _write(self, builder: RoundBuilder, current: GroupCommit) -> bool:
         """Write as much as fits, and return whether anything did."""
         self.write_behind()
         plan = [_work_of(stored) for stored in self._logs.staged.values()]
@@ -219,7 +221,7 @@ class Rounds:
         work: LogWork,
         is_direct: bool,
         builder: RoundBuilder,
-        current: Round,
+        current: GroupCommit,
     ) -> list[LogOp] | None:
         """Move staged work of one log into the round. Returns None if none of it fits."""
         needed = _ITEM_SPACE if stored.staged_hard_state else 0
@@ -267,7 +269,7 @@ class Rounds:
                 journal.stay()
         return journal.free_bytes - _ITEM_BYTES_MAX
 
-    def _write_segments(self, stored: StoredLog, ops: list[LogOp], current: Round) -> None:
+    def _write_segments(self, stored: StoredLog, ops: list[LogOp], current: GroupCommit) -> None:
         log_id = stored.entry.log_id
         for op in ops:
             if not isinstance(op, FramesOp):
@@ -285,7 +287,7 @@ class Rounds:
 
     # ---- syncing
 
-    def sync(self, ticket: Round) -> None:
+    def sync(self, ticket: GroupCommit) -> None:
         """Make a round durable, and the earlier rounds that it covers. Blocks."""
         self._health.check()
         ticket.started = True
@@ -299,7 +301,7 @@ class Rounds:
         ticket.synced = True
         self.syncs += 1
 
-    def end(self, ticket: Round) -> dict[LogId, LogIndex]:
+    def end(self, ticket: GroupCommit) -> dict[LogId, LogIndex]:
         """End a synced round and all earlier ones. Returns their logs' durable indexes."""
         self._health.check()
         if not self.open or ticket.number < self.open[0].number:
@@ -322,7 +324,7 @@ class Rounds:
                 self._release_held(ticket.number)
         return durable
 
-    def _note_durable(self, ended: Round, durable: dict[LogId, LogIndex]) -> None:
+    def _note_durable(self, ended: GroupCommit, durable: dict[LogId, LogIndex]) -> None:
         self.synced_round = max(self.synced_round, ended.journal_round)
         for log_id, index in ended.ends.items():
             log = self._logs.all[log_id].log
@@ -361,7 +363,7 @@ def _size_with(builder: RoundBuilder, more: int) -> int:
 
 
 def _take_hard_state(
-    stored: StoredLog, state: HardState, builder: RoundBuilder, current: Round
+    stored: StoredLog, state: HardState, builder: RoundBuilder, current: GroupCommit
 ) -> None:
     stored.hard_state = state
     stored.staged_hard_state = None
@@ -380,7 +382,7 @@ def _take_what_fits(stored: StoredLog, builder: RoundBuilder, free_bytes: int) -
     return taken
 
 
-def _take_files(stored: StoredLog, current: Round) -> None:
+def _take_files(stored: StoredLog, current: GroupCommit) -> None:
     """Add all files of a log that are not durable to a directly synced round."""
     files, is_new = stored.log.take_data_files()
     current.files.update((id(file), file) for file in files)
@@ -391,7 +393,7 @@ def _take_files(stored: StoredLog, current: Round) -> None:
         current.directories.add(stored.log.directory)
 
 
-def _note_end(current: Round, log_id: LogId, taken: list[LogOp], left: list[LogOp]) -> None:
+def _note_end(current: GroupCommit, log_id: LogId, taken: list[LogOp], left: list[LogOp]) -> None:
     """Note the index that this round makes durable for a log, without removed frames."""
     if taken:
         current.ends[log_id] = taken[-1].end

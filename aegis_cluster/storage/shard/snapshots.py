@@ -5,7 +5,7 @@ replica's own one takes `begin`, `write`, `put`, `sync` and `finish`. One from a
 replaces the whole log, and takes `begin_install`, `write` and `install`.
 
 A snapshot has a small body, slices (chunks of the bulk state), and references to runs (SSTables).
-`Rounds` does the shard's group commits.
+`GroupCommitter` does the shard's group commits.
 
 A shard is one of a node's broker processes.
 """
@@ -22,13 +22,13 @@ from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.storage.files.manifest import write_manifest
 from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.files.snapshot import (
-    ASIDE,
-    INCOMING,
+    INCOMING_NAME,
+    TEMPORARY_NAME,
     put_in_place,
     read_snapshot,
-    write_aside,
+    write_temporary,
 )
-from aegis_cluster.storage.journal.tickets import SnapshotTicket
+from aegis_cluster.storage.journal.tickets import PendingSnapshot
 from aegis_cluster.storage.types import LogPoint, Snapshot
 
 if TYPE_CHECKING:
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.shard_disk import ShardDisk
     from aegis_cluster.storage.shard.health import Health
     from aegis_cluster.storage.shard.logs import StoredLogs
-    from aegis_cluster.storage.shard.rounds import Rounds
-    from aegis_cluster.storage.shard.space import Space
+    from aegis_cluster.storage.shard.rounds import GroupCommitter
+    from aegis_cluster.storage.shard.space import DiskSpace
     from aegis_cluster.storage.types import RunRef
 
 
@@ -49,8 +49,8 @@ class Snapshots:
     _node_dir: str
     _health: Health
     _logs: StoredLogs
-    _space: Space
-    _rounds: Rounds
+    _space: DiskSpace
+    _rounds: GroupCommitter
 
     def load(self, log_id: LogId) -> Snapshot | None:
         """Return the log's snapshot, or None if there is none."""
@@ -60,7 +60,7 @@ class Snapshots:
 
     def begin(
         self, log_id: LogId, index: LogIndex, body: Any, runs: tuple[RunRef, ...] = ()
-    ) -> SnapshotTicket:
+    ) -> PendingSnapshot:
         """Prepare a snapshot of the state after the frame (log entry) `index`.
 
         That frame must be durable here. At the next start, a log that ends before its own snapshot
@@ -77,18 +77,20 @@ class Snapshots:
                 log.save_end()
         # It may replace an installed snapshot whose log is not yet replaced, and then requires the
         # same.
-        snapshot = Snapshot(point, body, installed=log.resetting, runs=runs)
-        return SnapshotTicket(log_id, log.directory, ASIDE, snapshot, stored.installs)
+        snapshot = Snapshot(point, body, installed=log.is_being_replaced, runs=runs)
+        return PendingSnapshot(log_id, log.directory, TEMPORARY_NAME, snapshot, stored.installs)
 
     def begin_install(
         self, log_id: LogId, begin: LogPoint, body: Any, runs: tuple[RunRef, ...] = ()
-    ) -> SnapshotTicket:
+    ) -> PendingSnapshot:
         """Prepare a snapshot from another replica. The log will start after it."""
         stored = self._logs.get(log_id)
         snapshot = Snapshot(begin, body, installed=True, runs=runs)
-        return SnapshotTicket(log_id, stored.log.directory, INCOMING, snapshot, stored.installs)
+        return PendingSnapshot(
+            log_id, stored.log.directory, INCOMING_NAME, snapshot, stored.installs
+        )
 
-    def write(self, ticket: SnapshotTicket, slices: Sequence[bytes]) -> bool:
+    def write(self, ticket: PendingSnapshot, slices: Sequence[bytes]) -> bool:
         """Write and sync the snapshot to a temporary file. Returns False if the disk is full or the
         log was removed. Blocks.
         """
@@ -102,7 +104,7 @@ class Snapshots:
         try:
             if snapshot.installed and ticket.log_id in self._logs.all:
                 make_dir_durable(self._disk, ticket.directory)  # it may be lost in a damaged log
-            write_aside(self._disk, ticket.directory, ticket.log_id, snapshot, ticket.aside)
+            write_temporary(self._disk, ticket.directory, ticket.log_id, snapshot, ticket.aside)
         except FileNotFoundError:
             return False
         except OSError as error:
@@ -113,7 +115,7 @@ class Snapshots:
             return False
         return True
 
-    def put(self, ticket: SnapshotTicket) -> bool:
+    def put(self, ticket: PendingSnapshot) -> bool:
         """Put a written snapshot in place. Returns False if the log was replaced since."""
         with self._health.guard(f"snapshot of log {ticket.log_id}"):
             stored = self._logs.all.get(ticket.log_id)
@@ -124,12 +126,12 @@ class Snapshots:
             put_in_place(self._disk, ticket.directory, ticket.aside)
         return True
 
-    def sync(self, ticket: SnapshotTicket) -> None:
+    def sync(self, ticket: PendingSnapshot) -> None:
         """Make the snapshot's name durable. Blocks."""
         with self._health.guard(f"snapshot of log {ticket.log_id}"):
             self._disk.sync_dirs({ticket.directory})
 
-    def finish(self, ticket: SnapshotTicket) -> None:
+    def finish(self, ticket: PendingSnapshot) -> None:
         """Delete the runs that only earlier snapshots have needed. Call this after `sync`."""
         stored = self._logs.all.get(ticket.log_id)
         if stored is not None and stored.newest_snapshot is ticket:
@@ -145,7 +147,7 @@ class Snapshots:
             runs.delete_unused()
         return runs.kept
 
-    def install(self, ticket: SnapshotTicket, *, rebuild: bool = False) -> None:
+    def install(self, ticket: PendingSnapshot, *, rebuild: bool = False) -> None:
         """Replace the whole log by a written snapshot. The next frame is the one after it.
 
         The snapshot is durable when this returns, and recovery starts the log after it even if

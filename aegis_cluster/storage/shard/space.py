@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.types import StoreLimits
 
 
-class Space:
+class DiskSpace:
     """The free space under `directory`, which is measured once for each checkpoint interval."""
 
     def __init__(self, disk: ShardDisk, directory: str, limits: StoreLimits) -> None:

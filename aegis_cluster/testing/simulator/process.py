@@ -32,7 +32,7 @@ from aegis_cluster.testing.simulator.scheduler import MS
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
-    from aegis_cluster.storage.journal.tickets import JournalCheckpoint, Round
+    from aegis_cluster.storage.journal.tickets import GroupCommit, JournalCheckpoint
     from aegis_cluster.testing.simulator.machine import Machine
     from aegis_cluster.testing.simulator.network import SimulatedConnection
     from aegis_cluster.wire.protocol import Part
@@ -275,7 +275,7 @@ class SimulatedProcess:
             self._sync_time(), self._in_thread, self.boot, self._sync, number, written
         )
 
-    def _sync(self, number: int, written: Round) -> None:
+    def _sync(self, number: int, written: GroupCommit) -> None:
         self._is_stuck = self.node.syncs_hang and self.node.syncs_in_loop
         if self._hangs(self._sync, number, written):
             return
@@ -288,7 +288,7 @@ class SimulatedProcess:
             self._scheduler.after(HUNG_US, self._in_thread, self.boot, sync, *arguments)
         return self.node.syncs_hang
 
-    def _synced(self, number: int, written: Round) -> None:
+    def _synced(self, number: int, written: GroupCommit) -> None:
         self._syncing = False
         self._running.manager.end_round(number, written)
 

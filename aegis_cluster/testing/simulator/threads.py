@@ -163,4 +163,4 @@ class _ThreadJob:
 
     def _holds_lock(self) -> bool:
         """Whether the job holds a lock for which the loop would wait without end."""
-        return segment.REMOVING.locked() or self.process.holds_lock
+        return segment.DELETION_LOCK.locked() or self.process.holds_lock

@@ -12,7 +12,7 @@ from aegis_cluster.broker.events.disk_dict import DiskDict
 from aegis_cluster.broker.events.rows import DEFAULT_STREAM_SETTINGS
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import CorruptLog
-from aegis_cluster.storage.compaction.rules import Outcomes, Scavenging
+from aegis_cluster.storage.compaction.rules import AbortedTransactions, ScavengeRule
 from aegis_cluster.storage.files import runs
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
 from aegis_cluster.storage.shard.run_files import RunFiles
@@ -77,7 +77,9 @@ class Replica:
     def hidden(self, name: str) -> tuple[int, int]:
         hidden = self.state_machine.hidden(lambda ms: 10_000 - ms)
         opened = [runs.open_run(self.disk, DIRECTORY, ref) for ref in hidden.runs]
-        return Scavenging(decided=Outcomes(()), end=0, hidden=hidden, runs=opened)._limits(name)
+        return ScavengeRule(
+            decided=AbortedTransactions(()), end=0, hidden=hidden, runs=opened
+        )._limits(name)
 
 
 def load(state_machine: EventStateMachine, slices) -> None:

@@ -24,7 +24,7 @@ from aegis_cluster.errors import Unavailable
 from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.storage import store
 from aegis_cluster.storage.files.manifest import write_manifest
-from aegis_cluster.storage.files.reserve import Reserve
+from aegis_cluster.storage.files.reserve import SpaceReserve
 from aegis_cluster.storage.files.shard_disk import ShardDisk
 from aegis_cluster.storage.log.segment import HandleCache
 from aegis_cluster.storage.store import ShardStore
@@ -126,8 +126,8 @@ def making_room_needs_room(patch):
         write_manifest(disk, node_dir, entry._replace(removing=True))
         move_to_removed(disk, node_dir, entry)
 
-    update = Reserve.update
-    patch.setattr(Reserve, "update", lambda *both: give_away(*both) or update(*both))
+    update = SpaceReserve.update
+    patch.setattr(SpaceReserve, "update", lambda *both: give_away(*both) or update(*both))
     patch.setattr(store, "move_to_removed", mark_first)
     patch.setattr(store, "shorten_journals", lambda *_: None)
 
