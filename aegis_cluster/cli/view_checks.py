@@ -95,7 +95,7 @@ def plan(given: GivenViews, as_json: bool) -> None:
       aegis view plan views.sql --source sqlite:shop.db --dialect source
     """
     from aegis_cluster.stream import StreamProcessor
-    from aegis_cluster.stream.tables.planner import distributed
+    from aegis_cluster.stream.tables.planner import with_repartitions
     from aegis_cluster.stream.tables.shapes import Shapes
     from aegis_cluster.stream.views.dialects.source_query import session_at
 
@@ -111,7 +111,7 @@ def plan(given: GivenViews, as_json: bool) -> None:
     if views := [node for node in processor.builder.nodes if hasattr(node.spec, "queries")]:
         with session_at(given.source) as session:
             catalog = session.catalog([each.table for node in views for each in node.spec.sources])
-        topology = distributed(processor.topology, {"source": 1})
+        topology = with_repartitions(processor.topology, {"source": 1})
         shapes = Shapes(topology, {"source": catalog}, {"source": 1})
         ways = shapes.ways
         warnings = shapes.warnings

@@ -1,6 +1,6 @@
 """The steps that the calls of a `StreamProcessor` and its streams have added so far.
 
-A step is a node of the topology, and a `Port` is one output of a node.
+A step is a node of the topology, and a `NodeOutput` is one output of a node.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from aegis_cluster.basics.options import refusal
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream import node_specs as spec
-from aegis_cluster.stream.topology import Node, Port
+from aegis_cluster.stream.topology import Node, NodeOutput
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.event_time import ProcessingTime
@@ -29,7 +29,9 @@ class TopologyBuilder:
     def __init__(self) -> None:
         self.nodes: list[Node] = []
 
-    def add(self, kind: str, what: Any, inputs: tuple[Port, ...], name: str | None) -> Port:
+    def add(
+        self, kind: str, what: Any, inputs: tuple[NodeOutput, ...], name: str | None
+    ) -> NodeOutput:
         """Add a step, and return its first output. Raises `ConfigError` for a wrong name."""
         number = len(self.nodes)
         chosen = name or f"{kind}-{number}"
@@ -37,18 +39,18 @@ class TopologyBuilder:
         if any(node.name == chosen for node in self.nodes):
             raise ConfigError(f"Two steps are named {chosen!r}; choose another name.", key="name")
         self.nodes.append(Node(number, chosen, what, inputs, is_named=bool(name)))
-        return Port(number)
+        return NodeOutput(number)
 
     # A `SpecialTopic` reads records that need conversion, such as CDC changes.
-    def table(self, table_spec: Any, reader: spec.SpecialTopic, name: str) -> Port:
+    def table(self, table_spec: Any, reader: spec.SpecialTopic, name: str) -> NodeOutput:
         """Add a step that stores the rows of a source, unless it is there already."""
         for node in self.nodes:
             if (node.name, node.spec) == (name, table_spec):
-                return Port(node.number)
+                return NodeOutput(node.number)
         source = self.add("source", spec.Source((reader.topic,), reader=reader), (), None)
         return self.add("table", table_spec, (source,), name)
 
-    def accept_deletions(self, port: Port) -> None:
+    def accept_deletions(self, port: NodeOutput) -> None:
         """Let None fit the type of a source that is read as a table."""
         node = self.nodes[port.node]
         # A source's `model` is the declared type of its values.

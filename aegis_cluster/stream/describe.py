@@ -24,7 +24,7 @@ from aegis_cluster.stream.windows import Hopping, Sliding, Tumbling
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
-    from aegis_cluster.stream.topology import Node, Port, Topology
+    from aegis_cluster.stream.topology import Node, NodeOutput, Topology
     from aegis_cluster.stream.windows import WindowKind
 
 
@@ -68,7 +68,7 @@ def _line(topology: Topology, node: Node, is_root: bool) -> str:
     return f"{node.name} <- {inputs} {what}".rstrip()
 
 
-def _from(topology: Topology, port: Port) -> str:
+def _from(topology: Topology, port: NodeOutput) -> str:
     node = topology.nodes[port.node]
     return f"{node.name}{_output(node, port.output)}"
 

@@ -3,7 +3,7 @@
 Each call adds a node and returns its output. Nothing runs before `start()`. Wrong arguments are
 refused at once.
 
-A `Port` is one output of a node. A live table is a materialized table that follows updates and
+A `NodeOutput` is one output of a node. A live table is a materialized table that follows updates and
 deletes: a database's table that is read from its CDC topic (its feed), or a join, group or view of
 such tables. To fill a step is to backfill its state from earlier records.
 """
@@ -40,8 +40,8 @@ from aegis_cluster.stream.running import ProcessorService, start
 from aegis_cluster.stream.settings import ProcessorOptions, ProcessorSettings
 from aegis_cluster.stream.sinks.table_sink import TableSink, step_name, with_windows
 from aegis_cluster.stream.tables import keys, specs
-from aegis_cluster.stream.tables.planner import distributed, topics_before
-from aegis_cluster.stream.topology import Node, Port, Topology, changes_keys
+from aegis_cluster.stream.tables.planner import topics_before, with_repartitions
+from aegis_cluster.stream.topology import Node, NodeOutput, Topology, changes_keys
 from aegis_cluster.stream.windows import Session, span_ms, window_kind
 from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.models.reading import model_of
@@ -259,8 +259,8 @@ class StreamProcessor(BackgroundPart):
 
     def describe(self, style: str = "text") -> str:
         """Return the topology as text, or as a diagram for Mermaid (`style="mermaid"`)."""
-        # `distributed` adds the repartitions that live tables need.
-        return describe.described(distributed(self.topology, {}), style)
+        # `with_repartitions` adds the repartitions that live tables need.
+        return describe.described(with_repartitions(self.topology, {}), style)
 
     async def start(
         self,
@@ -315,7 +315,7 @@ class Stream:
     """
 
     processor: StreamProcessor
-    port: Port
+    port: NodeOutput
     sources: frozenset[str]
     """The topics from which its records come, since the last repartition."""
     is_rekeyed: bool
@@ -438,7 +438,7 @@ class Stream:
         port = self.processor.builder.add(
             "branch", spec.Branch(conditions, with_record), (self.port,), name
         )
-        return [_at(self, Port(port.node, output)) for output in range(len(conditions) + 1)]
+        return [_at(self, NodeOutput(port.node, output)) for output in range(len(conditions) + 1)]
 
     def merge(self, *others: Stream, name: str | None = None) -> Stream:
         """Return one stream with the records of several."""
@@ -700,9 +700,9 @@ class WindowedStream:
         )
         results = _step(_together(self.stream), "window", step_spec, name)
         if late is not None:
-            call_sync(discard_result, late, _at(results, Port(results.port.node, 1)))
+            call_sync(discard_result, late, _at(results, NodeOutput(results.port.node, 1)))
         if early is not None:
-            call_sync(discard_result, early, _at(results, Port(results.port.node, 2)))
+            call_sync(discard_result, early, _at(results, NodeOutput(results.port.node, 2)))
         return results
 
     def reduce(
@@ -813,7 +813,7 @@ class _LiveTable(Table):
     def __init__(
         self,
         processor: StreamProcessor,
-        port: Port,
+        port: NodeOutput,
         key_names: tuple[str, ...] = (),
         given: specs.Input | None = None,
         *,
@@ -849,9 +849,11 @@ class _LiveTable(Table):
         name = f"{sink}/output" if isinstance(sink, str) else f"{self.input.lineage}/changes"
         name += "+" * sum(node.name.startswith(name) for node in nodes)
         nodes.append(Node(len(nodes), name, step_spec, (self.port,), is_named=True))
-        return Stream(self.processor, Port(len(nodes) - 1), frozenset([name]), is_rekeyed=False)
+        return Stream(
+            self.processor, NodeOutput(len(nodes) - 1), frozenset([name]), is_rekeyed=False
+        )
 
-    def _with(self, port: Port, given: specs.Input | None, *, is_text: bool) -> _LiveTable:
+    def _with(self, port: NodeOutput, given: specs.Input | None, *, is_text: bool) -> _LiveTable:
         return _LiveTable(self.processor, port, self._key_names, given, has_message_keys=is_text)
 
     def transformed(self, kind: str, function: Any, with_key: bool, name: str | None) -> Table:
@@ -921,7 +923,7 @@ def _step(stream: Stream, kind: str, step_spec: Any, name: str | None) -> Stream
     return _at(stream, stream.processor.builder.add(kind, step_spec, (stream.port,), name))
 
 
-def _at(stream: Stream, port: Port) -> Stream:
+def _at(stream: Stream, port: NodeOutput) -> Stream:
     return Stream(stream.processor, port, stream.sources, is_rekeyed=stream.is_rekeyed)
 
 
@@ -964,7 +966,7 @@ def _repartitioned(*streams: Stream) -> list[Stream]:
     port = processor.builder.add("keys", spec.Repartition(), ports, f"keys-{number}")
     topic = processor.topology.repartition_topic(processor.builder.nodes[port.node])
     return [
-        Stream(processor, Port(port.node, output), frozenset({topic}), is_rekeyed=False)
+        Stream(processor, NodeOutput(port.node, output), frozenset({topic}), is_rekeyed=False)
         for output in range(len(streams))
     ]
 
@@ -977,7 +979,7 @@ def _joined(kind: str, step_spec: Any, left: Stream, right: Stream, name: str | 
     return _at(left, left.processor.builder.add(kind, step_spec, (left.port, right.port), name))
 
 
-def _has_windows(nodes: Sequence[Node], port: Port) -> bool:
+def _has_windows(nodes: Sequence[Node], port: NodeOutput) -> bool:
     """Whether the records at a port are results of windows, with the keys that they had there."""
     ports = {port}
     has_windows = False

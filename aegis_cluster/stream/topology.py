@@ -61,7 +61,7 @@ SINGLE: Final = "whole"
 """The beginnings of the names of repartitions; see `Repartition.is_single`."""
 
 
-class Port(NamedTuple):
+class NodeOutput(NamedTuple):
     """One output of a node. Most nodes have only output 0."""
 
     node: int
@@ -81,7 +81,7 @@ class Node:
     name: str
     # The kind of the operator, with its options.
     spec: Any
-    inputs: tuple[Port, ...]
+    inputs: tuple[NodeOutput, ...]
     is_named: bool = False
 
     @property
@@ -156,16 +156,16 @@ class Topology:
 
     application_id: str
     nodes: tuple[Node, ...]
-    _feeds: dict[Port, list[Node]] = field(init=False, repr=False, compare=False)
+    _feeds: dict[NodeOutput, list[Node]] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        feeds: dict[Port, list[Node]] = {}
+        feeds: dict[NodeOutput, list[Node]] = {}
         for node in self.nodes:
             for port in node.inputs:
                 feeds.setdefault(port, []).append(node)
         object.__setattr__(self, "_feeds", feeds)
 
-    def fed_by(self, port: Port) -> list[Node]:
+    def fed_by(self, port: NodeOutput) -> list[Node]:
         """Return the nodes that read an output."""
         return self._feeds.get(port, [])
 

@@ -7,7 +7,7 @@
 Tasks, state and event time work as in a running processor. Records for repartition topics are
 processed at once. For joins with tables, messages count as stored in the order of the calls.
 
-A step is an operator of the topology, and a `Cycle` collects the output of one commit. A task holds
+A step is an operator of the topology, and a `CommitCycle` collects the output of one commit. A task holds
 a record for a join until all sources have passed its append time (its stamp).
 """
 
@@ -33,17 +33,17 @@ from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 from aegis_cluster.stream.common.pool import check_program
-from aegis_cluster.stream.deployments.layout import Layout
+from aegis_cluster.stream.deployments.layout import TopicLayout
 from aegis_cluster.stream.event_time import milliseconds
 from aegis_cluster.stream.node_specs import PooledMap, WriteRows
-from aegis_cluster.stream.runtime.commit_cycle import Cycle
+from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
 from aegis_cluster.stream.runtime.idle_input import pending_by_topic
 from aegis_cluster.stream.runtime.key_checks import KeyChecks
 from aegis_cluster.stream.runtime.repartition import unpacked_record
 from aegis_cluster.stream.runtime.table_sinks import Databases
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import NO_TIME, MemoryStore, key_order
-from aegis_cluster.stream.tables.planner import distributed, with_snapshot_steps
+from aegis_cluster.stream.tables.planner import with_repartitions, with_snapshot_steps
 from aegis_cluster.stream.tables.specs import View
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.partitioner import partition_for
@@ -106,7 +106,7 @@ class TopologyTestDriver:
         # Adds repartition topics where keys must meet. The steps that handle the snapshots of CDC
         # topics are left out.
         self._topology = with_snapshot_steps(
-            distributed(processor.topology, counts), (), may_add=False
+            with_repartitions(processor.topology, counts), (), may_add=False
         )
         # Functions in a process pool need a main module that is safe to import again.
         if self._topology.has_pool:
@@ -133,7 +133,7 @@ class TopologyTestDriver:
         topics = self._topology.task_topics
         dead = processor.dead_letter_topic
         written = [*topics, *self._topology.sink_topics, dead]
-        self._layout = Layout(
+        self._layout = TopicLayout(
             self._topology,
             dict.fromkeys(topics, partitions),
             dict.fromkeys(written, MESSAGE_BYTES_MAX),
@@ -393,7 +393,7 @@ class TopologyTestDriver:
 
     def _collect(self, task: Task, batch: _InputBatch | None = None) -> None:
         """Send everything that a running processor would commit."""
-        cycle = Cycle(self._layout, self._original)
+        cycle = CommitCycle(self._layout, self._original)
         cycle.add(task, batch)
         cycle.save(task, _CHANGELOG)
         for topic, partition, messages, records in cycle.outgoing():

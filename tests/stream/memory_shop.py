@@ -15,8 +15,8 @@ from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.deployments.plan import DeploymentComparison
-from aegis_cluster.stream.runtime.commit_cycle import Cycle
-from aegis_cluster.stream.runtime.fill import FillTask
+from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
+from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import MemoryStore
 from aegis_cluster.testing.topology import TopologyTestDriver, _InputBatch
@@ -91,12 +91,14 @@ class Worker(TopologyTestDriver):
         self._collect(self._tasks[topic, 0])
         half = len(messages) // 2
         for left in (range(half), range(half, len(messages))):
-            task = self._task(topic, 0, partial(FillTask, range(left.start, len(messages))))
+            task = self._task(topic, 0, partial(BackfillTask, range(left.start, len(messages))))
             keys, values = ([getattr(messages[n], f) for n in left] for f in ("key", "payload"))
             batch = _InputBatch([*left], [0] * len(left), keys, values)
             self._drive(task.process(batch, 0))
             self._collect(task, batch)
-            self._drive(task.fill([], range(left.stop, len(messages)), Cycle(self._layout, None)))
+            self._drive(
+                task.fill([], range(left.stop, len(messages)), CommitCycle(self._layout, None))
+            )
             self._collect(task)
         self._tasks[topic, 0] = self._task(topic, 0)
         self._run()

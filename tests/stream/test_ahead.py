@@ -13,7 +13,7 @@ import pytest
 from aegis_cluster import Misuse
 from aegis_cluster.stream import PROCESSING_TIME, Count, Session, Sliding, Stream, StreamProcessor
 from aegis_cluster.stream.event_time import milliseconds
-from aegis_cluster.stream.runtime.notices import WARN_EVERY_S, Notices
+from aegis_cluster.stream.runtime.notices import WARN_EVERY_S, WorkerWarnings
 from aegis_cluster.testing import TopologyTestDriver
 
 if TYPE_CHECKING:
@@ -172,7 +172,7 @@ def test_processing_time_recovers_after_a_fast_clock() -> None:
 def test_warnings_about_late_and_future_records_are_rate_limited(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    notices = Notices("app", timedelta(hours=1))
+    notices = WorkerWarnings("app", timedelta(hours=1))
 
     def said(now: float, late: int = 0, ahead: int = 0) -> list[str]:
         caplog.clear()
@@ -204,7 +204,7 @@ def test_late_records_count_as_dropped_only_without_a_late_stream(is_taken: bool
     app.source("in").window(MINUTE).aggregate(Count(), late=late).sink("out")
     task = TopologyTestDriver(app)._tasks["in", 0]
     node = app.topology.nodes[1]
-    task.context.came_late(node, 2)
+    task.context.count_late(node, 2)
     assert task.take().dropped == ({} if is_taken else {"window-1": 2})
     assert task.take().dropped == {}
     assert task.context.late == {"window-1": 2}

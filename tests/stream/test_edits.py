@@ -6,7 +6,7 @@ import pytest
 
 from aegis_cluster.stream.deployments import decisions
 from aegis_cluster.stream.runtime import task
-from aegis_cluster.stream.runtime.fill import FillTask
+from aegis_cluster.stream.runtime.fill import BackfillTask
 from tests.planted import assert_found, fails, replacing
 from tests.stream.deploying import opened_shop
 from tests.stream.edits import SOURCES, Trial
@@ -69,7 +69,7 @@ def test_an_edited_topology_does_what_its_plan_says(tmp_path, seed):
 MISTAKES = {
     "a fill reaches kept steps": (decisions, "_obstacle", lambda *_: None),
     "a moved step is kept": (decisions, "mismatch", lambda *_: None),
-    "a fill runs all steps": (FillTask, "_wired", task.Task._wired),
+    "a fill runs all steps": (BackfillTask, "_wired", task.Task._wired),
 }
 
 

@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster import Message
 from aegis_cluster.client.message import from_ms
 from aegis_cluster.stream import Count, Session, StreamProcessor, Sum
-from aegis_cluster.stream.stores.state import Agenda, MemoryStore, TaskState
+from aegis_cluster.stream.stores.state import DueTimeIndex, MemoryStore, TaskState
 from aegis_cluster.testing import TopologyTestDriver
 from tests.stream.deploying import opened_shop
 from tests.stream.test_sinks import started
@@ -89,12 +89,12 @@ def test_old_windows_wait_only_for_the_idle_time_and_only_with_the_option():
 def test_the_last_due_time_is_found_in_the_store():
     state = TaskState(MemoryStore())
     state.numbers = {0: 0}
-    agenda = Agenda(state, 0, b"m")
+    agenda = DueTimeIndex(state, 0, b"m")
     assert agenda.bounds() is None
     for due in range(-5, 30_000, 7):
         agenda.put(due, b"key", True)
     agenda.flush()
-    assert Agenda(state, 0, b"m").bounds() == agenda.bounds() == (-5, due)
+    assert DueTimeIndex(state, 0, b"m").bounds() == agenda.bounds() == (-5, due)
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ from aegis_cluster.stream.settings import ProcessorSettings
 from aegis_cluster.stream.stores import sqlite_store, state
 from aegis_cluster.stream.stores.changelog import copied_here
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
-from aegis_cluster.stream.stores.state import Agenda, MemoryStore, TaskState
+from aegis_cluster.stream.stores.state import DueTimeIndex, MemoryStore, TaskState
 from aegis_cluster.testing import TopologyTestDriver
 
 if TYPE_CHECKING:
@@ -394,7 +394,7 @@ def test_an_agenda_equals_a_sorted_mapping_after_reloads(
     rng = random.Random(seed)
     store, plain = MemoryStore(), dict[tuple[int, bytes], int]()
     kept = TaskState(store)
-    agenda = Agenda(kept, 1, b"w")
+    agenda = DueTimeIndex(kept, 1, b"w")
     for step in range(2_000):
         due, name = rng.randrange(20) + step // 50, rng.choice([b"a", b"bb", b"c"])
         match rng.randrange(8):
@@ -409,7 +409,7 @@ def test_an_agenda_equals_a_sorted_mapping_after_reloads(
             case 5:
                 agenda.flush()
                 if rng.random() < 0.5:
-                    agenda = Agenda(kept, 1, b"w")
+                    agenda = DueTimeIndex(kept, 1, b"w")
             case 6 if rng.random() < 0.3:
                 taken = [(*key, plain.pop(key)) for key in sorted(plain) if key[0] <= due]
                 assert agenda.take_until(due) == taken
@@ -420,7 +420,7 @@ def test_an_agenda_equals_a_sorted_mapping_after_reloads(
 
 
 def test_a_timer_that_is_postponed_often_takes_no_more_space() -> None:
-    agenda = Agenda(TaskState(MemoryStore()), 1, b"w")
+    agenda = DueTimeIndex(TaskState(MemoryStore()), 1, b"w")
     for due in range(1_000):
         agenda.delete(due - 1, b"key")
         agenda.put(due, b"key", True)

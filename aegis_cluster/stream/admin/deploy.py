@@ -37,7 +37,7 @@ from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
 from aegis_cluster.stream.deployments.layout import (
     check_topics,
     compacted_sinks,
-    laid_out,
+    ensure_layout,
     may_store,
     sources_of,
 )
@@ -47,14 +47,14 @@ from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.state_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
-from aegis_cluster.stream.tables.planner import distributed
+from aegis_cluster.stream.tables.planner import with_repartitions
 from aegis_cluster.stream.tables.specs import TableSpec
 from aegis_cluster.stream.views.workspace import memory_of_each
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.stream.deployments.layout import Layout
+    from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
     from aegis_cluster.wire.messages.groups import GroupPosition
@@ -100,9 +100,9 @@ def _with_way(step: StepPlan, way: str | None) -> StepPlan:
 
 async def deployed(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
-) -> Layout:
+) -> TopicLayout:
     """Check a topology against the stored one, create its topics, and store it. Raises
-    `TopologyChanged`, and the errors of `laid_out`."""
+    `TopologyChanged`, and the errors of `ensure_layout`."""
     name = topology.application_id
     sources = topology.source_topics
     sinks = topology.sink_topics
@@ -124,7 +124,7 @@ async def deployed(
 
 async def _deployed(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
-) -> Layout:
+) -> TopicLayout:
     app = Application(engine, topology.application_id)
     await _require_views(engine, topology, is_preview=False)
     catalogs = await check_catalogs(engine, topology)
@@ -141,14 +141,14 @@ async def _deployed(
             raise
         # Without state, it needs no ACL for topics of its own.
         LOG.warning("%s runs without storing its topology. %s", app.id, error)
-        # `laid_out` checks the topics, and creates the internal ones.
-        return await laid_out(engine, topology, settings)
+        # `ensure_layout` checks the topics, and creates the internal ones.
+        return await ensure_layout(engine, topology, settings)
     return layout
 
 
 async def _deploy(
     app: Application, topology: Topology, settings: ProcessorSettings
-) -> Layout | None:
+) -> TopicLayout | None:
     """Plan and store a deployment. Return None if another process has stored a deployment
     meanwhile."""
     stored = await app.deployment()
@@ -172,7 +172,7 @@ async def _deploy(
         await check_topics(app.engine, comparison.topology)
         await require_usable_sinks(comparison.topology)
         await app.make_topology_topic()  # before the changelogs: see `adoption`
-    layout = await laid_out(app.engine, comparison.topology, settings)
+    layout = await ensure_layout(app.engine, comparison.topology, settings)
     if comparison.deployment == stored:
         return replace(layout, deployment=stored)
     if (deployment := await app.store(comparison.deployment)) is None:
@@ -231,7 +231,7 @@ class _Inspection:
         )
         if any(isinstance(node.spec, TableSpec) for node in self._given.nodes):
             # Add the repartitions that the tables need with these numbers of partitions.
-            self._topology = distributed(
+            self._topology = with_repartitions(
                 self._given, await sources_of(self._engine, self._topology)
             )
         if stored.is_deployed:

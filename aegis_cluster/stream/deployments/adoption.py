@@ -3,7 +3,7 @@
 Its changelogs have the name and shape of each step, and its group shows which topics it has read.
 
 A deployment is the stored description of a topology. A step's shape describes the settings on which
-its state depends, and its label is "name: shape". `GUARDS` are reserved entries among the labels,
+its state depends, and its label is "name: shape". `DOWNGRADE_GUARDS` are reserved entries among the labels,
 which stand for no step. `floors` are the lowest offsets left to process, by log id.
 """
 
@@ -16,8 +16,8 @@ from msgspec import structs
 
 from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream.deployments.deployment import StoredStep, stored_steps
-from aegis_cluster.stream.stores.state import SAVED
-from aegis_cluster.stream.tables.rebuild import GUARDS
+from aegis_cluster.stream.stores.state import CHECKPOINT_KEY
+from aegis_cluster.stream.tables.rebuild import DOWNGRADE_GUARDS
 from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
@@ -69,12 +69,12 @@ async def adopted(
 
 
 async def _saved_steps(app: Application, topic: str) -> list[StoredStep]:
-    # `SAVED` is the state key of a task's checkpoint, whose fourth field has the labels.
+    # `CHECKPOINT_KEY` is the state key of a task's checkpoint, whose fourth field has the labels.
     labels = {
         (int(number), label)
-        for saved in await app.saved(topic, SAVED)
+        for saved in await app.saved(topic, CHECKPOINT_KEY)
         for number, label in unpack(saved)[3].items()
-        if number not in GUARDS
+        if number not in DOWNGRADE_GUARDS
     }
     parts = (label.partition(": ") for _, label in sorted(labels))
     return [StoredStep(name, shape, topic) for name, _, shape in parts]

@@ -32,7 +32,7 @@ from aegis_cluster.stream.common.reading import last_values, read_some, stored_o
 from aegis_cluster.stream.deployments.deployment import Deployment, superseded
 from aegis_cluster.stream.deployments.layout import create_internal
 from aegis_cluster.stream.stores.changelog import record_key
-from aegis_cluster.stream.stores.state import SAVED
+from aegis_cluster.stream.stores.state import CHECKPOINT_KEY
 from aegis_cluster.stream.tables.rebuild import PROGRESS, Progress, has_guard
 from aegis_cluster.stream.topology import Topology
 from aegis_cluster.wire.view_topics import HEADER, header_of, view_in
@@ -211,7 +211,7 @@ class Application:
     async def has_rebuilt(self, task: TopicPartition, epoch: int) -> bool:
         """Whether a task with state has committed the end of a rebuild."""
         # Each commit has the first of these keys, while the second may be far from the end.
-        # `SAVED` is the task's checkpoint, which has a guard entry during a rebuild.
-        if (saved := await self.last_value(task, SAVED)) is None or has_guard(saved):
+        # `CHECKPOINT_KEY` is the task's checkpoint, which has a guard entry during a rebuild.
+        if (saved := await self.last_value(task, CHECKPOINT_KEY)) is None or has_guard(saved):
             return False
         return Progress.decoded(await self.last_value(task, PROGRESS)).has_ended(epoch)

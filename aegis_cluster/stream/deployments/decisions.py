@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from aegis_cluster.stream.deployments import fill_paths
 from aegis_cluster.stream.deployments.deployment import (
-    Fill,
+    Backfill,
     sink_name,
     topic_of,
 )
@@ -63,7 +63,7 @@ class StepDecision(NamedTuple):
     detail: str = ""
     refusal: str = ""
     """Why the start is rejected, with the remedy."""
-    fill: Fill = Fill()
+    fill: Backfill = Backfill()
     """The old records that the step has to get."""
 
 
@@ -157,7 +157,7 @@ def _keep(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
         return StepDecision("rejected", misfit, refusal)
     if missed := _missed_by(diff, status, old, new):
         why = f"it now also reads {listed(missed)}, which was read before"
-        return _partial(name, diff, status, why, Fill())
+        return _partial(name, diff, status, why, Backfill())
     return StepDecision("kept", "" if old.shape == new.shape else f"becomes {new.shape}")
 
 
@@ -196,12 +196,12 @@ def _add(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     if not edges or isinstance(node.spec, AwaitTable):
         return StepDecision("filled", "as its sources are read")
     if obstacle := _obstacle(diff, edges):
-        return _partial(name, diff, status, f"it cannot be filled, because {obstacle}", Fill())
+        return _partial(name, diff, status, f"it cannot be filled, because {obstacle}", Backfill())
     sources = fill_paths.sources_of(diff.topology, edges)
     topics = status.read & {topic for source in sources for topic in source.topics}
     # `SeenKeys` only detects the rows that a snapshot repeats.
     sinks = set() if isinstance(node.spec, SeenKeys) else _sinks_of(diff, name, edges)
-    fill = Fill((name,), tuple(sorted(topics)), tuple(sorted(sinks)))
+    fill = Backfill((name,), tuple(sorted(topics)), tuple(sorted(sinks)))
     if expired := topics & status.expired:
         why = f"the first records of {listed(expired)} are deleted"
         return _partial(name, diff, status, why, fill)
@@ -252,7 +252,9 @@ def _sinks_of(diff: Diff, name: str, edges: set[fill_paths.Edge]) -> set[str]:
 # ---- steps that lack records
 
 
-def _partial(name: str, diff: Diff, status: DeploymentStatus, why: str, fill: Fill) -> StepDecision:
+def _partial(
+    name: str, diff: Diff, status: DeploymentStatus, why: str, fill: Backfill
+) -> StepDecision:
     """Decide for a step that would lack earlier records, even after this fill."""
     step = diff.new[name]
     is_accepted = name in diff.settings.partial

@@ -37,7 +37,7 @@ from aegis_cluster.stream.tables.specs import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.topology import Node, Port, Topology
+    from aegis_cluster.stream.topology import Node, NodeOutput, Topology
 
 _MESSAGE_KEY = "the message's key"
 
@@ -75,7 +75,7 @@ class StoredStep(Struct, frozen=True):
         return self.shape.startswith("WriteTable ")
 
 
-class Fill(Struct, frozen=True):
+class Backfill(Struct, frozen=True):
     """A backfill: new steps that get the records which the application had read before them.
 
     topics: the sources that are read again.
@@ -118,7 +118,7 @@ class Deployment(Struct, frozen=True):
     tables: tuple[str, ...] = ()
     sinks: tuple[str, ...] = ()
     repartitions: tuple[str, ...] = ()
-    fill: Fill = Fill()
+    fill: Backfill = Backfill()
     dropped: dict[str, int] = field(default_factory=dict)
     floors: dict[int, int] = field(default_factory=dict)
     histories: dict[str, int] = field(default_factory=dict)
@@ -236,11 +236,11 @@ def table_sources(topology: Topology) -> tuple[str, ...]:
     return tuple(topic for topic in topology.source_topics if topic not in streams)
 
 
-def _at(topology: Topology, origins: Mapping[int, set[str]], port: Port) -> set[str]:
+def _at(topology: Topology, origins: Mapping[int, set[str]], port: NodeOutput) -> set[str]:
     return origins[_writer(topology, port).number]
 
 
-def _writer(topology: Topology, port: Port) -> Node:
+def _writer(topology: Topology, port: NodeOutput) -> Node:
     """Return the node whose records a port has. A repartition only passes them on."""
     node = topology.nodes[port.node]
     if isinstance(node.spec, Repartition):
@@ -262,12 +262,12 @@ def _fields(topology: Topology, step: Node) -> dict[str, str]:
     return {role: name for role, name in fields.items() if name}
 
 
-def has_message_keys(topology: Topology, port: Port) -> bool:
+def has_message_keys(topology: Topology, port: NodeOutput) -> bool:
     """Whether the records at a port have the keys of a topic's messages."""
     return _key_field(topology, port) == _MESSAGE_KEY
 
 
-def _key_field(topology: Topology, port: Port) -> str:
+def _key_field(topology: Topology, port: NodeOutput) -> str:
     """Return what the keys at a port are; "" if that is unknown."""
     node = _writer(topology, port)
     while node.inputs:

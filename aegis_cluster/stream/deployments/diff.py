@@ -18,7 +18,7 @@ from aegis_cluster.stream.deployments.deployment import (
 )
 from aegis_cluster.stream.deployments.migration import can_become
 from aegis_cluster.stream.tables.specs import TableOutput, is_derived
-from aegis_cluster.stream.topology import Port, Topology
+from aegis_cluster.stream.topology import NodeOutput, Topology
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment, StoredStep
@@ -146,8 +146,8 @@ def mismatch(old: StoredStep, new: StoredStep) -> str | None:
 
 
 def feeds_live_tables(topology: Topology, step: Node) -> bool:
-    # A derived step computes from other tables. `Port(n)` is the main output of node n.
-    return any(is_derived(node.spec) for node in topology.fed_by(Port(step.number)))
+    # A derived step computes from other tables. `NodeOutput(n)` is the main output of node n.
+    return any(is_derived(node.spec) for node in topology.fed_by(NodeOutput(step.number)))
 
 
 def _is_edited(old: StoredStep, node: Node) -> bool:

@@ -16,12 +16,12 @@ from aegis_cluster.stream.deployments.deployment import sink_name
 from aegis_cluster.stream.node_specs import Repartition, Source, TableLookup
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.deployments.deployment import Fill
-    from aegis_cluster.stream.topology import Node, Port, Topology
+    from aegis_cluster.stream.deployments.deployment import Backfill
+    from aegis_cluster.stream.topology import Node, NodeOutput, Topology
 
 
 class Edge(NamedTuple):
-    """One input of a node. `side` is its index, and a `Port` is the output that feeds it."""
+    """One input of a node. `side` is its index, and a `NodeOutput` is the output that feeds it."""
 
     node: int
     side: int
@@ -81,7 +81,7 @@ def paths_to_sinks(topology: Topology, step: Node, sinks: Collection[str]) -> se
     return {edge for n in paths if sink_name(topology.nodes[n]) in sinks for edge in paths[n]}
 
 
-def paths_of(topology: Topology, fill: Fill) -> set[Edge]:
+def paths_of(topology: Topology, fill: Backfill) -> set[Edge]:
     """Return all edges that carry the old records of a fill."""
     edges: set[Edge] = set()
     for step in topology.nodes:
@@ -91,11 +91,11 @@ def paths_of(topology: Topology, fill: Fill) -> set[Edge]:
     return edges
 
 
-def _port(topology: Topology, edge: Edge) -> Port:
+def _port(topology: Topology, edge: Edge) -> NodeOutput:
     return topology.nodes[edge.node].inputs[edge.side]
 
 
-def _inputs_for(topology: Topology, port: Port) -> list[Edge]:
+def _inputs_for(topology: Topology, port: NodeOutput) -> list[Edge]:
     """Return the inputs of a node on which this output depends."""
     node = topology.nodes[port.node]
     sides = [port.output] if isinstance(node.spec, Repartition) else range(len(node.inputs))

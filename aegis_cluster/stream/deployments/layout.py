@@ -37,7 +37,7 @@ _PROGRESS: Final = TopicConfig(retention="1h")
 
 
 @dataclass(frozen=True)
-class Layout:
+class TopicLayout:
     """The topics of an application.
 
     partitions: the number of partitions of each topic that tasks read.
@@ -91,9 +91,9 @@ class Layout:
         ]
 
 
-async def laid_out(
+async def ensure_layout(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
-) -> Layout:
+) -> TopicLayout:
     """Check all topics, and create the internal ones. Raises `TopicNotFound` for a source or sink
     that does not exist, `ConfigError` if a topic with state has another number of partitions than
     when its state began."""
@@ -133,7 +133,7 @@ async def laid_out(
     ):
         topology = waiting
     keyed = compacted_sinks(engine, topology)
-    layout = Layout(topology, partitions, message_bytes, dead, ordered, compacted=keyed)
+    layout = TopicLayout(topology, partitions, message_bytes, dead, ordered, compacted=keyed)
     if layout.shares_progress:
         await make_progress_topic(engine, topology)
     if layout.stateful_tasks:  # needed even for one task, since workers without it send queries
@@ -162,7 +162,7 @@ async def sources_of(engine: StreamingEngine, topology: Topology) -> dict[str, i
 
 
 async def check_topics(engine: StreamingEngine, topology: Topology) -> None:
-    """Raise the errors of `laid_out`, and create nothing."""
+    """Raise the errors of `ensure_layout`, and create nothing."""
     await _require_release(engine, topology, is_preview=True)
     _check_changelogs(topology)
     for topic in topology.source_topics:

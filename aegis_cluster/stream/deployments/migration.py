@@ -7,7 +7,7 @@ changes are part of the task's next commit, so after a crash they are made again
 The rule it protects: a window whose result was sent stays closed, however long its grace becomes.
 
 The state has a label, "name: shape", for each step's number, where the shape describes the settings
-on which that step's state depends. `GUARDS` are reserved labels that make older releases refuse the
+on which that step's state depends. `DOWNGRADE_GUARDS` are reserved labels that make older releases refuse the
 state. The bases of a rebuild are the tables whose rows it replays.
 """
 
@@ -20,20 +20,20 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.stream.deployments.deployment import is_live_shape
 from aegis_cluster.stream.node_specs import StreamJoin
 from aegis_cluster.stream.stores.state import (
-    CLOSED,
+    CHECKPOINT_KEY,
+    CLOSED_UNTIL_TAG,
     NO_TIME,
-    SAVED,
     TIME_BYTES,
-    after,
     name_in,
+    prefix_end,
     prefix_of,
     time_bytes,
     time_of,
 )
 from aegis_cluster.stream.tables import logged
 from aegis_cluster.stream.tables.base import entries
-from aegis_cluster.stream.tables.consistency import was_at_point
-from aegis_cluster.stream.tables.rebuild import GUARDS, Progress
+from aegis_cluster.stream.tables.consistency import was_at_consistent_point
+from aegis_cluster.stream.tables.rebuild import DOWNGRADE_GUARDS, Progress
 from aegis_cluster.stream.tables.specs import (
     CapturedTable,
     GroupBy,
@@ -42,7 +42,7 @@ from aegis_cluster.stream.tables.specs import (
     is_derived,
     is_live,
 )
-from aegis_cluster.stream.topology import Port
+from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
@@ -79,11 +79,11 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     # A rebuild's `epoch` is the generation that began it, and `stale` has the numbers of the steps
     # whose state it has yet to delete.
     progress = Progress.of(state)
-    saved = state.get(SAVED)
+    saved = state.get(CHECKPOINT_KEY)
     # The task's checkpoint: its next offset, its watermark, the watermarks of the upstream tasks
     # (`writers`), and its labels.
     position, watermark, writers, labels, *more = unpack(saved or pack([0, NO_TIME, {}, {}]))
-    labels = {number: label for number, label in labels.items() if number not in GUARDS}
+    labels = {number: label for number, label in labels.items() if number not in DOWNGRADE_GUARDS}
     if is_reset := deployment.reset > generation:  # it has left the state of outputs
         delete_steps(state, range(COPIES.stop, 0x10000))
         position = 0
@@ -123,9 +123,9 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     progress.save(state)
     if labels:
         watermark = _retime(state, topology.steps(topic), labels, watermark)
-        state.put(SAVED, pack([position, watermark, writers, labels, *more]))
+        state.put(CHECKPOINT_KEY, pack([position, watermark, writers, labels, *more]))
     elif saved is not None:  # the task may have gone on without state since
-        state.delete(SAVED)
+        state.delete(CHECKPOINT_KEY)
     state.put(GENERATION, pack(deployment.generation))
 
 
@@ -134,7 +134,7 @@ def _old_results(
 ) -> dict[str, int]:
     """Return the numbers of the whole results that queries can read during the rebuild.
 
-    A result is whole if it was committed at a transaction boundary of its source (`was_at_point`).
+    A result is whole if it was committed at a transaction boundary of its source (`was_at_consistent_point`).
     """
     found = {}
     for number, label in labels.items():
@@ -144,7 +144,7 @@ def _old_results(
             continue
         if name in progress.former:
             found[name] = progress.former[name]
-        elif name in progress.intact or (not progress.is_active and was_at_point(state)):
+        elif name in progress.intact or (not progress.is_active and was_at_consistent_point(state)):
             found[name] = int(number)
     return found
 
@@ -169,7 +169,7 @@ def _is_rebuilt(topology: Topology, label: str, node: Node | None) -> bool:
         return is_live_shape(label.partition(": ")[2])
     if isinstance(node.spec, TableOutput):
         # A derived step computes its state from the current rows of other tables.
-        return any(is_derived(later.spec) for later in topology.fed_by(Port(node.number)))
+        return any(is_derived(later.spec) for later in topology.fed_by(NodeOutput(node.number)))
     return is_derived(node.spec)
 
 
@@ -203,7 +203,9 @@ def _begun(
 
 
 def delete_steps(state: TaskState, numbers: range) -> None:
-    for key, _ in state.scan(prefix_of(numbers.start, b""), after(prefix_of(numbers[-1], b""))):
+    for key, _ in state.scan(
+        prefix_of(numbers.start, b""), prefix_end(prefix_of(numbers[-1], b""))
+    ):
         state.delete(key)
 
 
@@ -227,8 +229,8 @@ def _retime(state: TaskState, nodes: list[Node], labels: dict[str, str], waterma
             for tag in _DUE_AFTER_GRACE:
                 _shift(state, prefix_of(number, tag), longer[n])
             mark = max(watermark - delays[n], state.closed_until(number, watermark)) + longer[n]
-            # `CLOSED` stores the event time up to which the step has closed its windows.
-            state.put(prefix_of(number, CLOSED), pack([lowered, mark]))
+            # `CLOSED_UNTIL_TAG` stores the event time up to which the step has closed its windows.
+            state.put(prefix_of(number, CLOSED_UNTIL_TAG), pack([lowered, mark]))
     return lowered
 
 
@@ -259,15 +261,15 @@ def _change_ttl(state: TaskState, number: int, old_ms: int, new_ms: int) -> None
     agenda = prefix_of(number, b"x")
     if new_ms:
         _shift(state, agenda, new_ms - old_ms)
-        rows = state.scan(dues, after(dues))
+        rows = state.scan(dues, prefix_end(dues))
         state.put_many({key: pack(unpack(due) + new_ms - old_ms) for key, due in rows})
         return
-    for key, _ in state.scan(dues, after(dues)) + state.scan(agenda, after(agenda)):
+    for key, _ in state.scan(dues, prefix_end(dues)) + state.scan(agenda, prefix_end(agenda)):
         state.delete(key)
 
 
 def _shift(state: TaskState, agenda: bytes, by_ms: int) -> None:
-    rows = state.scan(agenda, after(agenda)) if by_ms else []
+    rows = state.scan(agenda, prefix_end(agenda)) if by_ms else []
     for key, _ in rows:
         state.delete(key)
     for key, value in rows:

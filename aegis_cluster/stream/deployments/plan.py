@@ -24,7 +24,7 @@ from aegis_cluster.stream.deployments.decisions import (
     listed,
 )
 from aegis_cluster.stream.deployments.deployment import (
-    Fill,
+    Backfill,
     sink_names,
     table_sources,
 )
@@ -113,9 +113,9 @@ class DeploymentComparison:
         )
 
 
-def _fill(diff: Diff, decisions: Collection[StepDecision]) -> Fill:
+def _fill(diff: Diff, decisions: Collection[StepDecision]) -> Backfill:
     """Return one fill that does the work of all."""
-    return Fill(
+    return Backfill(
         _joined(*(decision.fill.steps for decision in decisions)),
         _joined(*(decision.fill.topics for decision in decisions)),
         _joined(*(decision.fill.sinks for decision in decisions)),
@@ -157,7 +157,7 @@ def _blank_sinks(diff: Diff, report: SinkReport) -> Iterator[str]:
             yield f"{why} To write all its rows again, {remedy}."
 
 
-def _deployment(diff: Diff, status: DeploymentStatus, fill: Fill) -> Deployment:
+def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deployment:
     stored = diff.stored
     topology = diff.topology
     # The state is still that of the earlier functions, so the next start warns again.
@@ -201,7 +201,7 @@ def _resent(diff: Diff, status: DeploymentStatus) -> list[str]:
 
 
 def _unfinished_work(
-    diff: Diff, status: DeploymentStatus, fill: Fill, deployment: Deployment
+    diff: Diff, status: DeploymentStatus, fill: Backfill, deployment: Deployment
 ) -> Iterator[str]:
     """Yield a refusal for all that the previous version has to finish first."""
     stored = diff.stored
@@ -229,7 +229,7 @@ def _unfinished_work(
         )
 
 
-def _is_rerouted(diff: Diff, fill: Fill, topic: str) -> bool:
+def _is_rerouted(diff: Diff, fill: Backfill, topic: str) -> bool:
     """Whether the records in a repartition topic are owed to steps or sinks that remain, and
     would no longer come to them in the same way."""
     old, new = (

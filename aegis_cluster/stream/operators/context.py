@@ -19,10 +19,10 @@ from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.common.failure_ids import how_to_skip, record_id, result_id
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.event_time import moment_of
-from aegis_cluster.stream.stores.state import CLOSED, NO_TIME
-from aegis_cluster.stream.tables.consistency import Consistency
+from aegis_cluster.stream.stores.state import CLOSED_UNTIL_TAG, NO_TIME
+from aegis_cluster.stream.tables.consistency import ConsistencyTracker
 from aegis_cluster.stream.tables.rebuild import Rebuild
-from aegis_cluster.stream.topology import Port
+from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.wire.values import pack
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ FailedWindow = tuple[Any, int, int]
 """Key, start and end of a window."""
 
 
-class Sent(NamedTuple):
+class OutputRecords(NamedTuple):
     """Records for a sink's topic, or for input `output` of a repartition topic."""
 
     node: Node
@@ -62,7 +62,7 @@ class SentWatermark(NamedTuple):
     ready: int | None = None
 
 
-class Published(NamedTuple):
+class ViewRecords(NamedTuple):
     """Keys and values for the topic of a view."""
 
     node: Node
@@ -89,7 +89,7 @@ class Output:
     states: how often a window's state was taken up to be changed.
     """
 
-    sent: list[Sent | SentWatermark | Published] = field(default_factory=list)
+    sent: list[OutputRecords | SentWatermark | ViewRecords] = field(default_factory=list)
     dead: list[FailedRecord] = field(default_factory=list)
     dropped: Counter[str] = field(default_factory=Counter)
     ahead: int = 0
@@ -156,11 +156,13 @@ class Context:
     workspace: Workspace | None = None
     # The progress of a rebuild, and whether the task is at a transaction boundary.
     rebuild: Rebuild = field(init=False)
-    consistency: Consistency = field(init=False)
+    consistency: ConsistencyTracker = field(init=False)
 
     def __post_init__(self) -> None:
         self.rebuild = Rebuild(self.topology, self.state)
-        self.consistency = Consistency(self.topology, self.source.topic, self.state, self.rebuild)
+        self.consistency = ConsistencyTracker(
+            self.topology, self.source.topic, self.state, self.rebuild
+        )
 
     @property
     def watermark(self) -> int:
@@ -246,25 +248,25 @@ class Context:
         if self.time.by_clock:
             return mark
         mark = max([mark, *(due for due in dues if due - length_ms <= self.time.latest)])
-        # The `CLOSED` entry keeps that watermark through restarts.
-        self.state.put(self.state.prefix_of(node.number, CLOSED), pack([NO_TIME, mark]))
+        # The `CLOSED_UNTIL_TAG` entry keeps that watermark through restarts.
+        self.state.put(self.state.prefix_of(node.number, CLOSED_UNTIL_TAG), pack([NO_TIME, mark]))
         return mark
 
-    def came_late(self, node: Node, count: int) -> None:
+    def count_late(self, node: Node, count: int) -> None:
         """Count records that came after their window's result."""
         self.late[node.name] += count
         self.count("late", count)
         # Output 1 of a step has its late records.
-        if not self.topology.fed_by(Port(node.number, 1)):
+        if not self.topology.fed_by(NodeOutput(node.number, 1)):
             self.output.dropped[node.name] += count
 
     def send(self, node: Node, output: int, batch: Columns) -> None:
         """Send records to a topic."""
-        self.output.sent.append(Sent(node, output, batch, self.stamp))
+        self.output.sent.append(OutputRecords(node, output, batch, self.stamp))
 
     def publish(self, node: Node, records: list[tuple[bytes, bytes | None]]) -> None:
         """Send records to the topic of a view."""
-        self.output.sent.append(Published(node, records))
+        self.output.sent.append(ViewRecords(node, records))
 
     def count(self, what: str, records: int) -> None:
         """Add to a field of `Totals`."""

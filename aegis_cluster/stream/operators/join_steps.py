@@ -5,7 +5,7 @@ partners as long as the watermark allows. The inputs of a join with a table come
 which they were stored; see `stored_order`.
 
 A record's `mark` is the watermark after it, its `origin` its source offset, and its `stamp` its log
-append time. A `name` is an encoded key, and an `Agenda` is a persistent timer queue.
+append time. A `name` is an encoded key, and a `DueTimeIndex` is a persistent timer queue.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from aegis_cluster.stream.operators.waiting_lookups import WaitingLookups, Waiti
 from aegis_cluster.stream.stores.state import (
     NEVER,
     TIME_BYTES,
-    Agenda,
-    Cached,
+    DueTimeIndex,
+    StateCache,
     key_bytes,
     key_order,
     names_of,
@@ -52,8 +52,8 @@ class Expiry:
     def __init__(self, context: Context, node: int, ttl_ms: int | None) -> None:
         self._context = context
         self._ttl_ms = ttl_ms
-        self._dues = Cached(context.state, node, b"d")
-        self._agenda = Agenda(context.state, node, b"x")
+        self._dues = StateCache(context.state, node, b"d")
+        self._agenda = DueTimeIndex(context.state, node, b"x")
 
     def touch(self, name: bytes, time: int) -> None:
         """Note a record of this key, unless a newer one is known."""
@@ -95,7 +95,7 @@ class TableStep(Step):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._latest = Cached(context.state, node.number, b"t", has_rows=True)
+        self._latest = StateCache(context.state, node.number, b"t", has_rows=True)
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
         # `kept` lists the caches that are flushed before each commit.
         self.kept = [self._latest, self._expiry]
@@ -164,7 +164,7 @@ def _completed(value: Any, before: Any) -> Any:
     return before if value is UNCHANGED else value
 
 
-def _between(table: Cached, low: Any, high: Any) -> dict[Any, Any]:
+def _between(table: StateCache, low: Any, high: Any) -> dict[Any, Any]:
     """Return the entries for keys from `low` to `high`, in order. This reads every key, because the
     store orders keys by length first."""
     first = None if low is None else key_order(low)
@@ -183,7 +183,7 @@ class RunningAggregateStep(Step):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._states = Cached(context.state, node.number, b"a")
+        self._states = StateCache(context.state, node.number, b"a")
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
         self.kept = [self._states, self._expiry]
         # `guarded` copies the values that a user's aggregate gets and returns.
@@ -306,7 +306,7 @@ class TableLookupStep(_PairingStep):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._table = Cached(context.state, node.number, b"t", has_rows=True)
+        self._table = StateCache(context.state, node.number, b"t", has_rows=True)
         self.kept = [self._table]
         self.waiting = WaitingLookups(context.state, node.number)
 
@@ -376,7 +376,7 @@ class TableJoinStep(_PairingStep):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         self._sides = [
-            Cached(context.state, node.number, tag, has_rows=True) for tag in (b"l", b"r")
+            StateCache(context.state, node.number, tag, has_rows=True) for tag in (b"l", b"r")
         ]
         self.kept = [*self._sides]
         self._how = node.spec.how
@@ -426,7 +426,7 @@ class StreamJoinStep(_PairingStep):
         self._limit: int = spec.limit
         number = node.number
         self._sides = [Values(context, number, b"l"), Values(context, number, b"r")]
-        self._ends = Agenda(context.state, number, b"e")
+        self._ends = DueTimeIndex(context.state, number, b"e")
         """For each time, the values that can find no more partners then: side, key, position."""
         self.kept = [self._ends]
         self._sends_unpaired = [spec.how in ("left", "outer"), spec.how == "outer"]
@@ -441,7 +441,7 @@ class StreamJoinStep(_PairingStep):
         late = self._late
         self._late = Columns.empty()
         if len(late):
-            self.context.came_late(self.node, len(late))
+            self.context.count_late(self.node, len(late))
             await self.emit(late, 1)
 
     def due_times(self) -> tuple[int, int] | None:

@@ -3,7 +3,7 @@
 A timer fires before the first record whose watermark has reached it. So the order of calls depends
 on the records alone, and not on where batches end.
 
-A record's `mark` is that watermark, and its `origin` is its source offset. An `Agenda` stores
+A record's `mark` is that watermark, and its `origin` is its source offset. A `DueTimeIndex` stores
 entries by their due times.
 """
 
@@ -20,7 +20,14 @@ from aegis_cluster.stream.keyed_state import State, Timer
 from aegis_cluster.stream.operators.join_steps import _between
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.record import Record
-from aegis_cluster.stream.stores.state import NEVER, NO_TIME, Agenda, Cached, key_bytes, split_key
+from aegis_cluster.stream.stores.state import (
+    NEVER,
+    NO_TIME,
+    DueTimeIndex,
+    StateCache,
+    key_bytes,
+    split_key,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
@@ -34,9 +41,9 @@ class ProcessStep(Step):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._states = Cached(context.state, node.number, b"k")
+        self._states = StateCache(context.state, node.number, b"k")
         """For each key, its value, and the due times of its timers by name."""
-        self._timers = Agenda(context.state, node.number, b"m")
+        self._timers = DueTimeIndex(context.state, node.number, b"m")
         # `kept` lists the caches that are flushed before each commit.
         self.kept = [self._states, self._timers]
         self._mark = NO_TIME

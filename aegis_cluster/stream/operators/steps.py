@@ -128,7 +128,7 @@ class Step:
             await step.process(given, index)
 
 
-class Caller:
+class FunctionCaller:
     """Calls a user's function, plain or async, for each record, and handles its errors."""
 
     def __init__(
@@ -187,7 +187,9 @@ class CallStep(Step):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         with_key = getattr(node.spec, "with_key", False)
-        self._caller = Caller(self, node.spec.function, _use_in(node.spec), with_key=with_key)
+        self._caller = FunctionCaller(
+            self, node.spec.function, _use_in(node.spec), with_key=with_key
+        )
 
     async def process(self, batch: Columns, index: int) -> None:
         batch, results = await self._caller.over(batch)
@@ -232,7 +234,7 @@ class WriteRowsStep(Step):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._caller = Caller(
+        self._caller = FunctionCaller(
             self, node.spec.target.row, copy_result, with_key=not node.spec.with_record
         )
 
@@ -276,7 +278,7 @@ class BranchStep(Step):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         self._callers = [
-            Caller(self, condition, result_as_bool) for condition in node.spec.conditions
+            FunctionCaller(self, condition, result_as_bool) for condition in node.spec.conditions
         ]
 
     async def process(self, batch: Columns, index: int) -> None:

@@ -6,7 +6,7 @@ key, so that a state is read once and written once for all of them.
 The rule it protects: only what cannot fail is put off. A record with anything but a number of usual
 size has no term, and is added alone, after the terms before it.
 
-The states are in an `Agenda`, which stores them by the window's due time and the encoded key
+The states are in a `DueTimeIndex`, which stores them by the window's due time and the encoded key
 (`name`). A slot's `fresh` values are those that have yet to be flushed.
 """
 
@@ -33,7 +33,7 @@ from aegis_cluster.wire.json_batches import DictKeys, joined_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.stores.state import Agenda
+    from aegis_cluster.stream.stores.state import DueTimeIndex
 
 _NUMBERS: Final = frozenset({int, float})
 _SUM_MAX: Final = 1e100
@@ -144,7 +144,7 @@ class Collected(dict[bytes, list[Any]]):
     key up raises `KeyError` if its state takes no terms."""
 
     def __init__(
-        self, context: Context, states: Agenda, due: int, batch_aggregator: BatchAggregator
+        self, context: Context, states: DueTimeIndex, due: int, batch_aggregator: BatchAggregator
     ) -> None:
         self._states = states
         self._due = due

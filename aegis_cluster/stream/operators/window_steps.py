@@ -1,6 +1,6 @@
 """Implements windows over event time.
 
-A window is an entry of an `Agenda`, a persistent timer queue. It is due when the watermark has
+A window is an entry of a `DueTimeIndex`, a persistent timer queue. It is due when the watermark has
 passed its end plus grace; then its result is sent, once. An incremental aggregate stores one small
 state in that entry. Otherwise the values are stored one by one, in event-time order, and read when
 the result is due; overlapping windows share them.
@@ -35,9 +35,9 @@ from aegis_cluster.stream.stores.state import (
     NEVER,
     NO_TIME,
     TIME_BYTES,
-    Agenda,
-    Cached,
     Due,
+    DueTimeIndex,
+    StateCache,
     key_bytes,
     names_of,
     split_key,
@@ -180,7 +180,7 @@ class WindowingStep(Step):
             await self.emit(early, 2)
         await self.emit(out)
         if len(late):
-            self.context.came_late(self.node, len(late))
+            self.context.count_late(self.node, len(late))
             await self.emit(late, 1)
 
     def _next_due(self) -> int:
@@ -247,12 +247,12 @@ class AlignedStep(WindowingStep):
         self._incremental: Aggregator | None = self._aggregate if is_incremental else None
         self._is_simple = is_incremental and self._every == self._size and not self._calendar
         """Whether each record is in one window, whose end is a multiple of its size."""
-        self._open = Agenda(context.state, node.number, b"w")
+        self._open = DueTimeIndex(context.state, node.number, b"w")
         """For each end plus grace and key, the aggregate's state, or the number of values."""
-        self._failed = Agenda(context.state, node.number, b"f")
+        self._failed = DueTimeIndex(context.state, node.number, b"f")
         """Windows whose state could not be stored, until their end. Later records must not make a
         result that looks complete."""
-        self._passing = Agenda(context.state, node.number, b"p")
+        self._passing = DueTimeIndex(context.state, node.number, b"p")
         """For sliding windows, the times after which no window needs a key's values of a given
         time."""
         self._batch_aggregator = batch_aggregator_of(self._incremental)
@@ -491,10 +491,10 @@ class SessionStep(WindowingStep):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         self._gap: int = span_ms(node.spec.window.gap, "gap")
-        self._sessions = Cached(context.state, node.number, b"s")
+        self._sessions = StateCache(context.state, node.number, b"s")
         """For each key, [first time, last time, number of values] of each open session, in
         order."""
-        self._ends = Agenda(context.state, node.number, b"e")
+        self._ends = DueTimeIndex(context.state, node.number, b"e")
         """For each end plus grace, the keys and first times of the sessions."""
         # `kept` lists the caches that are flushed before each commit.
         self.kept = [self._sessions, self._ends]

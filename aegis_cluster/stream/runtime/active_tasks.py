@@ -1,6 +1,6 @@
 """Holds the tasks that run in one worker, and what they have done since its last commit.
 
-That uncommitted work is the `cycle`. A `FillTask` backfills new steps with old records, and a
+That uncommitted work is the `commit_cycle`. A `BackfillTask` backfills new steps with old records, and a
 rebuild computes materialized tables again. A task is settled when it has sent all results up to a
 transaction boundary of its source.
 """
@@ -26,8 +26,8 @@ from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.layout import keys_have_moved
 from aegis_cluster.stream.operators.source_step import part_of
 from aegis_cluster.stream.runtime.catalogs import Catalogs
-from aegis_cluster.stream.runtime.commit_cycle import Cycle
-from aegis_cluster.stream.runtime.fill import FillTask
+from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
+from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.key_checks import KeyChecks
 from aegis_cluster.stream.runtime.state_offsets import OwnOffsets
 from aegis_cluster.stream.runtime.task import Task
@@ -79,7 +79,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         # The directory and the memory limit for the DuckDB databases of SQL views.
         self._workspace = Workspace(files.folder.path / "views", memory_bytes, self.engine.session)
         self._workspace.tidy(self.layout.topology)
-        self.cycle = Cycle(self.layout)
+        self.commit_cycle = CommitCycle(self.layout)
         self._key_checks = KeyChecks(self.layout)
         self._loaded_first = loaded_first(self.layout.topology)
         self.lock = asyncio.Lock()
@@ -119,7 +119,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         left = self.offsets.to_fill(partition)
         # `writers` are the upstream tasks, and `ordered` the topics that joins sort by append time.
         # `may_page` lets views store their inputs in batches, a newer format.
-        task: Task = (Task if left is None else partial(FillTask, left))(
+        task: Task = (Task if left is None else partial(BackfillTask, left))(
             self.layout.topology,
             *partition,
             MemoryStore() if store is None else store,
@@ -169,7 +169,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         task = self[partition]
         waiting = task.context.output.results + len(task.state.changes) + task.state.weight
         if waiting >= STREAM_STORE_ROWS_WAITING:
-            self.cycle.spill(task, self.files.folder.path)
+            self.commit_cycle.spill(task, self.files.folder.path)
         await asyncio.sleep(0)
 
     def drop(self, partitions: list[TopicPartition]) -> None:
@@ -177,7 +177,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         for partition in partitions:
             if (task := self.pop(partition, None)) is not None:
                 task.drop_databases()
-            self.cycle.changed.discard(partition)
+            self.commit_cycle.changed.discard(partition)
             self.files.in_use.discard(partition)
             if partition in self.stores:
                 self.stores.pop(partition).close()
@@ -190,7 +190,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self.begin_cycle()
 
     def begin_cycle(self) -> None:
-        self.cycle = Cycle(self.layout)
+        self.commit_cycle = CommitCycle(self.layout)
 
     def sources(self) -> set[TopicPartition]:
         """Return all partitions of the source topics, also those added since the start."""
@@ -208,7 +208,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         epoch = self.layout.deployment.rebuilt
         if epoch:
             for source in sources:
-                if source in self and source not in self.cycle.changed:
+                if source in self and source not in self.commit_cycle.changed:
                     has_ended = self[source].rebuild.progress.has_ended(epoch)
                 else:
                     has_ended = source in self._rebuilt or await self._app.has_rebuilt(
@@ -232,7 +232,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
     async def follow_catalogs(self) -> None:
         """Give all tasks the table definitions of their CDC feeds. Raises `ConfigError`."""
         for task in await self.catalogs.maintain(self.values()):
-            self.cycle.add(task)
+            self.commit_cycle.add(task)
 
     async def process(self, batch: MessageBatch, fetched: int, *, has_more: bool) -> None:
         """Give a task the part of a batch that it has not processed yet.
@@ -256,9 +256,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
         # The fingerprint of the last batch later reveals a log that has diverged.
         task.last = Point(task.position, batch.columns.fingerprint)
         # Absorbed records add nothing to the commit's size. `held` ones were buffered for a join.
-        self.cycle.absorbed += task.absorbed(len(new))
-        self.cycle.add(task, new)
-        self.cycle.records += max(len(new), len(task.held.taken) if task.held else 0)
+        self.commit_cycle.absorbed += task.absorbed(len(new))
+        self.commit_cycle.add(task, new)
+        self.commit_cycle.records += max(len(new), len(task.held.taken) if task.held else 0)
 
     def is_gathering(self, task: Task, offset: int) -> bool:
         """Whether the views of a task wait for more changes, because many keep coming. Each batch
@@ -276,11 +276,16 @@ class ActiveTasks(dict[TopicPartition, Task]):
     async def maintain_views(self, *, is_last: bool = False) -> None:
         """Let the tasks that have committed everything save the databases of their views."""
         for source, task in [*self.items()]:
-            is_committed = source not in self.cycle.changed and not task.state.changes
-            if task.views and task.task_views and is_committed and not isinstance(task, FillTask):
+            is_committed = source not in self.commit_cycle.changed and not task.state.changes
+            if (
+                task.views
+                and task.task_views
+                and is_committed
+                and not isinstance(task, BackfillTask)
+            ):
                 await task.task_views.maintain(is_last=is_last)
                 if task.state.changes:
-                    self.cycle.add(task)
+                    self.commit_cycle.add(task)
 
     @property
     def view_failures(self) -> dict[str, str]:
@@ -307,10 +312,10 @@ class ActiveTasks(dict[TopicPartition, Task]):
             task.context.failed(task.roots[0].node, details["offset"], why)
             task.position = details["offset"] + 1
             record = subscriber.consumer.buffer.record_at(partition, details["offset"])
-            self.cycle.add(task, Message() if record is None else readable_message(record))
+            self.commit_cycle.add(task, Message() if record is None else readable_message(record))
         await subscriber.seek(partition, details["offset"] + 1)
 
-    def next_fill(self, subscriber: Subscriber) -> FillTask | None:
+    def next_backfill(self, subscriber: Subscriber) -> BackfillTask | None:
         """End the fills that are committed, and return the one that is furthest behind."""
         # If the subscriber has to go back, the next poll does that first.
         if not self.layout.deployment.fill.topics or subscriber.consumer.transactional.must_rewind:
@@ -321,7 +326,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             self.keys() & subscriber.consumer.buffer.paused - subscriber.consumer.buffer.coming
         ):
             self.touch(partition)
-            if not isinstance(task := self[partition], FillTask):
+            if not isinstance(task := self[partition], BackfillTask):
                 if not task.rebuild.is_active:
                     subscriber.consumer.buffer.resume(partition)
             elif self.offsets.to_fill(partition) is None:
@@ -360,4 +365,4 @@ def _can_answer(task: Task, step: str | None) -> bool:
     # `captured` are the task's CDC tables. It `is_postponed` while it reads on for the correction
     # of a row that fails.
     is_settled = consistency.is_settled or not (task.captured or consistency.is_postponed)
-    return is_settled and not isinstance(task, FillTask)
+    return is_settled and not isinstance(task, BackfillTask)

@@ -2,7 +2,7 @@
 
 A correction of that row may be on its way, through the tasks of any worker.
 
-A task that is still backfilling new steps (a `FillTask`) counts as behind.
+A task that is still backfilling new steps (a `BackfillTask`) counts as behind.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.runtime.fill import FillTask
+from aegis_cluster.stream.runtime.fill import BackfillTask
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
@@ -54,7 +54,7 @@ class Backlog:
 
     async def _is_behind(self, partition: TopicPartition, kept: range, committed: int) -> bool:
         task = self._tasks.get(partition)
-        if task is not None and (task.has_more_to_do or isinstance(task, FillTask)):
+        if task is not None and (task.has_more_to_do or isinstance(task, BackfillTask)):
             return True
         left = range(max(kept.start, committed), kept.stop)
         return bool((await read_some(self._tasks.engine, partition, left, records=1))[0])

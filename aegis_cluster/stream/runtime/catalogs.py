@@ -2,7 +2,7 @@
 
 The rule it protects: a task has a catalog that is at least as new as the records which it gets.
 
-A feed is a CDC topic, and its catalog has the definitions of the captured tables. A `Reading` says
+A feed is a CDC topic, and its catalog has the definitions of the captured tables. A `TableReadPlan` says
 how to read one of them. It is indirect if the rows come from partitions or inheritance children
 ("heirs"), or are keyed by a replica identity. `Shapes` infers the columns and keys of each step,
 and a `Refusal` is a reason why the topology cannot run.
@@ -26,7 +26,7 @@ from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.security.acl.feed_topics import how_to_allow
 from aegis_cluster.stream.deployments.layout import may_store
 from aegis_cluster.stream.stores.state import NEVER
-from aegis_cluster.stream.tables.captured import Reading
+from aegis_cluster.stream.tables.captured import TableReadPlan
 from aegis_cluster.stream.tables.shapes import Refusal, Shapes, steps_with_types
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ async def check_catalogs(
     catalogs = Catalogs(engine, topology, is_preview=is_preview)
     begun = engine.cluster.now()
     while True:
-        with suppress(TopicNotFound):  # which `laid_out` explains
+        with suppress(TopicNotFound):  # which `ensure_layout` explains
             await catalogs.look()
         refusals = catalogs.refusals
         if not refusals:
@@ -84,7 +84,7 @@ class Catalogs:
         self._readers = {feed: CatalogReader(engine.cluster, feed) for feed in feeds}
         self._catalogs: dict[str, Catalog] = {}
         self._shapes = Shapes(topology, {}, {})
-        self._readings: dict[int, Reading] = {}
+        self._readings: dict[int, TableReadPlan] = {}
         self._partitions: dict[str, int] = {}
         self._is_finalized = False
         self._lacking_types: list[str] = []
@@ -149,7 +149,7 @@ class Catalogs:
         for node in (node for node in self._topology.views if node.spec.topics):
             from aegis_cluster.stream.views.checks import way_of  # it needs the extra `sql`
 
-            with suppress(TopicNotFound):  # which `laid_out` explains
+            with suppress(TopicNotFound):  # which `ensure_layout` explains
                 ways[node.name] = await way_of(self._engine, node.name, node.spec, self._catalogs)
         return ways
 
@@ -197,9 +197,9 @@ class Catalogs:
         self._shapes = await in_thread_to_end(derive) if self._topology.views else derive()
         self._partitions = partitions
         self._readings = {
-            number: Reading.of(self._catalogs[nodes[number].spec.feed], table)
+            number: TableReadPlan.of(self._catalogs[nodes[number].spec.feed], table)
             if table
-            else Reading()
+            else TableReadPlan()
             for number, table in self._shapes.tables.items()
         }
         self._is_finalized = self._is_released

@@ -2,7 +2,7 @@
 
 Within a partition, the records of a task come before its next watermark.
 
-A task's output has records (`Sent`), watermarks (`SentWatermark`), rows of SQL views (`Published`)
+A task's output has records (`OutputRecords`), watermarks (`SentWatermark`), rows of SQL views (`ViewRecords`)
 and failures (`FailedRecord`). In an ordered repartition topic, each record has the name of its
 writing task and a stamp, the log append time of its source. The reader holds records back to sort
 them by stamp.
@@ -27,7 +27,12 @@ from aegis_cluster.stream.common.message_keys import (
 )
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.node_specs import Repartition
-from aegis_cluster.stream.operators.context import FailedRecord, Published, Sent, SentWatermark
+from aegis_cluster.stream.operators.context import (
+    FailedRecord,
+    OutputRecords,
+    SentWatermark,
+    ViewRecords,
+)
 from aegis_cluster.stream.runtime.repartition import (
     ONLY_A_STAMP,
     packed_mark,
@@ -35,7 +40,7 @@ from aegis_cluster.stream.runtime.repartition import (
     ready_name,
     unpacked_record,
 )
-from aegis_cluster.stream.runtime.spill import Spill
+from aegis_cluster.stream.runtime.spill import SpillQueue
 from aegis_cluster.stream.sinks.messages import (
     dead_message,
     result_columns,
@@ -54,7 +59,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.stream.deployments.layout import Layout
+    from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.operators.source_step import Records
     from aegis_cluster.stream.runtime.task import Task
 
@@ -77,16 +82,16 @@ class Outgoing(NamedTuple):
     records: Columns | None
 
 
-class Cycle:
+class CommitCycle:
     """Collects the results between two commits, in the order in which they have to be sent.
 
     original: finds the record at which a step failed; by default in the task's input.
     """
 
-    def __init__(self, layout: Layout, original: Original | None = None) -> None:
+    def __init__(self, layout: TopicLayout, original: Original | None = None) -> None:
         self._layout = layout
         self._original = original or _original
-        self._spill = Spill()
+        self._spill = SpillQueue()
         self._empty()
         self.changed: set[TopicPartition] = set()
         """The tasks that have something to commit."""
@@ -150,11 +155,13 @@ class Cycle:
             limit = self._layout.message_bytes[topic]
             self._messages[topic].append(dead_message(dead, task.source, original, limit))
 
-    def _encode(self, task: Task, results: list[Sent | SentWatermark | Published]) -> None:
+    def _encode(
+        self, task: Task, results: list[OutputRecords | SentWatermark | ViewRecords]
+    ) -> None:
         for sent in results:
             if isinstance(sent, SentWatermark):
                 self._mark(task.name, sent)
-            elif isinstance(sent, Published):
+            elif isinstance(sent, ViewRecords):
                 keys, values = zip(*sent.batch, strict=True)
                 topic = self._layout.topology.view_topic(sent.node)
                 self._changes.append(Outgoing(topic, 0, [], Columns(now_ms(), keys, values, [])))
@@ -174,7 +181,7 @@ class Cycle:
         self._empty()
         self.changed.add(task.source)
 
-    def _repartition(self, task: Task, sent: Sent) -> None:
+    def _repartition(self, task: Task, sent: OutputRecords) -> None:
         batch = sent.batch
         topic = self._layout.topology.repartition_topic(sent.node)
         is_ordered = topic in self._layout.ordered
@@ -212,7 +219,7 @@ class Cycle:
             for partition, packed in zip(partitions, values, strict=True):
                 self._stamped[topic, task.name, partition].append((packed, sent.stamp))
 
-    def _note_numbers(self, sent: Sent, kinds: set[type]) -> None:
+    def _note_numbers(self, sent: OutputRecords, kinds: set[type]) -> None:
         if int in kinds:
             self.whole_keys.add((sent.node.name, int))
         if float in kinds and any(type(k) is float and k.is_integer() for k in sent.batch.keys):
@@ -239,7 +246,7 @@ class Cycle:
         for partition in range(self._layout.partitions[topic]):
             self._stamped[topic, writer, partition].append((value, stamp))
 
-    def _results(self, task: Task, sent: Sent) -> None:
+    def _results(self, task: Task, sent: OutputRecords) -> None:
         topic = sent.node.spec.topic
         limit = self._layout.message_bytes[topic]
         # The group of nulls is a key like others, so its changes have to stay in one partition.

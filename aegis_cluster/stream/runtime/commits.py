@@ -1,6 +1,6 @@
 """Commits the results, state and positions of a worker's tasks in one transaction.
 
-The `cycle` has the work since the last commit. `Zones` tracks which newer encodings, such as times
+The `commit_cycle` has the work since the last commit. `Zones` tracks which newer encodings, such as times
 with their zones, the state needs and the cluster's release allows.
 """
 
@@ -22,7 +22,7 @@ from aegis_cluster.limits import (
     TRANSACTION_TIMEOUT_MS_MAX,
     TRANSACTIONAL_ID_CHARS_MAX,
 )
-from aegis_cluster.stream.runtime.notices import Notices
+from aegis_cluster.stream.runtime.notices import WorkerWarnings
 from aegis_cluster.stream.stores.changelog import written_to
 from aegis_cluster.wire.values import Zones
 
@@ -67,8 +67,8 @@ class Committer:
         self._commit_at = self._checkpoint_at = 0.0
         self._took_s = 0.0
         self.count = 0
-        # `Notices` keeps the worker's totals, and warns of dropped records.
-        self.notices = Notices(tasks.application_id, tasks.settings.max_ahead)
+        # `WorkerWarnings` keeps the worker's totals, and warns of dropped records.
+        self.notices = WorkerWarnings(tasks.application_id, tasks.settings.max_ahead)
         self.zones = Zones()
         release = self._engine.cluster.metadata.release
         self.zones.are_kept = versions.may_write(versions.LOCAL_TIMES, release)
@@ -94,7 +94,7 @@ class Committer:
 
         is_behind: whether fetched records wait.
         """
-        cycle = self._tasks.cycle
+        cycle = self._tasks.commit_cycle
         late_s = self._interval_s * (BUSY_INTERVALS - 1)
         if cycle.records < BUSY_RECORDS:
             wanted_s = WORK_PER_COMMIT * self._took_s - self._interval_s if is_behind else 0.0
@@ -108,7 +108,7 @@ class Committer:
         self._commit_at += took_s
         self._took_s += took_s
 
-    async def commit_or_go_back(self) -> None:
+    async def commit_or_rewind(self) -> None:
         """Commit. If the transaction is refused, go back to the last commit, within the group."""
         loop = asyncio.get_running_loop()
         begun = loop.time()
@@ -123,7 +123,7 @@ class Committer:
     async def commit(self, *, is_last: bool = False) -> None:
         """Commit everything since the last commit."""
         tasks = self._tasks
-        cycle = self._tasks.cycle
+        cycle = self._tasks.commit_cycle
         now = asyncio.get_running_loop().time()
         is_due = is_last or now >= self._checkpoint_at
         if not cycle.changed:
@@ -207,7 +207,7 @@ class Committer:
         tasks = self._tasks
         sent = {}
         points = {}
-        for topic, number, messages, rows in tasks.cycle.outgoing():
+        for topic, number, messages, rows in tasks.commit_cycle.outgoing():
             if rows is None:
                 await transaction.send_many(topic, messages, partition=number)
             else:
@@ -216,7 +216,7 @@ class Committer:
         # `in_hand` has the offsets after the delivered records; `unmoved` includes committed ones.
         await tasks.offsets.send(transaction, tasks, positions.in_hand(unmoved=True))
         await tasks.offsets.send_written(transaction, tasks.rows_written)
-        if gone := tasks.cycle.changed.difference(positions.in_hand(unmoved=True)):
+        if gone := tasks.commit_cycle.changed.difference(positions.in_hand(unmoved=True)):
             lost = min(gone)
             raise MemberFenced(f"Another member has {lost} now.", partition=str(lost))
         # This also covers partitions without new records: idle ones send results, too.

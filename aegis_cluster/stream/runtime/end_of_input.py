@@ -7,7 +7,7 @@ writers have finished. A task has finished when it has closed its windows, and t
 Workers notify each other of finished tasks.
 
 They do so through the topic in which they share watermarks (`board`). A task cannot finish while it
-backfills new steps (`FillTask`), rebuilds tables, or holds records back for a join.
+backfills new steps (`BackfillTask`), rebuilds tables, or holds records back for a join.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.client.read.offsets import offsets_of
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.runtime.fill import FillTask
+from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 
 if TYPE_CHECKING:
@@ -68,14 +68,14 @@ class EndOfInput:
         await self._find_ends()
         for source, position in subscriber.consumer.buffer.positions().items():
             task = self._tasks.get(source)
-            if task is None or source not in self._ends or isinstance(task, FillTask):
+            if task is None or source not in self._ends or isinstance(task, BackfillTask):
                 continue
             if task.rebuild.is_active:
                 # `held.wanted` is nonzero while a join buffers records.
                 if position >= self._ends[source] and task.held and task.held.wanted:
                     await task.release(at_once=True)  # no upstream task will advance
-                    # The `cycle` collects the work for the next commit.
-                    self._tasks.cycle.add(task)
+                    # The `commit_cycle` collects the work for the next commit.
+                    self._tasks.commit_cycle.add(task)
                 continue
             is_at_end = position >= self._ends[source] and not task.has_more_to_do
             # Later records stay for the next run, where most of them are not late.
@@ -108,12 +108,12 @@ class EndOfInput:
                 await self._time.follow_fastest(task)
             self._closed[task.source] = task
             await task.close(now_ms, closes_windows=self._closes)
-            self._tasks.cycle.add(task)
-        elif task.source not in self._tasks.cycle.changed:
+            self._tasks.commit_cycle.add(task)
+        elif task.source not in self._tasks.commit_cycle.changed:
             self._finished.add(task.name)
 
     def _warn_of_wait(self, left: list[str]) -> None:
-        if self._tasks.cycle.changed:
+        if self._tasks.commit_cycle.changed:
             self._busy_at = self._cluster.now()
         elif left and self._cluster.now() - self._busy_at >= WARN_EVERY_S:
             self._busy_at = self._cluster.now()

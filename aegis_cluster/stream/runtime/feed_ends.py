@@ -3,7 +3,7 @@
 A task sends the changes of its materialized ("live") tables only at a consistent point: a
 transaction boundary outside any snapshot. Doing so settles the task. Usually a record marks that
 point. Otherwise the connector notes its offset with the partition's leader, which is asked here. A
-backfill (`FillTask`) is not settled, nor is a task that gathers more changes for one batch.
+backfill (`BackfillTask`) is not settled, nor is a task that gathers more changes for one batch.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import AegisError, InvalidTopic
 from aegis_cluster.stream.common.reading import stored_offsets
 from aegis_cluster.stream.runtime.backlog import Backlog
-from aegis_cluster.stream.runtime.fill import FillTask
+from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.wire.feed_writers import consistent_at
@@ -56,7 +56,7 @@ class FeedEnds:
         for source, task in self._tasks.items():
             consistency = task.context.consistency
             # Tables may lag behind their source unless a stream joins them.
-            may_lag = task.rebuild.may_lag and not isinstance(task, FillTask)
+            may_lag = task.rebuild.may_lag and not isinstance(task, BackfillTask)
             # `captured` and `tables` name the CDC tables that the task waits for. If a row fails
             # before the offset `end`, the point `is_postponed`, since a later change may correct
             # that row.
@@ -67,7 +67,7 @@ class FeedEnds:
             # An SQL view may need an update without a record, as when it reads the clock.
             if any(view.is_due for view in task.views):
                 consistency.is_settled = False
-            if consistency.is_settled or isinstance(task, FillTask):
+            if consistency.is_settled or isinstance(task, BackfillTask):
                 self._warn_at.pop(source, None)
             elif self._tasks.is_gathering(task, task.position):
                 is_gathering = True
@@ -79,8 +79,8 @@ class FeedEnds:
             # A slow view must leave time for the records that wait.
             took_s = self._cluster.now() - now if subscriber.consumer.buffer.has_more else 0.0
             self._ask_at = self._cluster.now() + max(ASK_EVERY_S, took_s)
-        # The `cycle` has the work since the last commit.
-        if now >= self._backlogs_at and not self._tasks.cycle.changed:
+        # The `commit_cycle` has the work since the last commit.
+        if now >= self._backlogs_at and not self._tasks.commit_cycle.changed:
             await self._find_ends()
             self._backlogs_at = self._cluster.now() + ASK_EVERY_S
 
@@ -111,7 +111,7 @@ class FeedEnds:
         if read >= (consistency.end or 0):
             consistency.end = 0
             consistency.is_postponed = False
-        if not consistency.is_at_point and (consistency.captured or was_reading):
+        if not consistency.is_at_consistent_point and (consistency.captured or was_reading):
             with suppress(AegisError):  # the next round retries
                 await self._ask(task, read)
         # A point `is_reached` unless a rebuild (a recomputation of the tables) holds results back.
@@ -121,7 +121,7 @@ class FeedEnds:
                 task.reach(now_ms())  # other partitions may have got their rows later
             await task.settle()
             if task.has_done_something or was_reading:
-                self._tasks.cycle.add(task)
+                self._tasks.commit_cycle.add(task)
 
     async def _ask(self, task: Task, read: int) -> None:
         cluster = self._cluster
@@ -141,12 +141,12 @@ class FeedEnds:
                 task.context.consistency.is_reading = False
         elif task.position <= noted <= read and task.context.consistency.note(task.position):
             # Only once: a rebuild reads on when its task has nothing to commit.
-            self._tasks.cycle.add(task)
+            self._tasks.commit_cycle.add(task)
 
     def _warn(self, task: Task, now: float) -> None:
         consistency = task.context.consistency
         is_waiting = consistency.is_reading or (
-            consistency.captured and not consistency.is_at_point
+            consistency.captured and not consistency.is_at_consistent_point
         )
         # `load` is set while a rebuild reads the tables from the feed.
         if not (is_waiting and task.position) or task.rebuild.progress.load:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.message_batch import MessageBatch
     from aegis_cluster.stream.deployments.deployment import Deployment
     from aegis_cluster.stream.operators.steps import Step
-    from aegis_cluster.stream.runtime.commit_cycle import Cycle
+    from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
     from aegis_cluster.stream.topology import Topology
     from aegis_cluster.wire.records import RecordColumns
 
@@ -34,7 +34,7 @@ _TIMES: Final = prefix_of(COPIES[-1], b"t")
 """The key of the fill's own watermark, and of the time at which its last record was stored."""
 
 
-class FillTask(Task):
+class BackfillTask(Task):
     """Takes the place of a source's task, and runs only the paths to the new steps.
 
     left: the offsets that it still has to process.
@@ -71,7 +71,7 @@ class FillTask(Task):
             elif node.number in repeating:
                 repeating.update(port.node for port in node.inputs)
 
-    async def fill(self, stored: list[RecordColumns], left: range, cycle: Cycle) -> None:
+    async def fill(self, stored: list[RecordColumns], left: range, cycle: CommitCycle) -> None:
         """Process the next records.
 
         left: the offsets after them.

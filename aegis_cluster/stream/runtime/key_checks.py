@@ -17,11 +17,11 @@ from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.sinks.shared_keys import keyed_sink
 from aegis_cluster.stream.tables.specs import GroupBy, View
-from aegis_cluster.stream.topology import Port, changes_keys
+from aegis_cluster.stream.topology import NodeOutput, changes_keys
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
-    from aegis_cluster.stream.deployments.layout import Layout
+    from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.topology import Node, Topology
 
 KEYS_REMEMBERED: Final = 50_000
@@ -42,7 +42,7 @@ class _Owner(NamedTuple):
 class KeyChecks:
     """The checks of one worker. They share the recent keys of all its tasks."""
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: TopicLayout) -> None:
         # The layout has the topology, the partition counts, and the compacted sink topics.
         self.layout = layout
         self.owners: dict[tuple[int, Any], _Owner] = {}
@@ -180,12 +180,12 @@ def _paths(topology: Topology, step: Node) -> Iterator[_Path]:
     """Yield the sinks that get the results of a step, without another step that combines them."""
     # Other steps, and those before a flat_map, may pass single records on under their own keys.
     is_total = isinstance(step.spec, _AGGREGATES)
-    # A `Port` is one output of a node. Windows have final results at 0, and early ones at 2.
+    # A `NodeOutput` is one output of a node. Windows have final results at 0, and early ones at 2.
     outputs = (0, 2) if isinstance(step.spec, spec.WindowAggregate) else (0,)
-    reached = {Port(step.number, output): (False, is_total) for output in outputs}
+    reached = {NodeOutput(step.number, output): (False, is_total) for output in outputs}
     for node in topology.nodes[step.number + 1 :]:
         for index, port in enumerate(node.inputs):
-            found = reached.get(port) or reached.get(Port(port.node, -1))
+            found = reached.get(port) or reached.get(NodeOutput(port.node, -1))
             if found is None or isinstance(node.spec, _COMBINING):
                 continue
             is_rekeyed, is_total = found
@@ -196,7 +196,7 @@ def _paths(topology: Topology, step: Node) -> Iterator[_Path]:
             if isinstance(node.spec, _ENDS) or getattr(node.spec, "is_sink", False):
                 yield _Path(node, is_rekeyed)
             output = index if isinstance(node.spec, spec.Repartition) else -1  # -1: all outputs
-            reached[Port(node.number, output)] = is_rekeyed, is_total
+            reached[NodeOutput(node.number, output)] = is_rekeyed, is_total
 
 
 def _has_message_keys(topology: Topology, node: Node) -> bool:

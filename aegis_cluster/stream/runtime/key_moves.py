@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.stores.state import SAVED, name_in, prefix_of
+from aegis_cluster.stream.stores.state import CHECKPOINT_KEY, name_in, prefix_of
 from aegis_cluster.stream.tables.output import KEYS, Keys
 from aegis_cluster.wire.values import unpack
 
@@ -47,9 +47,9 @@ class KeyMoves:
             for output in task.outputs:
                 if output.keys.is_waiting and await self._have_all_deleted(output):
                     output.release()
-                    # Send the rows that have waited, and add them to the next commit (the `cycle`).
+                    # Send the rows that have waited, and add them to the next commit (the `commit_cycle`).
                     await task.settle()
-                    self._tasks.cycle.add(task)
+                    self._tasks.commit_cycle.add(task)
 
     async def _have_all_deleted(self, output: OutputStep) -> bool:
         source = output.context.source
@@ -62,9 +62,9 @@ class KeyMoves:
         return False
 
     async def _committed(self, task: TopicPartition, step: str) -> Keys:
-        # `SAVED` is the state key of a task's checkpoint. Its fourth field has a label with the
+        # `CHECKPOINT_KEY` is the state key of a task's checkpoint. Its fourth field has a label with the
         # name of each step, by the number that prefixes the step's state.
-        saved = await self._app.last_value(task, SAVED)
+        saved = await self._app.last_value(task, CHECKPOINT_KEY)
         if saved:
             for number, label in unpack(saved)[3].items():
                 if name_in(label) == step:

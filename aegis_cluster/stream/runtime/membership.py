@@ -4,7 +4,7 @@ Each partition is processed by one worker at a time: a task starts when its stat
 the worker commits before it gives a partition back. However a worker ends, the next one continues
 at the last commit.
 
-A `cycle` is the work of all tasks since the last commit.
+A `commit_cycle` is the work of all tasks since the last commit.
 """
 
 from __future__ import annotations
@@ -238,9 +238,9 @@ class Membership:
 
     async def _revoked(self, partitions: list[TopicPartition]) -> None:
         async with self._tasks.lock:
-            if self._tasks.cycle.changed.intersection(partitions):
+            if self._tasks.commit_cycle.changed.intersection(partitions):
                 try:
-                    await self._committer.commit_or_go_back()
+                    await self._committer.commit_or_rewind()
                 except AegisError as error:
                     self.broken = error
             self._tasks.drop(partitions)

@@ -11,11 +11,11 @@ from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.node_specs import Call, FlatMap, RunningAggregate, WindowAggregate
 from aegis_cluster.stream.operators.terms import batch_aggregator_of
 from aegis_cluster.stream.tables.logged import reads_messages
-from aegis_cluster.stream.topology import Node, Port, Topology
+from aegis_cluster.stream.topology import Node, NodeOutput, Topology
 from aegis_cluster.stream.windows import Hopping, Tumbling
 from aegis_cluster.wire.json_batches import DictKeys, joined_fields
 
-Needs: TypeAlias = "frozenset[str] | None"
+NeededFields: TypeAlias = "frozenset[str] | None"
 """None: the whole value."""
 
 
@@ -32,25 +32,25 @@ def needed_fields(topology: Topology) -> dict[str, frozenset[str]]:
     return found
 
 
-def _of_source(topology: Topology, node: Node) -> Needs:
+def _of_source(topology: Topology, node: Node) -> NeededFields:
     source = node.spec
     # A `model` is a declared type, and a `reader` converts CDC changes or events.
     if source.model is not None:  # it reads the stored bytes
         return frozenset()
     if source.reader is not None:
         return None
-    time: Needs = frozenset([source.timestamp] if isinstance(source.timestamp, str) else [])
+    time: NeededFields = frozenset([source.timestamp] if isinstance(source.timestamp, str) else [])
     if callable(source.timestamp):
         time = _of_function(source.timestamp)
     return joined_fields([time, *_of_followers(topology, node)])
 
 
-def _of_followers(topology: Topology, node: Node) -> Iterable[Needs]:
-    # A `Port` is one output of a node. Output 1 of a window has its late records.
-    return (_of_step(topology, step) for step in topology.fed_by(Port(node.number)))
+def _of_followers(topology: Topology, node: Node) -> Iterable[NeededFields]:
+    # A `NodeOutput` is one output of a node. Output 1 of a window has its late records.
+    return (_of_step(topology, step) for step in topology.fed_by(NodeOutput(node.number)))
 
 
-def _of_step(topology: Topology, node: Node) -> Needs:
+def _of_step(topology: Topology, node: Node) -> NeededFields:
     """A step that stores values or sends them on needs them whole."""
     spec = node.spec
     if isinstance(spec, Call | FlatMap) and spec.with_record:
@@ -67,12 +67,12 @@ def _of_step(topology: Topology, node: Node) -> Needs:
     keeps_no_values = isinstance(spec, RunningAggregate) or (
         isinstance(spec, WindowAggregate)
         and isinstance(spec.window, Tumbling | Hopping)
-        and not topology.fed_by(Port(node.number, 1))
+        and not topology.fed_by(NodeOutput(node.number, 1))
     )
     batch_aggregator = batch_aggregator_of(node.aggregator) if keeps_no_values else None
     return None if batch_aggregator is None else batch_aggregator.fields
 
 
-def _of_function(function: Callable[..., Any], position: int = 0) -> Needs:
+def _of_function(function: Callable[..., Any], position: int = 0) -> NeededFields:
     keys = keys_looked_up(function, position)
     return None if keys is None else DictKeys(keys)

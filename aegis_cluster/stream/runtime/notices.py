@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
-    from aegis_cluster.stream.runtime.commit_cycle import Cycle
+    from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
 
 LOG = logging.getLogger("aegis_cluster.stream.commit_cycle")  # programs configure it by this name
 WARN_EVERY_S: Final = 60.0
@@ -34,7 +34,7 @@ class Totals:
     unmatched: int = 0
 
 
-class Notices:
+class WorkerWarnings:
     """Has the totals of a worker, and logs its warnings at most once a minute."""
 
     def __init__(self, application_id: str, max_ahead: Seconds | None) -> None:
@@ -54,7 +54,7 @@ class Notices:
         """The counts of all commits."""
         return Totals(**self._counts)
 
-    def add(self, cycle: Cycle) -> None:
+    def add(self, cycle: CommitCycle) -> None:
         """Count the records of a commit."""
         # A cycle is the work of one commit. `ahead` counts records that are dated in the future.
         self._counts += cycle.counts

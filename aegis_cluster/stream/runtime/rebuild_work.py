@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.operators.source_step import SourceStep
-from aegis_cluster.stream.stores.state import after, prefix_of, split_key
-from aegis_cluster.stream.tables.base import RESULTS, entries
+from aegis_cluster.stream.stores.state import prefix_end, prefix_of, split_key
+from aegis_cluster.stream.tables.base import RESULTS_TAG, entries
 from aegis_cluster.stream.tables.specs import is_derived
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ def delete_stale(task: Task) -> int:
     stale = task.rebuild.progress.stale
     former = task.rebuild.progress.former
     prefix = prefix_of(stale[-1], b"")
-    # `RESULTS` tags a step's last entries, which queries may still read.
-    end = prefix + RESULTS if stale[-1] in former.values() else after(prefix)
+    # `RESULTS_TAG` tags a step's last entries, which queries may still read.
+    end = prefix + RESULTS_TAG if stale[-1] in former.values() else prefix_end(prefix)
     page = task.state.scan(prefix, end, STREAM_PAGE_ROWS)
     for key, _ in page:
         task.state.delete(key)
@@ -74,7 +74,7 @@ async def has_fewer_rows(task: Task, count: int) -> bool:
         # Captured tables are copies of CDC tables. `logged_rows` are stored only for SQL views.
         if (count := count - step.logged_rows) <= 0:
             return False
-        prefix = task.state.prefix_of(step.node.number, RESULTS)
+        prefix = task.state.prefix_of(step.node.number, RESULTS_TAG)
         for _ in entries(task.state, prefix):
             if (count := count - 1) <= 0:
                 return False
@@ -126,12 +126,12 @@ def end_load(task: Task, load: Load) -> None:
 # ---- the end
 
 
-def is_at_point(task: Task) -> bool:
+def is_at_consistent_point(task: Task) -> bool:
     """Whether the task's tables are in a state that it may show."""
     consistency = task.context.consistency
     # `is_reading`: a snapshot is under way. `is_postponed`: a failed row awaits its correction.
     is_waiting = consistency.is_reading or consistency.is_postponed
-    return consistency.is_at_point if consistency.captured else not is_waiting
+    return consistency.is_at_consistent_point if consistency.captured else not is_waiting
 
 
 async def become_ready(task: Task) -> None:
@@ -139,7 +139,7 @@ async def become_ready(task: Task) -> None:
     progress = task.rebuild.progress
     progress.is_ready = True
     await task.settle()
-    if is_at_point(task):
+    if is_at_consistent_point(task):
         # `ends` write to the repartition topics, and the epoch identifies this rebuild.
         task.ends.send_ready(progress.epoch)
     else:
@@ -153,7 +153,7 @@ async def end_rebuild(task: Task) -> None:
     # `writers` are the upstream tasks that have reported to be ready.
     progress.writers = []
     await task.settle()
-    progress.is_active = not is_at_point(task)
+    progress.is_active = not is_at_consistent_point(task)
     if not progress.is_active:
         progress.stale = progress.numbers
         progress.former = {}

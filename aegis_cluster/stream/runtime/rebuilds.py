@@ -2,10 +2,10 @@
 
 A rebuild computes materialized tables again from their bases, the source tables. A `Load` first
 reads missing rows from the CDC topic (the feed). The rebuild ends at a transaction boundary
-(`is_at_point`), and is committed step by step like any other work, so another worker can go on with
+(`is_at_consistent_point`), and is committed step by step like any other work, so another worker can go on with
 it. A task's partition is paused while it processes stored rows, or records that it had passed.
 
-The `cycle` is the uncommitted work. The guard is a flag that keeps release 0.4 from starting.
+The `commit_cycle` is the uncommitted work. The guard is a flag that keeps release 0.4 from starting.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Rebuilds:
         for task in active:
             # `coming` partitions are still being assigned.
             position = None if task.source in buffer.coming else buffer.position(task.source)
-            if position is not None and not self._tasks.cycle.is_full:
+            if position is not None and not self._tasks.commit_cycle.is_full:
                 is_busy |= await self._advance(task, subscriber, position)
         if self._is_time:
             self._look_at = self._engine.cluster.now() + LOOK_EVERY_S
@@ -102,7 +102,7 @@ class Rebuilds:
 
     async def _advance(self, task: Task, subscriber: Subscriber, position: int) -> bool:
         progress = task.rebuild.progress
-        cycle = self._tasks.cycle
+        cycle = self._tasks.commit_cycle
         is_undecided = (
             self._may_pass_unread(task) and await self._pass_unread(task, position) is None
         )
@@ -183,14 +183,14 @@ class Rebuilds:
                 await subscriber.seek(task.source, position := found[0])
             await work.begin_load(task, load, found[0], position)
             load.until = found[1]
-            self._tasks.cycle.add(task)
+            self._tasks.commit_cycle.add(task)
             if load.since:
                 text = "%s reads its tables from a snapshot at offset %d of %s."
                 LOG.info(text, self._app.id, load.since, task.source)
 
     async def _read_behind(self, task: Task, load: Load) -> None:
         offsets = range(*load.behind)
-        cycle = self._tasks.cycle
+        cycle = self._tasks.commit_cycle
         stored, left = await read_some(self._engine, task.source, offsets)
         # A `HOLE` means that these records were deleted meanwhile.
         if await self._app.continuity(task.source, Point(offsets.start)) is Continuity.HOLE:
@@ -211,7 +211,7 @@ class Rebuilds:
         known = self._known[task]
         if task.source in subscriber.consumer.buffer.paused:
             # After a refused commit, the task would have earlier work to do again.
-            if task.source in self._tasks.cycle.changed:
+            if task.source in self._tasks.commit_cycle.changed:
                 return
             subscriber.consumer.buffer.resume(task.source)
         if (load := progress.load) is not None:
@@ -228,16 +228,18 @@ class Rebuilds:
                 kept = await stored_offsets(self._engine, task.source)
                 known.end = kept.stop if task.rebuild.must_catch_up else 0
             is_ready = position >= known.end
-        if is_ready and work.is_at_point(task):
+        if is_ready and work.is_at_consistent_point(task):
             await work.become_ready(task)
-            self._tasks.cycle.add(task)
+            self._tasks.commit_cycle.add(task)
 
     async def _end(self, tasks: list[Task]) -> None:
         """Let the tasks of one topic send their results in one commit, once all are ready."""
-        if all(task.rebuild.progress.is_ready and work.is_at_point(task) for task in tasks):
+        if all(
+            task.rebuild.progress.is_ready and work.is_at_consistent_point(task) for task in tasks
+        ):
             for task in tasks:
                 await work.end_rebuild(task)
-                self._tasks.cycle.add(task)
+                self._tasks.commit_cycle.add(task)
             # `is_repeat` is False for the first load.
             if any(task.rebuild.progress.is_repeat for task in tasks):
                 LOG.info("%s has rebuilt its tables of %s.", self._app.id, tasks[0].source.topic)
@@ -245,7 +247,7 @@ class Rebuilds:
     async def lift_guard(self) -> None:
         """Let release 0.4 run the application again, once all tasks have rebuilt their tables."""
         tasks = self._tasks
-        if not self._is_guarded or tasks.cycle.changed:
+        if not self._is_guarded or tasks.commit_cycle.changed:
             return
         self._guard_at = self._engine.cluster.now() + GUARD_EVERY_S
         topology = tasks.layout.topology

@@ -292,8 +292,8 @@ class EventTime:
         if the task has new results or state."""
         await task.follow(mark, self.present_ms())
         if task.has_done_something:
-            # The `cycle` collects the work for the next commit.
-            self._tasks.cycle.add(task)
+            # The `commit_cycle` collects the work for the next commit.
+            self._tasks.commit_cycle.add(task)
 
     def present_ms(self) -> int:
         """Return the current time, but at least the time of the newest record that was read, since
@@ -344,7 +344,7 @@ class EventTime:
         for task in self._tasks.values():
             if deleted & task.awaited:
                 await task.forget(deleted)
-                self._tasks.cycle.add(task)
+                self._tasks.commit_cycle.add(task)
 
     def _unknown_writers(self) -> set[str]:
         """Return the source partitions that tasks wait for, and that the metadata lacks."""

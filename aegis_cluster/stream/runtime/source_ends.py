@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
-    from aegis_cluster.stream.runtime.notices import Notices
+    from aegis_cluster.stream.runtime.notices import WorkerWarnings
     from aegis_cluster.stream.runtime.shared_time import WatermarkExchange
     from aegis_cluster.stream.runtime.task import Task
 
@@ -30,7 +30,9 @@ they are asked."""
 class JoinOrder:
     """Keeps the held records of a worker's joins moving."""
 
-    def __init__(self, tasks: ActiveTasks, board: WatermarkExchange, notices: Notices) -> None:
+    def __init__(
+        self, tasks: ActiveTasks, board: WatermarkExchange, notices: WorkerWarnings
+    ) -> None:
         self._tasks = tasks
         self._board = board
         self._notices = notices
@@ -43,11 +45,11 @@ class JoinOrder:
 
     async def release(self, task: Task) -> None:
         """Process more of a task's due records, unless the next commit is full."""
-        # The `cycle` collects the work for the next commit.
-        if task.held and not self._tasks.cycle.is_full:
+        # The `commit_cycle` collects the work for the next commit.
+        if task.held and not self._tasks.commit_cycle.is_full:
             await task.release()
-            self._tasks.cycle.add(task)
-            self._tasks.cycle.records += len(task.held.taken)
+            self._tasks.commit_cycle.add(task)
+            self._tasks.commit_cycle.records += len(task.held.taken)
 
     async def pass_ends(self, subscriber: Subscriber) -> None:
         """Move the stamps of the sources that were read to their end."""
@@ -61,7 +63,7 @@ class JoinOrder:
             tasks[partition].reach(stamp)
             # A table that is loaded before the join begins (`load_first`) is complete now.
             tasks[partition].is_loading = False
-            tasks.cycle.add(tasks[partition])
+            tasks.commit_cycle.add(tasks[partition])
         # `awaited` is the slowest upstream task, with its progress.
         waits = {task.name: task.held.awaited for task in tasks.values() if task.held}
         awaited = {name: wait for name, wait in waits.items() if wait is not None}

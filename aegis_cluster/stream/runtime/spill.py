@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     Outgoing = tuple[str, int | None, list[Message], Columns | None]
 
 
-class Spill:
+class SpillQueue:
     """A queue of encoded records. Its file is created on demand, and deleted with this object."""
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.stream.deployments.layout import Layout
+    from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.stores.changelog import Progress
     from aegis_cluster.stream.stores.sqlite_store import StateFolder
 
@@ -38,7 +38,7 @@ class StateFiles:
 
     engine: StreamingEngine
     # The topology, with the partition counts of its topics.
-    layout: Layout
+    layout: TopicLayout
     folder: StateFolder
     on_restore: Callable[[str, Progress], object] | None
     in_use: set[TopicPartition] = field(default_factory=set)

@@ -28,7 +28,7 @@ from aegis_cluster.errors import AegisError, OffsetOutOfRange, TransactionAborte
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.common.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.deployments.deployment import table_feeds
-from aegis_cluster.stream.runtime.fill import FillTask
+from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.sinks.fencing import Written
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.stream.deployments.application import Application
     from aegis_cluster.stream.deployments.deployment import Deployment
-    from aegis_cluster.stream.deployments.layout import Layout
+    from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.runtime.task import Task
     from aegis_cluster.stream.topology import Topology
     from aegis_cluster.wire.messages.groups import GroupPosition
@@ -175,7 +175,7 @@ async def _require_history(
 class OwnOffsets:
     """The offsets of one worker's tasks."""
 
-    def __init__(self, app: Application, layout: Layout) -> None:
+    def __init__(self, app: Application, layout: TopicLayout) -> None:
         self._app = app
         self._topology = layout.topology
         self._deployment = layout.deployment
@@ -224,7 +224,7 @@ class OwnOffsets:
             self.gaps.add(partition)
             task.reload()
         # A rebuild of materialized tables pauses the partition while it replays earlier rows.
-        if isinstance(task, FillTask) or task.rebuild.is_pausing:
+        if isinstance(task, BackfillTask) or task.rebuild.is_pausing:
             subscriber.pause([partition])
         if group is None or not self._topology.feeds_state(partition.topic):
             return
@@ -246,7 +246,7 @@ class OwnOffsets:
             )
         if entry is not None:
             self._entries[partition] = msgspec.structs.replace(entry, offset=offset)
-        if isinstance(task, FillTask):
+        if isinstance(task, BackfillTask):
             task.left = range(task.left.start, offset)
 
     async def _has_gap(self, task: Task) -> bool:
@@ -325,7 +325,7 @@ class OwnOffsets:
         for partition, task in tasks.items():
             if partition in positions and (entry := self._entries.get(partition)):
                 filled = (
-                    task.left.start if isinstance(task, FillTask) and not task.is_done else None
+                    task.left.start if isinstance(task, BackfillTask) and not task.is_done else None
                 )
                 generation = self._deployment.generation
                 last = task.last or entry.last

@@ -9,7 +9,7 @@ it.
 The rules it protects: the order depends only on the stamps and on the order of each writer, never
 on arrival. In the same millisecond rows come first, unless one writer has sent them later.
 
-Held records are in an `Agenda`, a priority queue in the task's state.
+Held records are in a `DueTimeIndex`, a priority queue in the task's state.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from aegis_cluster.client.read.stored_order import TimestampMerge
 from aegis_cluster.stream.stores.state import (
     NEVER,
     TIME_BYTES,
-    Agenda,
+    DueTimeIndex,
     prefix_of,
     time_bytes,
     time_of,
@@ -64,7 +64,7 @@ class HeldRuns:
 
     def __init__(self, state: TaskState, writers: Iterable[str]) -> None:
         self._state = state
-        self._records = Agenda(state, _NUMBER, b"h")
+        self._records = DueTimeIndex(state, _NUMBER, b"h")
         self._newest, saved = unpack(state.get(RANKS) or pack([0, {}]))
         self._ranks: dict[str, int] = {writer: saved.get(writer, 0) for writer in writers}
         """For each writer, the earliest rank that it may still send."""

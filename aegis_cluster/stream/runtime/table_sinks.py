@@ -7,7 +7,7 @@ rows along.
 The table of a view that rejects a row keeps its earlier rows, and is tried again by itself. Later
 results replace the waiting ones meanwhile, so a correction at the source ends the wait.
 
-A sink's changes wait in the task's state as numbered pages. The `cycle` is the uncommitted work.
+A sink's changes wait in the task's state as numbered pages. The `commit_cycle` is the uncommitted work.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from aegis_cluster.stream.sinks.write_table_step import NeedsAllTasks
 if TYPE_CHECKING:
     from aegis_cluster.databases.address import Address
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
-    from aegis_cluster.stream.runtime.notices import Notices
+    from aegis_cluster.stream.runtime.notices import WorkerWarnings
     from aegis_cluster.stream.runtime.task import Task
     from aegis_cluster.stream.sinks.rejections import OnRejected, Rejection
     from aegis_cluster.stream.sinks.table_writer import Confirm, TableWriter
@@ -98,7 +98,7 @@ def _writing(task: Task) -> list[WriteTableStep]:
 class TableSinks:
     """The table sinks of one worker. It processes nothing while their databases are behind."""
 
-    def __init__(self, tasks: ActiveTasks, notices: Notices) -> None:
+    def __init__(self, tasks: ActiveTasks, notices: WorkerWarnings) -> None:
         self._tasks = tasks
         self._notices = notices
         self._warning = RepeatedWarning(LOG)
@@ -134,7 +134,7 @@ class TableSinks:
             }
         steps = [step for step in every if step.written < step.end or step in self._to_check]
         # While a task has uncommitted changes, so may its pages.
-        steps = [step for step in steps if step.context.source not in tasks.cycle.changed]
+        steps = [step for step in steps if step.context.source not in tasks.commit_cycle.changed]
         steps = [step for step in steps if not self._is_paused(step)]
         if not (steps := [step for step in steps if step.node.name not in self._gather_at]):
             return True
@@ -177,7 +177,7 @@ class TableSinks:
                 has_lost |= await self._write_accepted([step])
         finally:
             for source in {step.context.source for step in steps if step.context.state.changes}:
-                self._tasks.cycle.add(self._tasks[source])
+                self._tasks.commit_cycle.add(self._tasks[source])
         return has_lost
 
     async def _write_accepted(self, steps: list[WriteTableStep]) -> bool:

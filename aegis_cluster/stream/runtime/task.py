@@ -37,12 +37,12 @@ from aegis_cluster.stream.runtime.repartition import (
 )
 from aegis_cluster.stream.runtime.repartition_input import RepartitionInput, hold_back
 from aegis_cluster.stream.runtime.stored_order import HeldRuns, is_stamped
-from aegis_cluster.stream.runtime.wiring import Wiring
+from aegis_cluster.stream.runtime.wiring import StepBuilder
 from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 from aegis_cluster.stream.stores.state import (
+    APPEND_TIME_KEY,
+    CHECKPOINT_KEY,
     NO_TIME,
-    SAVED,
-    STORED,
     TaskState,
     labels_of,
     numbers_of,
@@ -50,9 +50,9 @@ from aegis_cluster.stream.stores.state import (
 from aegis_cluster.stream.tables import logged, snapshots, specs
 from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.tables.captured import CapturedStep
-from aegis_cluster.stream.tables.consistency import last_point, was_at_point
+from aegis_cluster.stream.tables.consistency import last_point, was_at_consistent_point
 from aegis_cluster.stream.tables.output import OutputStep
-from aegis_cluster.stream.tables.rebuild import GUARD, GUARDS
+from aegis_cluster.stream.tables.rebuild import DOWNGRADE_GUARD, DOWNGRADE_GUARDS
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.steps import Step
     from aegis_cluster.stream.runtime.key_checks import KeyChecks
     from aegis_cluster.stream.stores.state import Store
-    from aegis_cluster.stream.tables.captured import Reading
+    from aegis_cluster.stream.tables.captured import TableReadPlan
     from aegis_cluster.stream.topology import Node, Topology
     from aegis_cluster.stream.views.step import ViewStep
     from aegis_cluster.stream.views.task_views import TaskViews
@@ -228,7 +228,7 @@ class Task:
     async def adopt(
         self,
         catalog: Catalog | None,
-        readings: Mapping[int, Reading],
+        readings: Mapping[int, TableReadPlan],
         since: int,
         *,
         has_types: bool = True,
@@ -331,7 +331,7 @@ class Task:
         """Get all rows of the captured tables again, since changes of theirs are missing."""
         nodes = self.context.topology.stateful(self.source.topic)
         progress = self.rebuild.progress
-        if not progress.is_active and was_at_point(self.state):
+        if not progress.is_active and was_at_consistent_point(self.state):
             progress.intact = [node.name for node in nodes]
         progress.reload([node.name for node in nodes if type(node.spec) is specs.CapturedTable])
 
@@ -464,14 +464,14 @@ class Task:
         self.context.consistency.flush()
         position, watermark, stored_ms = self._progress()
         self.rebuild.progress.save(self.state)
-        labels = self._labels | (GUARD if self.rebuild.progress.is_active else {})
+        labels = self._labels | (DOWNGRADE_GUARD if self.rebuild.progress.is_active else {})
         if self.task_views and self.context.has_pages:
             labels |= logged.PAGES_GUARD
             self.state.replace(logged.HAS_PAGES, b"1")
         saved = [position, watermark, self.time.writers, labels, self.log]
         if self._labels:
-            self.state.put(SAVED, pack(saved))
-            self.state.put(STORED, pack(stored_ms))
+            self.state.put(CHECKPOINT_KEY, pack(saved))
+            self.state.put(APPEND_TIME_KEY, pack(stored_ms))
         changes = self.state.changes
         self.state.changes = {}
         self.state.weight = 0
@@ -505,10 +505,12 @@ class Task:
     # ---- building
 
     def _load(self) -> None:
-        data = self.state.get(SAVED)
+        data = self.state.get(CHECKPOINT_KEY)
         topology = self.context.topology
         position, watermark, writers, labels, *more = unpack(data or pack([0, NO_TIME, {}, {}]))
-        labels = {number: label for number, label in labels.items() if number not in GUARDS}
+        labels = {
+            number: label for number, label in labels.items() if number not in DOWNGRADE_GUARDS
+        }
         progress = self.rebuild.progress
         self.state.numbers = numbers_of(topology, self.source.topic, labels, progress.numbers)
         if data is None:
@@ -518,7 +520,7 @@ class Task:
             self.reload()
         self.position = 0 if is_new_log else position
         self.time.watermark = watermark
-        self.time.stored_ms = unpack(self.state.get(STORED) or pack(0))
+        self.time.stored_ms = unpack(self.state.get(APPEND_TIME_KEY) or pack(0))
         self.time.writers |= {name: at for name, at in writers.items() if self.time.is_writer(name)}
 
     def drop_databases(self) -> None:
@@ -547,7 +549,7 @@ class Task:
         self._limit_time()
 
     def _wired(self) -> dict[int, Step]:
-        wiring = Wiring(self.context, self._ordered, self._schemas, self._key_checks)
+        wiring = StepBuilder(self.context, self._ordered, self._schemas, self._key_checks)
         try:
             return wiring.wire(self._readers)
         finally:

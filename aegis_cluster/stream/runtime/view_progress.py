@@ -91,8 +91,8 @@ class ProgressPublisher:
 
         read: the offset up to which its partition was read, with the ends of transactions.
         """
-        # The `cycle` has the work since the last commit.
-        is_pending = task.source in self._tasks.cycle.changed or Databases.unwritten([task])
+        # The `commit_cycle` has the work since the last commit.
+        is_pending = task.source in self._tasks.commit_cycle.changed or Databases.unwritten([task])
         if task.shown is None or task.log is None or read is None or is_pending:
             return None
         offset, commit = task.shown

@@ -62,7 +62,7 @@ _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
 }
 
 
-class Wiring:
+class StepBuilder:
     """Builds the steps of one task, once.
 
     ordered: the repartition topics before a join, whose records must keep their order.

@@ -3,7 +3,7 @@
 A worker reads a batch, lets the partition's task process it, and regularly commits results, state
 and positions in one transaction. Between two commits nothing is visible outside.
 
-That uncommitted work is the `cycle`. Between batches, the worker also backfills new steps (a fill),
+That uncommitted work is the `commit_cycle`. Between batches, the worker also backfills new steps (a fill),
 rebuilds materialized ("live") tables, follows the table definitions (catalogs) of CDC feeds, and
 releases the records that joins hold back for ordering. It shares watermarks on the `board`, and
 publishes the offsets that its SQL views have `shown`.
@@ -34,7 +34,7 @@ from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.end_of_input import EndOfInput
 from aegis_cluster.stream.runtime.feed_ends import FeedEnds
-from aegis_cluster.stream.runtime.fill import FillTask
+from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.key_moves import KeyMoves
 from aegis_cluster.stream.runtime.membership import Membership
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.read.subscriber import MessageBatch, Subscriber
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.stream.deployments.layout import Layout
+    from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.runtime.notices import Totals
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.changelog import Progress
@@ -95,7 +95,7 @@ class StreamWorker(BackgroundActivity):
     def __init__(
         self,
         engine: StreamingEngine,
-        layout: Layout,
+        layout: TopicLayout,
         settings: ProcessorSettings,
         *,
         folder: StateFolder,
@@ -277,13 +277,15 @@ class StreamWorker(BackgroundActivity):
         if self._paused or subscriber is None or not await is_caught_up(subscriber.consumer, ends):
             return self._paused
         tasks = self._tasks.values()
-        if self._tasks.cycle.changed or Databases.unwritten(tasks):
+        if self._tasks.commit_cycle.changed or Databases.unwritten(tasks):
             return False
         # Whether records of a join have waited too long for their rows, and have yet to time out.
         if any(task.wanted_at(self._tasks.now_ms()) > task.wanted for task in tasks):
             return False
         return not any(
-            task.has_more_to_do or isinstance(task, FillTask) or (task.held and task.held.awaited)
+            task.has_more_to_do
+            or isinstance(task, BackfillTask)
+            or (task.held and task.held.awaited)
             for task in tasks
         )
 
@@ -390,7 +392,7 @@ class StreamWorker(BackgroundActivity):
                     await self._joins.pass_ends(subscriber)
                 # This comes last: after a refused transaction, the subscriber has to go back first.
                 if is_due(now()):
-                    await committer.commit_or_go_back()
+                    await committer.commit_or_rewind()
             last_round = now()
             await asyncio.sleep(0)  # lets other tasks run, even if batches are always ready
         member.stall.stop()
@@ -410,7 +412,7 @@ class StreamWorker(BackgroundActivity):
         """Process a step of a fill or a rebuild, a batch, and the held records that are due."""
         tasks = self._tasks
         due = self._joins.due() if self._tasks.layout.ordered else []
-        fill = tasks.next_fill(subscriber)
+        fill = tasks.next_backfill(subscriber)
         await self._feeds.maintain(subscriber)
         await self._key_moves.maintain(subscriber)
         is_rebuilding = await self._rebuilds.advance(subscriber)
@@ -419,7 +421,7 @@ class StreamWorker(BackgroundActivity):
             reading = read_some(tasks.engine, fill.source, fill.left)
             if read := await self._member.until_stopped(reading):
                 await tasks.catalogs.give(fill)
-                await fill.fill(read[0], read[1], tasks.cycle)
+                await fill.fill(read[0], read[1], tasks.commit_cycle)
         wait_s = POLL_S if self._empty_polls < EMPTY_POLLS_MIN else IDLE_POLL_S
         if self._end and await self._end.advance(subscriber, self._time.present_ms()):
             self._member.stop()
@@ -431,7 +433,7 @@ class StreamWorker(BackgroundActivity):
             fetched = fetcher.position(source) if fetcher.reads(source) else 0
             await tasks.process(batch, fetched, has_more=subscriber.consumer.buffer.has_more)
         else:
-            self._empty_polls = 0 if tasks.cycle.changed else self._empty_polls + 1
+            self._empty_polls = 0 if tasks.commit_cycle.changed else self._empty_polls + 1
         for task in due:
             if not self._member.is_stopping:
                 await self._joins.release(task)

@@ -9,7 +9,7 @@ from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.topology import changes_keys
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.topology import Node, Port, Topology
+    from aegis_cluster.stream.topology import Node, NodeOutput, Topology
 
 
 def keyed_sink(node: Node, compacted: Collection[str]) -> str:
@@ -51,7 +51,7 @@ def _is_total(node: Node) -> bool:
     return isinstance(node.spec, spec.WindowAggregate | spec.RunningAggregate)
 
 
-def _writers(topology: Topology, port: Port) -> Iterator[tuple[int, Node]]:
+def _writers(topology: Topology, port: NodeOutput) -> Iterator[tuple[int, Node]]:
     """Yield the steps that have made the records at a port, since these got their keys."""
     # A port is one output of a node, and a `TableLookup` joins a stream with a table.
     node = topology.nodes[port.node]

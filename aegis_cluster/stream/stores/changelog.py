@@ -31,7 +31,7 @@ from aegis_cluster.errors import StateDamaged
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.limits import STREAM_RESTORE_ROWS
 from aegis_cluster.stream.common.reading import last_values, stored_offsets
-from aegis_cluster.stream.stores.state import SAVED, STORED
+from aegis_cluster.stream.stores.state import APPEND_TIME_KEY, CHECKPOINT_KEY
 from aegis_cluster.wire import fingerprint
 
 if TYPE_CHECKING:
@@ -125,7 +125,11 @@ async def adopt(engine: StreamingEngine, changelog: TopicPartition, store: Sqlit
     if store.fingerprint:
         return
     # The state keys of the task's checkpoint, and of its last record's append time.
-    bookkeeping = {record_key(key): value for key in (SAVED, STORED) if (value := store.get(key))}
+    bookkeeping = {
+        record_key(key): value
+        for key in (CHECKPOINT_KEY, APPEND_TIME_KEY)
+        if (value := store.get(key))
+    }
     if not bookkeeping:
         return
     end = {changelog.partition: (await stored_offsets(engine, changelog)).stop}

@@ -40,11 +40,11 @@ _OFFSET: Final = 2**63
 NO_TIME: Final = -(2**62)
 """An unknown watermark, which is earlier than every time."""
 NEVER: Final = 2**62
-SAVED: Final = b"\xff\xffsaved"
+CHECKPOINT_KEY: Final = b"\xff\xffsaved"
 """The key of a task's own progress, after all keys of steps."""
-STORED: Final = b"\xff\xffstored"
+APPEND_TIME_KEY: Final = b"\xff\xffstored"
 """The key of the time at which the cluster stored its newest record; release 0.1.0 ignores it."""
-CLOSED: Final = b"c"
+CLOSED_UNTIL_TAG: Final = b"c"
 """The tag of the event time that a step had reached when its topology changed."""
 _TIMES_READ: Final = 1_000
 """The number of due times to read at once."""
@@ -183,7 +183,7 @@ class TaskState:
     def closed_until(self, node: int, watermark: int) -> int:
         """Return the event time up to which a step's windows were closed under an earlier topology.
         That is void once the task's watermark was taken back for a wrongly dated record."""
-        data = self.get(self.prefix_of(node, CLOSED))
+        data = self.get(self.prefix_of(node, CLOSED_UNTIL_TAG))
         since, mark = (NEVER, NO_TIME) if data is None else unpack(data)
         return mark if watermark >= since else NO_TIME
 
@@ -236,18 +236,18 @@ def key_order(key: Any) -> tuple[int, str, Any]:
     return rank, type(key).__name__ if rank == 5 else "", 0 if key is None else key
 
 
-def after(prefix: bytes) -> bytes:
+def prefix_end(prefix: bytes) -> bytes:
     """Return the end of a scan of all keys that begin with `prefix`."""
     return prefix + b"\xff" * 24
 
 
 def page_of(state: TaskState, prefix: bytes, low: bytes, count: int) -> list[tuple[bytes, bytes]]:
     """Return the next entries with a prefix from the rest `low` on, each without the prefix."""
-    page = state.scan(prefix + low, after(prefix), count)
+    page = state.scan(prefix + low, prefix_end(prefix), count)
     return [(key[len(prefix) :], value) for key, value in page]
 
 
-class Cached:
+class StateCache:
     """Caches the values of one step with one tag. They stay packed, because users' functions may
     change values: each `get` returns a new copy.
 
@@ -297,7 +297,7 @@ class Cached:
     def items(self, low: bytes = b"", high: bytes | None = None) -> Iterator[tuple[bytes, Any]]:
         """Yield keys and values in order of the keys, including cached changes."""
         self.flush()
-        end = after(self.prefix) if high is None else self.prefix + high
+        end = prefix_end(self.prefix) if high is None else self.prefix + high
         size = len(self.prefix)
         for key, data in self._state.scan(self.prefix + low, end):
             yield key[size:], unpack(data)
@@ -317,7 +317,7 @@ class Due:
     is_whole: bool = True
 
 
-class Agenda:
+class DueTimeIndex:
     """Stores values with a due time: open windows, and timers. They are part of the state, so a
     crash loses none. The next due times are in memory, the others in the store."""
 
@@ -340,7 +340,7 @@ class Agenda:
     def _look_further(self) -> None:
         """Read the next due times from the store."""
         low = self._prefix
-        end = after(self._prefix)
+        end = prefix_end(self._prefix)
         size = len(self._prefix)
         for _ in range(_TIMES_READ):
             first_beyond = self._state.scan(low + time_bytes(self._far), end, 1)
@@ -378,7 +378,7 @@ class Agenda:
         """Return the first and the last of `dues`, without reading all of them."""
         if self.next_due == NEVER:
             return None
-        end = after(self._prefix)
+        end = prefix_end(self._prefix)
 
         def is_past_all(time: int) -> bool:
             return not self._state.scan(self._prefix + time_bytes(time), end, 1)
@@ -455,7 +455,7 @@ class Agenda:
             return slot.clean | slot.fresh
         low = self._key(due, b"")
         size = len(self._prefix) + TIME_BYTES
-        rows = self._state.scan(low, after(low))
+        rows = self._state.scan(low, prefix_end(low))
         return {key[size:]: unpack(data) for key, data in rows} | slot.fresh
 
     def _key(self, due: int, name: bytes) -> bytes:

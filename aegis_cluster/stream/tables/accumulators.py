@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, exact_add, mean
 from aegis_cluster.stream.common.declared import interval_sum, is_interval
 from aegis_cluster.stream.common.ordering import ascending, descending
-from aegis_cluster.stream.stores.state import after
+from aegis_cluster.stream.stores.state import prefix_end
 from aegis_cluster.wire.payload import base_value
 from aegis_cluster.wire.values import pack_record, unpack
 
@@ -170,7 +170,7 @@ class _Extreme(Accumulator):
         if not state:
             start = self._prefix + group
             state[:] = self.initial()
-            for key, value in self._store.scan(start, after(start), 1):
+            for key, value in self._store.scan(start, prefix_end(start), 1):
                 state[:] = key.removeprefix(start), value
 
     def result(self, state: list[Any]) -> Any:

@@ -21,10 +21,10 @@ from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.common.ordering import canonical
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.stores.state import (
-    after,
     key_bytes,
     key_order,
     page_of,
+    prefix_end,
     prefix_of,
     split_key,
 )
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.tables.specs import Input
     from aegis_cluster.stream.topology import Node
 
-RESULTS: Final = b"t"
+RESULTS_TAG: Final = b"t"
 """The tag of the entries that queries read. It comes after all others of a group."""
 _RESULT: Final = 2
 """Takes the place of an input's number for a result that has failed."""
@@ -46,7 +46,7 @@ _RESULT: Final = 2
 def entries(state: TaskState, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rest of each key with a prefix, and its value, reading a page at a time."""
     low = prefix
-    end = after(prefix)
+    end = prefix_end(prefix)
     size = len(prefix)
     while True:
         page = state.scan(low, end, STREAM_PAGE_ROWS)
@@ -57,7 +57,7 @@ def entries(state: TaskState, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def has_entries(state: TaskState, prefix: bytes) -> bool:
-    return bool(state.scan(prefix, after(prefix), 1))
+    return bool(state.scan(prefix, prefix_end(prefix), 1))
 
 
 class LiveStep(Step):
@@ -249,7 +249,7 @@ class QueriedStep(LiveStep):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._rows = self._prefix(RESULTS)
+        self._rows = self._prefix(RESULTS_TAG)
 
     def _shown(self, stored: Any) -> Any:
         """Return the result for an entry, or None."""
@@ -259,13 +259,16 @@ class QueriedStep(LiveStep):
     def has_old_result(self) -> bool:
         """Whether it can answer during a rebuild. The schema may be ahead of the rows."""
         consistency = self.context.consistency
-        return self.node.name in self.context.rebuild.progress.intact and consistency.is_at_point
+        return (
+            self.node.name in self.context.rebuild.progress.intact
+            and consistency.is_at_consistent_point
+        )
 
     @property
     def _queried(self) -> bytes:
         """The prefix of the entries that queries get."""
         former = self.context.rebuild.progress.former.get(self.node.name)
-        return self._rows if former is None else prefix_of(former, RESULTS)
+        return self._rows if former is None else prefix_of(former, RESULTS_TAG)
 
     def query(self, key: Any) -> Any:
         stored = self._load(self._queried + key_bytes(canonical(key)))

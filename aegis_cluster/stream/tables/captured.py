@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node
 
 
-class Reading(NamedTuple):
+class TableReadPlan(NamedTuple):
     """How a table is read, by its feed's catalog.
 
     parts: the full names that the feed has its rows under; none while it does not exist.
@@ -47,7 +47,7 @@ class Reading(NamedTuple):
     types: TextTypes = {}  # noqa: RUF012 - it is never changed
 
     @classmethod
-    def of(cls, catalog: Catalog, table: CatalogTable) -> Reading:
+    def of(cls, catalog: Catalog, table: CatalogTable) -> TableReadPlan:
         return cls(
             tuple(part.full_name for part in catalog.parts(table)),
             catalog.key_of(table),
@@ -69,7 +69,7 @@ class CapturedStep(QueriedStep):
         self._has_unplaced = has_entries(self._state, self._unplaced)
         """Whether rows wait for their keys, which others have or which they lack."""
         reading, is_early = self._load(self._prefix(b"g")) or (None, False)
-        self._reading: Reading | None = reading and Reading(*reading)
+        self._reading: TableReadPlan | None = reading and TableReadPlan(*reading)
         self.is_early: bool = is_early
         """Whether its rows follow a catalog that the feed may not have reached."""
         self._has_read_without_catalog = self._saved is not None and reading is None
@@ -107,7 +107,7 @@ class CapturedStep(QueriedStep):
 
     @property
     def parts(self) -> tuple[str, ...]:
-        """See `Reading`; none without a catalog."""
+        """See `TableReadPlan`; none without a catalog."""
         return self._reading.parts if self._reading else ()
 
     @property
@@ -302,12 +302,12 @@ class CapturedStep(QueriedStep):
 
     # ---- the catalog
 
-    async def adopt(self, new: Reading, since: int) -> None:
+    async def adopt(self, new: TableReadPlan, since: int) -> None:
         """Follow a catalog from now on.
 
         since: the offset from which the feed fits it.
         """
-        old = self._reading or Reading()
+        old = self._reading or TableReadPlan()
         if not old.is_indirect:
             old = old._replace(parts=(self.table,) if self.table else ())
         new = new._replace(is_indirect=new.is_indirect or old.is_indirect)
@@ -341,7 +341,7 @@ class CapturedStep(QueriedStep):
             await self._send_texts(changed)
         await self._send()
 
-    def _remember(self, reading: Reading | None, *, is_early: bool) -> None:
+    def _remember(self, reading: TableReadPlan | None, *, is_early: bool) -> None:
         self._reading = reading
         self.is_early = is_early
         self._state.put(self._prefix(b"g"), pack([reading and [*reading], is_early]))

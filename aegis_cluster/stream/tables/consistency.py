@@ -27,7 +27,7 @@ _KEY: Final = b"\xff\xffconsistency"
 _COMMIT: Final = b"\xff\xffsource commit"
 
 
-class Consistency:
+class ConsistencyTracker:
     """Whether the records that a task has processed add up to a state of their database."""
 
     def __init__(self, topology: Topology, topic: str, state: TaskState, rebuild: Rebuild) -> None:
@@ -84,10 +84,10 @@ class Consistency:
     def is_reached(self) -> bool:
         """Whether the steps may show their changes."""
         # A rebuild, which computes the tables again, may hold all results back.
-        return self.is_at_point and not self._rebuild.holds_steps
+        return self.is_at_consistent_point and not self._rebuild.holds_steps
 
     @property
-    def is_at_point(self) -> bool:
+    def is_at_consistent_point(self) -> bool:
         """Whether the task is at a consistent point."""
         if self.is_postponed or self.is_merging or self.is_refused:
             return False
@@ -113,7 +113,7 @@ class Consistency:
         if end == self.noted:
             self.incomplete = []
         if self.incomplete is not None:
-            self.is_reading = not self.is_at_point
+            self.is_reading = not self.is_at_consistent_point
             self.has_marks = True
         else:  # a connector of a release up to 0.3 never says that its snapshot has ended
             self.is_reading = self.has_snapshot_rows or (self.is_reading and self.has_marks)
@@ -128,7 +128,7 @@ class Consistency:
         self.is_merging = False
         if self._merges and self.has_more and end < self._last_point + STREAM_MERGED_CHANGES_MAX:
             self.is_merging = True
-        elif self.is_at_point:
+        elif self.is_at_consistent_point:
             self._last_point = end
 
     def note(self, offset: int) -> bool:
@@ -159,7 +159,7 @@ class Consistency:
             self.read_to = position
             self.is_settled = False
             if self.incomplete is not None:
-                self.is_reading = not self.is_at_point
+                self.is_reading = not self.is_at_consistent_point
 
     def flush(self) -> None:
         if self.tables:
@@ -169,7 +169,7 @@ class Consistency:
             self._state.put(_COMMIT, pack(self.commit))
 
 
-def was_at_point(state: TaskState) -> bool:
+def was_at_consistent_point(state: TaskState) -> bool:
     """Whether a task's last commit was at a consistent point of its feed, if it waits for one."""
     incomplete, _, _, is_reading = unpack(state.get(_KEY) or pack([[], 0, False, False]))
     return incomplete is not None and not is_reading

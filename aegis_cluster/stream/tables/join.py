@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.client.user_functions import call, copy_result
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.ordering import has_null
-from aegis_cluster.stream.stores.state import after, key_bytes, split_key
+from aegis_cluster.stream.stores.state import key_bytes, prefix_end, split_key
 from aegis_cluster.stream.tables.base import LiveStep, entries
 from aegis_cluster.wire.values import pack_record, unpack
 
@@ -96,7 +96,7 @@ class JoinStep(LiveStep):
 
     def _compare(self, foreign_key: Any) -> None:
         """Warn if the first key that finds no row has another form than the other table's keys."""
-        for name, _ in self._state.scan(self._right, after(self._right), 1):
+        for name, _ in self._state.scan(self._right, prefix_end(self._right), 1):
             key = split_key(name.removeprefix(self._right))[0]
             self._is_compared = True
             if not has_null(key) and not _is_alike(key, foreign_key):

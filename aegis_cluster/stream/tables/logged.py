@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.stream.node_specs import Source
 from aegis_cluster.stream.tables.specs import CapturedTable, TableOutput, View, ViewInput
-from aegis_cluster.stream.topology import Port
+from aegis_cluster.stream.topology import NodeOutput
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology
@@ -30,9 +30,11 @@ Release 0.5 then refuses the state instead of finding no rows.
 
 def views_of(topology: Topology, node: Node) -> list[Node]:
     """Return the views that read a step, in its own task."""
-    # `Port(n)` is the main output of node n.
+    # `NodeOutput(n)` is the main output of node n.
     return [
-        reader for reader in topology.fed_by(Port(node.number)) if isinstance(reader.spec, View)
+        reader
+        for reader in topology.fed_by(NodeOutput(node.number))
+        if isinstance(reader.spec, View)
     ]
 
 
@@ -47,7 +49,7 @@ def view_before(topology: Topology, sink: Node) -> Node | None:
 
 
 def is_only_for_views(topology: Topology, node: Node) -> bool:
-    readers = topology.fed_by(Port(node.number))
+    readers = topology.fed_by(NodeOutput(node.number))
     return bool(readers) and readers == views_of(topology, node)
 
 

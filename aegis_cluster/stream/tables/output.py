@@ -15,7 +15,7 @@ from aegis_cluster.stream.node_specs import Sink
 from aegis_cluster.stream.stores.state import key_bytes, split_key
 from aegis_cluster.stream.tables.base import LiveStep, entries, has_entries
 from aegis_cluster.stream.tables.rebuild import is_final
-from aegis_cluster.stream.topology import Port
+from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class OutputStep(LiveStep):
         """Waiting rows that are not in the store. Most are sent before they have to be."""
         self._has_stored = has_entries(self._state, self._waiting)
         self._is_checked = False
-        readers = context.topology.fed_by(Port(node.number))
+        readers = context.topology.fed_by(NodeOutput(node.number))
         self._is_for_topic = {type(reader.spec) for reader in readers} == {Sink}
         self._owners = self._prefix(b"k")
         # An output is final if no later table or join waits for its rows.

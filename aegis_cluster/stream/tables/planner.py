@@ -2,7 +2,7 @@
 
 Live tables are maintained incrementally, usually from a feed (a CDC topic). A `Route` step keys
 their rows by foreign key or group, and `Collect` brings joined rows back to their own keys. A
-`Port` is one output of a node, and an input's `lineage` names the steps that it comes from.
+`NodeOutput` is one output of a node, and an input's `lineage` names the steps that it comes from.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.tables import specs
 from aegis_cluster.stream.tables.specs import Input
-from aegis_cluster.stream.topology import BY_KEYS, SINGLE, Node, Port, Topology
+from aegis_cluster.stream.topology import BY_KEYS, SINGLE, Node, NodeOutput, Topology
 
 FEED_WAIT_MS: Final = 5_000
 
@@ -35,25 +35,25 @@ class _Copy:
     def topology(self) -> Topology:
         return Topology(self._id, tuple(self.nodes))
 
-    def inputs(self, old: Node) -> list[Port]:
-        return [Port(self.numbers[port.node], port.output) for port in old.inputs]
+    def inputs(self, old: Node) -> list[NodeOutput]:
+        return [NodeOutput(self.numbers[port.node], port.output) for port in old.inputs]
 
-    def keep(self, old: Node, inputs: list[Port]) -> Port:
+    def keep(self, old: Node, inputs: list[NodeOutput]) -> NodeOutput:
         self.numbers[old.number] = number = len(self.nodes)
         self.nodes.append(replace(old, number=number, inputs=tuple(inputs)))
-        return Port(number)
+        return NodeOutput(number)
 
-    def add(self, name: str, step_spec: Any, *inputs: Port) -> Port:
+    def add(self, name: str, step_spec: Any, *inputs: NodeOutput) -> NodeOutput:
         self.nodes.append(Node(len(self.nodes), name, step_spec, inputs, is_named=True))
-        return Port(len(self.nodes) - 1)
+        return NodeOutput(len(self.nodes) - 1)
 
-    def repartition(self, *inputs: Port, is_single: bool = False) -> list[Port]:
+    def repartition(self, *inputs: NodeOutput, is_single: bool = False) -> list[NodeOutput]:
         self._repartitions += 1
         name = f"{SINGLE if is_single else BY_KEYS}-{self._repartitions}"
         port = self.add(name, spec.Repartition(is_single), *inputs)
-        return [Port(port.node, output) for output in range(len(inputs))]
+        return [NodeOutput(port.node, output) for output in range(len(inputs))]
 
-    def topics(self, ports: Collection[Port]) -> set[str]:
+    def topics(self, ports: Collection[NodeOutput]) -> set[str]:
         """Return the topics in whose tasks these outputs are; "" for any repartition topic."""
         for node in self.nodes[len(self._topics) :]:
             if isinstance(node.spec, spec.Source | spec.Repartition):
@@ -68,7 +68,7 @@ class _Copy:
 # ---- live tables in several tasks
 
 
-def distributed(topology: Topology, partitions: Mapping[str, int]) -> Topology:
+def with_repartitions(topology: Topology, partitions: Mapping[str, int]) -> Topology:
     """Put repartitions around the joins and groups whose rows are not all in one task already.
 
     partitions: of each source; one that is missing counts as having one.
@@ -100,7 +100,7 @@ def distributed(topology: Topology, partitions: Mapping[str, int]) -> Topology:
     return copy.topology
 
 
-def _gather(copy: _Copy, node: Node, inputs: list[Port], *, is_scattered: bool) -> None:
+def _gather(copy: _Copy, node: Node, inputs: list[NodeOutput], *, is_scattered: bool) -> None:
     """Give a view all rows in one task, each input in a step that it can watch."""
     if is_scattered:
         inputs = copy.repartition(*_routes(copy, node, inputs), is_single=True)
@@ -111,7 +111,7 @@ def _gather(copy: _Copy, node: Node, inputs: list[Port], *, is_scattered: bool) 
     copy.keep(node, inputs)
 
 
-def _routes(copy: _Copy, node: Node, inputs: list[Port]) -> list[Port]:
+def _routes(copy: _Copy, node: Node, inputs: list[NodeOutput]) -> list[NodeOutput]:
     routes = []
     for side, (port, given) in enumerate(zip(inputs, node.spec.inputs, strict=True)):
         is_live = isinstance(copy.nodes[port.node].spec, specs.TableSpec)
@@ -123,13 +123,13 @@ def _routes(copy: _Copy, node: Node, inputs: list[Port]) -> list[Port]:
     return routes
 
 
-def _distribute(copy: _Copy, node: Node, inputs: list[Port]) -> None:
+def _distribute(copy: _Copy, node: Node, inputs: list[NodeOutput]) -> None:
     routes = _routes(copy, node, inputs)
     routed = tuple(Input(i.lineage, is_routed=i.route is not None) for i in node.spec.inputs)
     node = replace(node, spec=replace(node.spec, inputs=routed))
     results = copy.keep(node, copy.repartition(*routes))
     if isinstance(node.spec, specs.LiveJoin) and routed[0].is_routed:
-        both = copy.repartition(results, Port(routes[0].node, 1))
+        both = copy.repartition(results, NodeOutput(routes[0].node, 1))
         collect = copy.add(f"{node.name}/collect", specs.Collect((Input(), Input())), *both)
         copy.numbers[node.number] = collect.node
 
@@ -137,7 +137,7 @@ def _distribute(copy: _Copy, node: Node, inputs: list[Port]) -> None:
 # ---- joins of streams with tables
 
 
-def topics_before(topology: Topology, port: Port) -> set[str]:
+def topics_before(topology: Topology, port: NodeOutput) -> set[str]:
     """Return the source topics from which an output gets its records."""
     sources = (node.spec for node in _upstream(topology, port) if not node.inputs)
     return {topic for source in sources for topic in source.topics}
@@ -243,7 +243,7 @@ def _captured(topology: Topology, lookup: Node) -> list[specs.CapturedTable]:
     return [table for table in specs_upstream if isinstance(table, specs.CapturedTable)]
 
 
-def _upstream(topology: Topology, port: Port) -> list[Node]:
+def _upstream(topology: Topology, port: NodeOutput) -> list[Node]:
     """Return the nodes from which an output gets its records."""
     found = {port: topology.nodes[port.node]}
     waiting = [port]

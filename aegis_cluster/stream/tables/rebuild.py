@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology
 
 PROGRESS: Final = b"\xff\xffrebuild"
-GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
+DOWNGRADE_GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
 """An extra entry in a task's saved list of steps ("labels"), so that release 0.4 refuses it."""
 # `PAGES_GUARD` is a similar entry, for the format in which SQL views store their inputs.
-GUARDS: Final = {*GUARD, *PAGES_GUARD}
+DOWNGRADE_GUARDS: Final = {*DOWNGRADE_GUARD, *PAGES_GUARD}
 """The numbers among a task's labels that are no steps."""
 
 
@@ -146,7 +146,7 @@ class Rebuild:
 
 def has_guard(saved: bytes) -> bool:
     """Whether a task's saved progress is from within a rebuild."""
-    return GUARD.keys() <= {*unpack(saved)[3]}
+    return DOWNGRADE_GUARD.keys() <= {*unpack(saved)[3]}
 
 
 def is_final(topology: Topology, output: Node) -> bool:

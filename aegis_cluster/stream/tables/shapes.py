@@ -23,11 +23,11 @@ from aegis_cluster.stream.node_specs import Repartition, Source, WriteTable
 from aegis_cluster.stream.sinks.table_sink import check_name
 from aegis_cluster.stream.tables import column_types, logged, specs
 from aegis_cluster.stream.tables.column_types import Field
-from aegis_cluster.stream.topology import Port
+from aegis_cluster.stream.topology import NodeOutput
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
-    from aegis_cluster.stream.tables.captured import Reading
+    from aegis_cluster.stream.tables.captured import TableReadPlan
     from aegis_cluster.stream.topology import Node, Topology
 
 A_FUNCTION: Final = "a function"
@@ -83,8 +83,8 @@ class Shapes:
         self._topology = topology
         self._catalogs = catalogs
         self._partitions = partitions
-        # A `Port` is one output of a node.
-        self._shapes: dict[Port, Shape] = {}
+        # A `NodeOutput` is one output of a node.
+        self._shapes: dict[NodeOutput, Shape] = {}
         self._feeds: dict[int, str] = {}
         """For each node, the feed of its first input."""
         self.tables: dict[int, CatalogTable | None] = {}
@@ -96,7 +96,7 @@ class Shapes:
             first = self._feeds.get(node.inputs[0].node, "") if node.inputs else ""
             self._feeds[node.number] = getattr(node.spec, "feed", first)
             for output, shape in enumerate(self._outputs(node)):
-                self._shapes[Port(node.number, output)] = shape
+                self._shapes[NodeOutput(node.number, output)] = shape
 
     def of_input(self, node: Node, side: int = 0) -> Shape:
         """Return the shape of the rows that a step gets, after its filters and maps."""
@@ -391,7 +391,7 @@ def _of_view(view: specs.View, results: Sequence[Field]) -> Shape:
     return Shape(fields, True, key or (Field(Column(specs.ROW, "text"), POSTGRES),), is_typed=True)
 
 
-def steps_with_types(topology: Topology, readings: Mapping[int, Reading]) -> list[str]:
+def steps_with_types(topology: Topology, readings: Mapping[int, TableReadPlan]) -> list[str]:
     """Return the steps that may order or add texts with a declared type, such as enums.
 
     readings: the columns and text types of the captured tables, by node. Dates and timestamps

@@ -12,7 +12,7 @@ from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.stores.state import NEVER, after, key_bytes, time_bytes
+from aegis_cluster.stream.stores.state import NEVER, key_bytes, prefix_end, time_bytes
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
@@ -31,7 +31,7 @@ class AwaitTableStep(Step):
         """The watermark of the first record that waits; `NEVER`: none does."""
 
     def _first(self, count: int) -> list[tuple[bytes, bytes]]:
-        return self.context.state.scan(self._queue, after(self._queue), count)
+        return self.context.state.scan(self._queue, prefix_end(self._queue), count)
 
     def _first_mark(self) -> int:
         return next((unpack(data)[3] for _, data in self._first(1)), NEVER)

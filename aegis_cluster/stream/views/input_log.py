@@ -24,7 +24,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from aegis_cluster.limits import KIB, MIB
-from aegis_cluster.stream.stores.state import after, time_bytes
+from aegis_cluster.stream.stores.state import prefix_end, time_bytes
 from aegis_cluster.stream.tables.logged import LOG_HEADER, LOG_PAGES
 
 if TYPE_CHECKING:
@@ -219,7 +219,9 @@ class InputLog:
         """Yield the pages that may have sequence numbers from `start` to before `end`."""
         count = 1
         while end is None or start < end:
-            found = self._state.scan(self._pages + time_bytes(start + 1), after(self._pages), count)
+            found = self._state.scan(
+                self._pages + time_bytes(start + 1), prefix_end(self._pages), count
+            )
             for _, stored in found:
                 page = Page.decoded(stored)
                 if end is not None and page.start >= end:

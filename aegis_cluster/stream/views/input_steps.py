@@ -28,12 +28,12 @@ from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.common.ordering import canonical
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.stores.state import key_bytes, key_order, split_key
-from aegis_cluster.stream.tables.base import RESULTS, entries
-from aegis_cluster.stream.tables.captured import CapturedStep, Reading
+from aegis_cluster.stream.tables.base import RESULTS_TAG, entries
+from aegis_cluster.stream.tables.captured import CapturedStep, TableReadPlan
 from aegis_cluster.stream.tables.consistency import is_among
 from aegis_cluster.stream.tables.logged import LOG_ONLY, is_only_for_views
 from aegis_cluster.stream.tables.specs import ViewSource
-from aegis_cluster.stream.topology import Port
+from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.stream.views import changes, messages
 from aegis_cluster.stream.views.input_log import PAGE_BYTES, InputLog, Page, in_pages, numbered
 from aegis_cluster.stream.views.inputs import TableInput
@@ -96,8 +96,8 @@ class LoggedStep(Step):
 
     def _stored_rows(self) -> Iterator[Any]:
         """Yield the rows that are stored one by one, as parts of its log."""
-        # `RESULTS` is the key prefix of the rows that are stored one by one.
-        rows = entries(self.context.state, self._tagged(RESULTS))
+        # `RESULTS_TAG` is the key prefix of the rows that are stored one by one.
+        rows = entries(self.context.state, self._tagged(RESULTS_TAG))
         while page := [*islice(rows, STREAM_PAGE_ROWS)]:
             keys = [split_key(name)[0] for name, _ in page]
             yield self._as_changes(keys, [unpack(data) for _, data in page])
@@ -114,7 +114,7 @@ class LoggedStep(Step):
         return changes.as_table(found)
 
     async def _delete_rows(self) -> None:
-        await self._delete(self._tagged(RESULTS))
+        await self._delete(self._tagged(RESULTS_TAG))
 
     async def _delete(self, prefix: bytes) -> None:
         for count, (name, _) in enumerate(entries(self.context.state, prefix), 1):
@@ -159,14 +159,14 @@ class ViewInputStep(LoggedStep):
 
     def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
         super().__init__(node, context, views)
-        (view,) = context.topology.fed_by(Port(node.number))
-        self.source = view.spec.sources[view.inputs.index(Port(node.number))]
+        (view,) = context.topology.fed_by(NodeOutput(node.number))
+        self.source = view.spec.sources[view.inputs.index(NodeOutput(node.number))]
 
     async def process(self, batch: Columns, index: int) -> None:
         await self.prepare()
         self.log.add(self._as_changes(batch.keys, batch.values))
         if not self.context.has_pages:
-            names = [self._tagged(RESULTS) + key_bytes(key) for key in batch.keys]
+            names = [self._tagged(RESULTS_TAG) + key_bytes(key) for key in batch.keys]
             rows = [None if row is None else pack_record(row) for row in batch.values]
             self.context.state.replace_many(names, rows)
 
@@ -256,7 +256,7 @@ class LoggedTableStep(LoggedStep, CapturedStep):
         await super().truncate()
         self._drop_parts(but=())
 
-    async def adopt(self, new: Reading, since: int) -> None:
+    async def adopt(self, new: TableReadPlan, since: int) -> None:
         await super().adopt(new, since)
         if new.parts or self._is_indirect:  # a table that is dropped gets a truncate
             self._drop_parts(but=new.parts)

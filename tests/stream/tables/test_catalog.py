@@ -24,8 +24,8 @@ from aegis_cluster.schemas.catalog import (
 from aegis_cluster.stream import Avg, Count, Max, Min, StreamProcessor, Sum, changes
 from aegis_cluster.stream.common.declared import text_types, with_types
 from aegis_cluster.stream.tables import base
-from aegis_cluster.stream.tables.captured import CapturedStep, Reading
-from aegis_cluster.stream.tables.planner import distributed
+from aegis_cluster.stream.tables.captured import CapturedStep, TableReadPlan
+from aegis_cluster.stream.tables.planner import with_repartitions
 from aegis_cluster.stream.tables.shapes import Shapes, steps_with_types
 from aegis_cluster.stream.topology import Topology
 from aegis_cluster.testing import TopologyTestDriver
@@ -47,7 +47,9 @@ def adopt(driver, *tables, connector=POSTGRES):
     """Give the driver's tasks a catalog, as a worker does."""
     catalog, task = Catalog(connector, tables), driver._tasks["shop", 0]
     found = Shapes(driver._topology, {"shop": catalog}, {}).tables
-    readings = {n: Reading.of(catalog, it) if it else Reading() for n, it in found.items()}
+    readings = {
+        n: TableReadPlan.of(catalog, it) if it else TableReadPlan() for n, it in found.items()
+    }
     driver._drive(task.adopt(catalog, readings, 0))
     driver._drive(task.settle())
     driver._collect(task)
@@ -222,7 +224,7 @@ def joining(other, on, change=lambda rows: rows):
 def test_mistakes_are_named(build, refusal, warning, partitions):
     app, counts = StreamProcessor(None, "app"), {"shop": partitions}
     build(lambda name, **options: app.table(changes("shop", name), **options))
-    shapes = Shapes(distributed(app.topology, counts), {"shop": SHOP}, counts)
+    shapes = Shapes(with_repartitions(app.topology, counts), {"shop": SHOP}, counts)
     refusals = [it.text for it in shapes.refusals]
     for texts, wanted in ((refusals, refusal), (shapes.warnings, warning)):
         assert [wanted in text for text in texts] == [True] * bool(wanted), texts
@@ -246,9 +248,9 @@ def test_only_some_aggregates_need_the_types_of_texts(aggregate, is_needed, part
     for name in ("t", "plain"):
         rows = app.table(changes("shop", name)).map(dict)
         rows.group_by("id").aggregate(aggregate, name=f"of-{name}")
-    topology = distributed(app.topology, counts)
+    topology = with_repartitions(app.topology, counts)
     tables = Shapes(topology, {"shop": catalog}, counts).tables
-    readings = {number: Reading.of(catalog, it) for number, it in tables.items()}
+    readings = {number: TableReadPlan.of(catalog, it) for number, it in tables.items()}
     assert steps_with_types(topology, readings) == ["of-t"] * is_needed
 
 

@@ -14,7 +14,7 @@ from aegis_cluster.stream.common.reading import stored_offsets
 from aegis_cluster.stream.runtime import commit_cycle, rebuild_work
 from aegis_cluster.stream.runtime.feed_rows import FeedRows
 from aegis_cluster.stream.tables import base, output
-from aegis_cluster.stream.tables.consistency import Consistency
+from aegis_cluster.stream.tables.consistency import ConsistencyTracker
 from aegis_cluster.stream.tables.rebuild import Rebuild
 from aegis_cluster.testing import TopologyTestDriver
 from chaos.tables import queries, writes
@@ -82,7 +82,7 @@ def test_the_judge_finds_results_from_within_a_transaction(tmp_path_factory):
     def run():
         simulate(0, tmp_path_factory.mktemp("run"), nodes=1)
 
-    mistake = replacing(Consistency, "is_reached", True)
+    mistake = replacing(ConsistencyTracker, "is_reached", True)
     assert_found(mistake, fails(run, match="never gave"))
 
 

@@ -13,7 +13,7 @@ from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, Misuse, ProcessingFailed
 from aegis_cluster.stream import Count, Sum, TableSink, changes
 from aegis_cluster.stream.runtime import active_tasks
-from aegis_cluster.stream.runtime.commit_cycle import Cycle
+from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
 from aegis_cluster.stream.tables import base, snapshots
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import advised, opened_shop
@@ -188,7 +188,7 @@ def test_a_feed_that_was_created_again_replaces_all_rows(shop):
 
 
 def test_one_row_changes_many_results_in_one_commit_and_few_are_in_memory(shop, monkeypatch):
-    sizes, in_memory = [], Cycle._in_memory
+    sizes, in_memory = [], CommitCycle._in_memory
 
     def measured(cycle):
         parts = in_memory(cycle)
@@ -199,7 +199,7 @@ def test_one_row_changes_many_results_in_one_commit_and_few_are_in_memory(shop, 
     capture(shop, "UPDATE orders SET user_id = 0")
     shop.process(app)
     capture(shop, "UPDATE users SET country = 'Nepal'")
-    monkeypatch.setattr(Cycle, "_in_memory", measured)
+    monkeypatch.setattr(CommitCycle, "_in_memory", measured)
     shop.process(app)
     offsets = [each.offset for each in shop.records("out") if each.payload["country"] == "Nepal"]
     assert offsets == [*range(offsets[0], offsets[0] + 30)]

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.stream.tables.consistency import Consistency
+from aegis_cluster.stream.tables.consistency import ConsistencyTracker
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.tables.processes import play
 from chaos.tables.simulation import CHANGES, simulate
@@ -31,7 +31,7 @@ def test_the_judge_finds_results_from_within_a_transaction(tmp_path_factory):
     def run():
         simulate(0, tmp_path_factory.mktemp("run"), nodes=1, in_sql=True)
 
-    mistake = replacing(Consistency, "is_reached", property(lambda it: not it.is_reading))
+    mistake = replacing(ConsistencyTracker, "is_reached", property(lambda it: not it.is_reading))
     assert_found(mistake, fails(run, match="never gave"))
 
 

@@ -7,7 +7,7 @@ import pytest
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.schemas.catalog import POSTGRES, Catalog, CatalogTable
 from aegis_cluster.stream import StreamProcessor
-from aegis_cluster.stream.tables.planner import distributed
+from aegis_cluster.stream.tables.planner import with_repartitions
 from aegis_cluster.stream.tables.shapes import Shapes
 from aegis_cluster.stream.views.files import definitions_in
 from aegis_cluster.testing import TopologyTestDriver
@@ -107,5 +107,5 @@ def test_a_table_that_the_feed_lacks_gives_its_reason_and_no_syntax_error():
     app, counts = StreamProcessor(None, "app"), {"shop": 1}
     app.sql("SELECT * FROM shop.log", name="v")
     catalog = Catalog(POSTGRES, (CatalogTable("public", "log", obstacle="has no primary key"),))
-    (refusal,) = Shapes(distributed(app.topology, counts), {"shop": catalog}, counts).refusals
+    (refusal,) = Shapes(with_repartitions(app.topology, counts), {"shop": catalog}, counts).refusals
     assert "has no primary key" in refusal.text
