@@ -25,7 +25,7 @@ from aegis_cluster.client.portal import (
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import process_end
 from aegis_cluster.sync.engine import StreamingEngine
-from aegis_cluster.sync.engine import parts as parts_of
+from aegis_cluster.sync.engine import portal_and_engine as parts_of
 from aegis_cluster.sync.queues import PersistentSubscription
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from aegis_cluster.client.portal import (
     blocking_fork_safe,
     blocking_health_check,
 )
-from aegis_cluster.sync.engine import StreamingEngine, parts
+from aegis_cluster.sync.engine import StreamingEngine, portal_and_engine
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.source import Source
@@ -122,7 +122,7 @@ class CDCEngine(BlockingJob[cdc.CDCEngine]):
         verify: cdc.VerifyConfig | None = None,
     ) -> None:
         """See `aegis_cluster.cdc.CDCEngine`."""
-        portal, inner = parts(engine)
+        portal, inner = portal_and_engine(engine)
         capture = cdc.CDCEngine(
             inner, source, connector=connector, topic=topic, tables=tables, skip=skip, verify=verify
         )

@@ -357,7 +357,7 @@ def _connected_again(inherited: engine.StreamingEngine) -> StreamingEngine:
     return StreamingEngine(twin)._opened_by(twin._connect_again)
 
 
-def parts(of: StreamingEngine) -> tuple[Portal, engine.StreamingEngine]:
+def portal_and_engine(of: StreamingEngine) -> tuple[Portal, engine.StreamingEngine]:
     """The portal of a blocking engine, and its async engine. Raises `Misuse` for an engine of
     `aegis_cluster`."""
     hint = "give a StreamingEngine of aegis_cluster.sync"

@@ -30,8 +30,8 @@ from aegis_cluster.client.portal import (
     renew_after_fork,
 )
 from aegis_cluster.event.log import PARTITIONS
-from aegis_cluster.sync.engine import StreamingEngine, parts
-from aegis_cluster.sync.queues import PersistentSubscription, QueueReader, Settled
+from aegis_cluster.sync.engine import StreamingEngine, portal_and_engine
+from aegis_cluster.sync.queues import BlockingSettleCalls, PersistentSubscription, QueueReader
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -62,7 +62,7 @@ class EventSubscription(BlockingReader[event.EventSubscription]):
         return self._step(lambda: self._inner)
 
 
-class LeasedEvent(Settled, event.LeasedEvent):  # type: ignore[misc]  # these do not block
+class LeasedEvent(BlockingSettleCalls, event.LeasedEvent):  # type: ignore[misc]  # these do not block
     """See `aegis_cluster.event.LeasedEvent`."""
 
     __slots__ = ("_inner", "_portal")
@@ -141,7 +141,7 @@ class EventStore(Blocking[event.EventStore]):
         """See `aegis_cluster.event.EventStore`."""
 
         def make() -> Blocking[event.EventStore]:
-            portal, inner = parts(engine)
+            portal, inner = portal_and_engine(engine)
             store = event.EventStore(
                 inner,
                 topic,

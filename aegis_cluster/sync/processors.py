@@ -22,7 +22,7 @@ from aegis_cluster.client.portal import (
     portal_of,
 )
 from aegis_cluster.stream import running
-from aegis_cluster.sync.engine import StreamingEngine, parts
+from aegis_cluster.sync.engine import StreamingEngine, portal_and_engine
 
 if TYPE_CHECKING:
     from typing import Unpack
@@ -92,7 +92,7 @@ class StreamProcessor(stream.StreamProcessor):
     ) -> None:
         """See `aegis_cluster.stream.StreamProcessor`."""
         self._blocking_engine = engine
-        inner = None if engine is None else parts(engine)[1]
+        inner = None if engine is None else portal_and_engine(engine)[1]
         super().__init__(inner, application_id, **settings)
 
     def start(  # type: ignore[override]  # the same promise, kept before it returns
@@ -103,7 +103,7 @@ class StreamProcessor(stream.StreamProcessor):
     ) -> Running:
         """See `aegis_cluster.stream.StreamProcessor.start`."""
         chosen = self._blocking_engine if engine is None else engine
-        portal, inner = (NO_PORTAL, None) if chosen is None else parts(chosen)
+        portal, inner = (NO_PORTAL, None) if chosen is None else portal_and_engine(chosen)
         started = Running(portal.branch(), portal.run(super().start(inner, on_restore=on_restore)))
         portal_of(started).keep()
         return started
@@ -111,7 +111,7 @@ class StreamProcessor(stream.StreamProcessor):
     def plan(self, engine: StreamingEngine | None = None) -> Plan:  # type: ignore[override]  # as `start`
         """See `aegis_cluster.stream.StreamProcessor.plan`."""
         chosen = self._blocking_engine if engine is None else engine
-        portal, inner = (NO_PORTAL, None) if chosen is None else parts(chosen)
+        portal, inner = (NO_PORTAL, None) if chosen is None else portal_and_engine(chosen)
         return portal.run(super().plan(inner))
 
 
@@ -123,7 +123,7 @@ class MaterializedView(Blocking[stream.MaterializedView]):
 
     def __init__(self, engine: StreamingEngine, name: str) -> None:
         """See `aegis_cluster.stream.MaterializedView`."""
-        portal, inner = parts(engine)
+        portal, inner = portal_and_engine(engine)
         super().__init__(portal, stream.MaterializedView(inner, name))
         self._recreate = partial(MaterializedView, engine, name)
         self.name = name

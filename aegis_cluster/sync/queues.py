@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.health import Health
 
 
-class Settled:
+class BlockingSettleCalls:
     """The blocking calls that settle messages and events of a persistent subscription."""
 
     __slots__ = ()
@@ -63,7 +63,7 @@ class Settled:
         self._portal.run(self._inner.extend(timeout=timeout))
 
 
-class LeasedMessage(Settled, persistent.LeasedMessage[PayloadT]):  # type: ignore[misc]  # these do not block
+class LeasedMessage(BlockingSettleCalls, persistent.LeasedMessage[PayloadT]):  # type: ignore[misc]  # these do not block
     """See `aegis_cluster.LeasedMessage`."""
 
     __slots__ = ("_inner", "_portal")

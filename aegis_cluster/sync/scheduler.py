@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from aegis_cluster.background.scheduling import schedule
 from aegis_cluster.client.portal import BlockingJob, blocking_close, blocking_health_check
-from aegis_cluster.sync.engine import StreamingEngine, parts
+from aegis_cluster.sync.engine import StreamingEngine, portal_and_engine
 
 
 class Scheduler(BlockingJob[schedule.Scheduler]):
@@ -17,5 +17,5 @@ class Scheduler(BlockingJob[schedule.Scheduler]):
     close = blocking_close(schedule.Scheduler.close)
 
     def __init__(self, engine: StreamingEngine, *schedules: schedule.Schedule) -> None:
-        portal, inner = parts(engine)
+        portal, inner = portal_and_engine(engine)
         super().__init__(portal, schedule.Scheduler(inner, *schedules))

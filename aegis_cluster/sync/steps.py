@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _RUNS: Final[WeakSet[MessageRun]] = WeakSet()
 
 
-class Steps(LoopIterator):
+class BlockingIterator(LoopIterator):
     """The iterator of a blocking subscriber, which can be used again after an error.
 
     step: see `Subscriber._step_with_run`.

@@ -28,7 +28,7 @@ from aegis_cluster.client.portal import (
 from aegis_cluster.client.read import consumer_group, subscriber
 from aegis_cluster.client.user_functions import begin
 from aegis_cluster.sync.messages import ReceivedMessage
-from aegis_cluster.sync.steps import Steps
+from aegis_cluster.sync.steps import BlockingIterator
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
@@ -158,7 +158,7 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
         return self._stepped(self._own.batches())
 
     def __iter__(self) -> Iterator[ReceivedMessage[ModelT]]:
-        return Steps(self._own.consumer.delivery, self._step_with_run)
+        return BlockingIterator(self._own.consumer.delivery, self._step_with_run)
 
     def __next__(self) -> ReceivedMessage[ModelT]:
         self._close_abandoned_members()

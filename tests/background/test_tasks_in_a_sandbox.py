@@ -9,7 +9,7 @@ from aegis_cluster import Schedule, TaskCancelled, TaskExpired, Worker, sync
 from aegis_cluster.cli.app import run
 from aegis_cluster.client.subscriptions.handlers import Interrupted
 from aegis_cluster.client.tasks.values import Values
-from aegis_cluster.sync.engine import parts
+from aegis_cluster.sync.engine import portal_and_engine
 from tests.waiting import WAIT_MAX_S
 
 
@@ -59,7 +59,7 @@ def test_a_name_is_known_for_as_long_as_its_result(aegis, engine):
 
 
 def test_a_task_record_is_not_kept_for_as_long_as_those_that_were_flushed_with_it(aegis, engine):
-    portal, inner = parts(engine)
+    portal, inner = portal_and_engine(engine)
     values = Values(inner.session, "jobs")
     portal.run(values.count("visits", "ann", ttl="30d"))  # with its member, which lasts 37 days
     for time, count in (("719h", 1), ("2h", 0)):

@@ -25,7 +25,7 @@ from django.tasks import default_task_backend, task
 from aegis_cluster import sync, versions
 from aegis_cluster.client.portal import result_of
 from aegis_cluster.integrations.django import TaskBackend, workers
-from aegis_cluster.sync.engine import parts
+from aegis_cluster.sync.engine import portal_and_engine
 from tests.released.dates import SOON, STORED, booted_at
 from tests.waiting import wait_until
 
@@ -120,7 +120,7 @@ def grow() -> None:
     def release_after(task) -> int:
         result = task.enqueue()
         wait_until(lambda: result.refresh() or result.status == "SUCCESSFUL", "the task has run")
-        return parts(default_task_backend.engine)[1].cluster.metadata.release
+        return portal_and_engine(default_task_backend.engine)[1].cluster.metadata.release
 
     settings.TASKS["default"]["OPTIONS"]["result_ttl"] = "30d"
     with sync.Background(default_task_backend.engine, *workers()):
@@ -136,7 +136,9 @@ def work_on() -> None:
 
 def ask() -> None:
     environment = os.environ | {"PYTHONPATH": Path("path of the release").read_text()}
-    portal, engine = parts(default_task_backend.engine)  # the first process serves the directory
+    portal, engine = portal_and_engine(
+        default_task_backend.engine
+    )  # the first process serves the directory
     command = [sys.executable, "-P", "-m", "tests.released.tasks", "work", "."]
     with Popen(command, env=environment, stdin=PIPE, stdout=PIPE) as worker:
         assert worker.stdout.readline()

@@ -48,7 +48,7 @@ class WorkerProgram(Program):
         from aegis_cluster.background.parts import flatten_runnables
         from aegis_cluster.client.portal import Blocking
         from aegis_cluster.client.user_functions import is_async
-        from aegis_cluster.sync.engine import parts
+        from aegis_cluster.sync.engine import portal_and_engine
 
         blocking = [
             given for given in flatten_runnables([self._loaded]) if isinstance(given, Blocking)
@@ -56,7 +56,7 @@ class WorkerProgram(Program):
         with users_code(self.name):
             if callable(self._loaded) and not is_async(self._loaded):
                 with sync.StreamingEngine(engine) as self._blocking:
-                    parts(self._blocking)[0].run(main(engine))
+                    portal_and_engine(self._blocking)[0].run(main(engine))
             elif blocking:
                 portal_of(blocking[0]).run(with_engine(engine, main))
             else:

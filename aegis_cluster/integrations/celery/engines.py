@@ -9,7 +9,7 @@ from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.host import greenlets
-from aegis_cluster.sync.engine import parts
+from aegis_cluster.sync.engine import portal_and_engine
 from aegis_cluster.sync.lazy_engine import LazyEngine
 
 if TYPE_CHECKING:
@@ -27,8 +27,10 @@ _making: Final = greenlets.ProcessLock()
 
 def open_engine(address: Address, kind: Callable[[StreamingEngine, str], T]) -> tuple[Portal, T]:
     """Return this process's engine, and its only `kind(engine, prefix)`."""
-    # `parts` returns the async engine behind the blocking one, with its portal.
-    portal, engine = parts(_engine_for(address.bootstrap, request_timeout=address.request_timeout))
+    # `portal_and_engine` returns the async engine behind the blocking one, with its portal.
+    portal, engine = portal_and_engine(
+        _engine_for(address.bootstrap, request_timeout=address.request_timeout)
+    )
     with _making:
         part: T = _part_of(kind, engine, address.prefix)
     return portal, part

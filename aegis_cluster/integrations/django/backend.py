@@ -1,7 +1,7 @@
 """The backend of `django.tasks`: enqueues and cancels tasks, and looks up their results.
 
 A cluster stores the states of tasks once it is *finalized* at release 0.5, which ends the option to
-roll back. Until then, tasks are plain messages with their results in the *legacy store*. `parts`
+roll back. Until then, tasks are plain messages with their results in the *legacy store*. `portal_and_engine`
 returns the async engine behind a blocking one, and the portal that runs coroutines on its loop.
 """
 
@@ -49,7 +49,7 @@ from aegis_cluster.integrations.django.options import OwnOptions, options_of
 from aegis_cluster.integrations.django.outbox import Outbox
 from aegis_cluster.integrations.django.record import TaskRecord, record_of
 from aegis_cluster.integrations.topics import ensure_topic
-from aegis_cluster.sync.engine import parts
+from aegis_cluster.sync.engine import portal_and_engine
 from aegis_cluster.sync.lazy_engine import LazyEngine
 from aegis_cluster.wire.payload import decode_payload
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -361,7 +361,7 @@ class TaskBackend(BaseTaskBackend):
 
     def provide(self, topic: str, timeout: float | None = None) -> None:
         """Create a missing topic with its queue, which keeps its tasks until a worker comes."""
-        portal, engine = parts(self.engine)
+        portal, engine = portal_and_engine(self.engine)
         queue = topic.removeprefix(f"{self.prefix}.")
         if portal.run(ensure_topic(engine, topic, timeout)) and queue != DEAD:
             options = self.queue_options(queue)
@@ -378,7 +378,7 @@ class TaskBackend(BaseTaskBackend):
     def can_store_tasks(self) -> bool:
         """Whether the cluster is finalized at a release that has them. Asking does not finalize a
         single node, so that an unchanged project keeps its way back."""
-        portal, engine = parts(self.engine)
+        portal, engine = portal_and_engine(self.engine)
         return versions.may_write(versions.TASKS, engine.cluster.metadata.release) or portal.run(
             result_of(lambda: has_tasks(engine.cluster, engine.deadline(None)))
         )
@@ -398,14 +398,14 @@ class TaskBackend(BaseTaskBackend):
     def with_legacy_store(
         self, call: Callable[[TaskStore, Any], Coroutine[Any, Any, T]], what: Any
     ) -> T:
-        portal, engine = parts(self.engine)
+        portal, engine = portal_and_engine(self.engine)
         return portal.run(call(_store_for(engine, self.prefix, self.result_ttl), what))
 
     def in_background(
         self, call: Callable[[TaskStore, Any], Coroutine[Any, Any, T]], what: Any
     ) -> Future[T]:
         """Like `with_legacy_store`, without waiting."""
-        portal, engine = parts(self.engine)
+        portal, engine = portal_and_engine(self.engine)
         return portal.submit(call(_store_for(engine, self.prefix, self.result_ttl), what))
 
     def result_of(self, record: TaskRecord, task: Task | None = None) -> TaskResult:

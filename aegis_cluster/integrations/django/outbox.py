@@ -4,7 +4,7 @@ A task is a row until the cluster has stored it. The process that commits a row 
 workers send the rows that such a process has left behind. So the database needs no change capture.
 The cluster knows a task by its ID, and stores it once however often it is sent.
 
-A `PlannedTask` is a serializable call of `engine.enqueue`. `parts` returns the async engine behind
+A `PlannedTask` is a serializable call of `engine.enqueue`. `portal_and_engine` returns the async engine behind
 a blocking one, and the portal that runs coroutines on its loop.
 """
 
@@ -28,7 +28,7 @@ from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import AegisError, InvalidTopic, KeyRequired, MessageTooLarge
 from aegis_cluster.limits import KIB
-from aegis_cluster.sync.engine import parts
+from aegis_cluster.sync.engine import portal_and_engine
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -159,7 +159,7 @@ class Outbox:
 
     def send(self, task: PlannedTask, timeout: float | None = None) -> None:
         """Enqueue a committed task, and delete its row. Raises the errors of `engine.enqueue`."""
-        portal, engine = parts(self._engine)
+        portal, engine = portal_and_engine(self._engine)
 
         async def enqueue() -> None:
             await task.enqueue(engine.session, engine.deadline(timeout))
@@ -223,7 +223,7 @@ class Outbox:
 
     def _check_size(self, task: PlannedTask) -> None:
         self._provide_topic(task.topic, None)
-        _, engine = parts(self._engine)
+        _, engine = portal_and_engine(self._engine)
         row, *_ = task.prepare(engine.session)
         info = engine.cluster.metadata.topic(task.topic)
         check_message(info, row_bytes(row), has_key=task.key is not None)

@@ -35,13 +35,13 @@ def _jobs_of_backend(cluster_id: str) -> Sequence[object]:
     from django.tasks import task_backends
 
     from aegis_cluster.integrations.django.execution import Executor
-    from aegis_cluster.sync.engine import parts
+    from aegis_cluster.sync.engine import portal_and_engine
 
     backend = task_backends[_GIVEN.get("backend", "default")]
     jobs = Executor(backend).jobs(_GIVEN.get("queues", []))
-    # An engine is an Aegis client; `parts(…)[1]` is the async one behind the backend's blocking
+    # An engine is an Aegis client; `portal_and_engine(…)[1]` is the async one behind the backend's blocking
     # one.
-    if parts(backend.engine)[1].cluster.metadata.cluster_id != cluster_id:
+    if portal_and_engine(backend.engine)[1].cluster.metadata.cluster_id != cluster_id:
         raise ConfigError(f"TASKS names another cluster; give --bootstrap {backend.bootstrap}.")
     return jobs
 

@@ -23,7 +23,7 @@ from aegis_cluster.client.subscriptions.letter_headers import TASK
 from aegis_cluster.integrations.django import task_options, workers
 from aegis_cluster.integrations.django.backend import as_json
 from aegis_cluster.integrations.django.execution import Executor
-from aegis_cluster.sync.engine import parts
+from aegis_cluster.sync.engine import portal_and_engine
 from aegis_cluster.testing import Sandbox
 from tests.waiting import wait_until
 
@@ -114,7 +114,7 @@ def note(task_result, **_):
 def setUpModule():
     signals.task_finished.connect(note)
     for backend in task_backends.all():
-        portal, engine = parts(backend.engine)
+        portal, engine = portal_and_engine(backend.engine)
         for job in Executor(backend).jobs(["default"]):
             portal.submit(job.run(engine))
 
