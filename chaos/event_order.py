@@ -65,7 +65,7 @@ class EventOrder(Workload):
 
     async def _write(self, engine: StreamingEngine) -> None:
         store, causes = EventStore(engine, TOPIC), list[int]()
-        while not self.is_calm:
+        while not self.have_faults_ended:
             if self.rng.random() < 0.5:
                 read = await store.load(self.rng.choice(STREAMS), backwards=True, limit=1)
                 causes += [event.data[0] for event in read]
@@ -94,7 +94,7 @@ class EventOrder(Workload):
         await running.catch_up()
         rows = running.query(ROWS)
         if missing := acknowledged - {row[0] for row in rows}:
-            self.broken(f"catch_up has returned without the appends {sorted(missing)}")
+            self.report_violation(f"catch_up has returned without the appends {sorted(missing)}")
         self._check(rows)
         return rows
 
@@ -124,7 +124,7 @@ class EventOrder(Workload):
         """Appends of killed writers may still arrive, so `rows` may be longer."""
         for row, expected in itertools.zip_longest(rows[: len(live)], live):
             if row != expected:
-                self.broken(f"{who} has {row} where the live projection has {expected}")
+                self.report_violation(f"{who} has {row} where the live projection has {expected}")
                 return
 
     def _check(self, rows: list[tuple[Any, ...]]) -> None:
@@ -132,9 +132,13 @@ class EventOrder(Workload):
         for number, rows_of_number in itertools.groupby(rows, key=lambda row: row[0]):
             names, causes = self._appends[number]
             if number in seen or [row[2] for row in rows_of_number] != names:
-                self.broken(f"the events of append {number} do not come once and together")
+                self.report_violation(
+                    f"the events of append {number} do not come once and together"
+                )
             if not seen.issuperset(causes):
-                self.broken(f"append {number} comes before its causes {sorted({*causes} - seen)}")
+                self.report_violation(
+                    f"append {number} comes before its causes {sorted({*causes} - seen)}"
+                )
             seen.add(number)
 
 

@@ -74,7 +74,7 @@ class Later(Workload):
         return number, {"key": self.rng.choice((None, str(number))), **when}
 
     async def _send(self, engine: StreamingEngine) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             number, options = self._next()
             try:
                 self._receipts[number] = await engine.publish(TOPIC, number, timeout=3, **options)
@@ -87,7 +87,7 @@ class Later(Workload):
 
     async def _send_in_transactions(self, engine: StreamingEngine) -> None:
         async with engine.producer(transactional_id="teller", transaction_timeout="2s") as producer:
-            while not self.is_calm:
+            while not self.have_faults_ended:
                 numbers: set[int] = set()
                 with contextlib.suppress(InterruptedError):
                     async with producer.transaction() as transaction:
@@ -103,7 +103,7 @@ class Later(Workload):
                     self._promised |= numbers
 
     async def _cancel(self, engine: StreamingEngine) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             await asyncio.sleep(self.rng.random() / 10)
             if self._receipts and self.rng.random() < 0.5:  # the one whose time is nearest
                 number = min(self._receipts, key=lambda n: abs(self._due_us[n] - self.now_us))
@@ -118,9 +118,9 @@ class Later(Workload):
             async for message in messages:
                 number, position = message.payload, (message.partition, message.offset)
                 if (early_us := self._due_us[number] - self.now_us) > 0:
-                    self.broken(f"message {number} came early, by {early_us // MS} ms")
+                    self.report_violation(f"message {number} came early, by {early_us // MS} ms")
                 if self._arrived.setdefault(number, position) != position:
-                    self.broken(f"message {number} came twice")
+                    self.report_violation(f"message {number} came twice")
 
     async def finish(self, engine: StreamingEngine) -> None:
         await self.until(lambda: self.under_way == ["reader"])
@@ -128,12 +128,16 @@ class Later(Workload):
         while self.now_us < until_us and not await self._is_drained(engine):  # noqa: ASYNC110
             await asyncio.sleep(0.5)
         if missing := self._promised - self._arrived.keys():
-            self.broken(f"messages {sorted(missing)} never came")
+            self.report_violation(f"messages {sorted(missing)} never came")
         if unwanted := self._forbidden & self._arrived.keys():
-            self.broken(f"messages {sorted(unwanted)} came, though cancelled, aborted or refused")
+            self.report_violation(
+                f"messages {sorted(unwanted)} came, though cancelled, aborted or refused"
+            )
         waiting = await patiently(partial(engine.list_waiting, TOPIC))
         if [message.id for message in waiting] != [self._distant.id]:
-            self.broken(f"one message should wait for next year, but these never came: {waiting}")
+            self.report_violation(
+                f"one message should wait for next year, but these never came: {waiting}"
+            )
         self.counts["later"] = len(self._arrived)
 
     async def _is_drained(self, engine: StreamingEngine) -> bool:
@@ -183,11 +187,15 @@ class Retries(Workload):
                 nacks = self._nacks[number]
                 await (job.ack() if is_done else job.nack(delay_s))
                 if got_us < due_us:
-                    self.broken(f"job {number} came early, by {(due_us - got_us) // MS} ms")
+                    self.report_violation(
+                        f"job {number} came early, by {(due_us - got_us) // MS} ms"
+                    )
                 if was_acknowledged:
-                    self.broken(f"job {number} came twice")
+                    self.report_violation(f"job {number} came twice")
                 if job.delivery_count <= nacks:
-                    self.broken(f"job {number} has {job.delivery_count} tries after {nacks} nacks")
+                    self.report_violation(
+                        f"job {number} has {job.delivery_count} tries after {nacks} nacks"
+                    )
                 if is_done:
                     self._acknowledged.add(number)
                 else:
@@ -200,7 +208,9 @@ class Retries(Workload):
             await asyncio.sleep(1)
             lag = sum((await patiently(self._queue(engine).lag)).values())
         if lag or len(self._handled) < self.JOBS:
-            self.broken(f"{self.JOBS - len(self._handled)} jobs never came; the lag is {lag}")
+            self.report_violation(
+                f"{self.JOBS - len(self._handled)} jobs never came; the lag is {lag}"
+            )
         self.counts["retries"] = self._nacks.total()
 
 

@@ -20,7 +20,7 @@ from aegis_cluster.client.admin.status import client_for
 from aegis_cluster.cluster import moves as decisions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG, NodeId
-from aegis_cluster.testing.knobs import replaced
+from aegis_cluster.testing.knobs import patched
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
@@ -65,7 +65,7 @@ class Moving(Simulation):
         self._operator: asyncio.Task[None] | None = None
 
     def run(self) -> Report:
-        with replaced([(decisions, "RECEIVED_AT_ONCE", self._chance.choice((1, 50)))]):
+        with patched([(decisions, "RECEIVED_AT_ONCE", self._chance.choice((1, 50)))]):
             return super().run()
 
     def _make_topic(self, topic: LoadTopic, **wanted: Any) -> None:

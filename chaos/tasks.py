@@ -125,7 +125,7 @@ class Tasks(Workload):
 
     async def _enqueue_in_turn(self, engine: StreamingEngine) -> None:
         rng = self.rng
-        while not self.is_calm:
+        while not self.have_faults_ended:
             options: dict[str, Any] = {
                 "key": rng.choice(("a", "a", "b", "c", None)),
                 "priority": rng.choice(("high", "normal", "low")),
@@ -155,7 +155,7 @@ class Tasks(Workload):
                     story.finals["cancelled", None] = None
 
         async with asyncio.TaskGroup() as calls:
-            while not self.is_calm:
+            while not self.have_faults_ended:
                 if self._ids:
                     calls.create_task(cancel(engine.task(self.rng.choice(self._ids[-3:]))))
                 await asyncio.sleep(self.rng.random() / 2)
@@ -163,7 +163,7 @@ class Tasks(Workload):
     async def _wait(self, engine: StreamingEngine) -> None:
         waited = 0
         async with asyncio.TaskGroup() as calls:
-            while not self.is_calm:
+            while not self.have_faults_ended:
                 for task_id in self._ids[waited:]:
                     calls.create_task(self._see_result(engine.task(task_id)))
                 waited = len(self._ids)
@@ -189,7 +189,7 @@ class Tasks(Workload):
                 if status.is_final:
                     del left[status.id]
         if left:
-            self.broken(f"tasks {sorted(left)} starve beside free slots")
+            self.report_violation(f"tasks {sorted(left)} starve beside free slots")
             return
         await self._check_that_none_starves(engine)
         for status in await self._statuses(engine, dict.fromkeys(self._ids)):
@@ -214,13 +214,15 @@ class Tasks(Workload):
             for status in await self._statuses(engine, [other.id for other in others])
             if not status.is_final
         ]:
-            self.broken(f"tasks {late} starve beside free slots")
+            self.report_violation(f"tasks {late} starve beside free slots")
 
     def _check_story(self, status: TaskStatus, story: Story) -> None:
         task_id = status.id
         error = status.error or ""
         if len(story.finals) > 1:
-            self.broken(f"task {task_id} has several final states or results: {[*story.finals]}")
+            self.report_violation(
+                f"task {task_id} has several final states or results: {[*story.finals]}"
+            )
         for state, result in story.finals:
             is_possible = {
                 "succeeded": result in story.returned,
@@ -229,9 +231,11 @@ class Tasks(Workload):
                 "expired": story.may_expire and "before its expiry" in error,
             }
             if not is_possible.get(state):
-                self.broken(f"task {task_id} has lost its result: it is {state}, {result}, {error}")
+                self.report_violation(
+                    f"task {task_id} has lost its result: it is {state}, {result}, {error}"
+                )
         if story.cancelled_us is not None and max(story.starts_us, default=0) > story.cancelled_us:
-            self.broken(f"task {task_id} has started after its cancellation")
+            self.report_violation(f"task {task_id} has started after its cancellation")
 
     def _check_limits(self) -> None:
         groups: defaultdict[tuple[str, str], list[Attempt]] = defaultdict(list)
@@ -251,7 +255,9 @@ class Tasks(Workload):
             )
             most = max(accumulate(change for _, change in changes))
             if most > limits.get(f"limit{scope}", most):
-                self.broken(f"limit{scope} is exceeded: {most} tasks {name} ran at one time")
+                self.report_violation(
+                    f"limit{scope} is exceeded: {most} tasks {name} ran at one time"
+                )
             if written := limits.get(f"rate_limit{scope}"):
                 count, period_ms = Rate.of(written)
                 starts = sorted(attempt.begun_us for attempt in attempts)
@@ -260,7 +266,9 @@ class Tasks(Workload):
                 ]
                 if min(spans, default=10**12) < period_ms * MS / (1 + self.drift):
                     took_s = min(spans) / SECOND
-                    self.broken(f"rate_limit{scope} is exceeded: {count + 1} starts in {took_s} s")
+                    self.report_violation(
+                        f"rate_limit{scope} is exceeded: {count + 1} starts in {took_s} s"
+                    )
 
 
 class OperatedTasks(Tasks):
@@ -282,12 +290,12 @@ class OperatedTasks(Tasks):
 
     async def _cancel(self, engine: StreamingEngine) -> None:
         """Leave it to the operator, so that tasks live long enough to fail."""
-        await self.until(lambda: self.is_calm)
+        await self.until(lambda: self.have_faults_ended)
 
     async def _operate(self, engine: StreamingEngine) -> None:
         commands = [self._pause, self._purge, self._cancel_key, self._cancel_delayed]
         commands += [self._retry, self._dismiss, self._replay] * 2
-        while not self.is_calm:
+        while not self.have_faults_ended:
             command = self.rng.choice(commands)
             with contextlib.suppress(OutcomeUnknown, Refused):
                 await command(engine)
@@ -316,7 +324,9 @@ class OperatedTasks(Tasks):
             story = self._stories[status.id]
             # A revival whose outcome is unknown may still be on its way.
             if status.key == key and not status.is_final and not revivals:
-                self.broken(f"task {status.id} is {status.state} after its key was cancelled")
+                self.report_violation(
+                    f"task {status.id} is {status.state} after its key was cancelled"
+                )
             elif status.key == key and status.state == "cancelled":
                 story.cancelled_us = story.cancelled_us or returned_us
 
@@ -359,7 +369,7 @@ class OperatedTasks(Tasks):
         statuses = await self._statuses(engine, dict.fromkeys(self._ids))
         failed = {status.id for status in statuses if status.state == "failed"}
         if missing := failed - {status.id for status in listed}:
-            self.broken(f"the failed tasks {sorted(missing)} are not listed")
+            self.report_violation(f"the failed tasks {sorted(missing)} are not listed")
 
     def _check_story(self, status: TaskStatus, story: Story) -> None:
         story.is_asked_to_cancel |= self._has_purged or status.key in self._cancelled_keys

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.security.key_owner import KeyFile, KeyOwner
-from aegis_cluster.testing.knobs import replaced
+from aegis_cluster.testing.knobs import patched
 from aegis_cluster.testing.simulator.machine import Machine
 from aegis_cluster.testing.simulator.network import CLIENTS_FROM
 from aegis_cluster.testing.simulator.process import SimulatedProcess
@@ -62,7 +62,7 @@ class Users:
                 proof = str(KeyOwner(name, "" if name == "operator" else f"key-of-{name}", HOST))
                 process.shard.client_api.handle(listener, origin, message, proof)
 
-        return replaced(
+        return patched(
             [
                 (Machine, "context", list_keys),
                 (SimulatedProcess, "requested", note_owner),

@@ -67,11 +67,13 @@ class Jobs(Workload):
         letters = await patiently(queue.dead_letters)
         dead = Counter(letter.message.payload for letter in letters)
         if lost := set(range(len(self._kinds))) - self._done - dead.keys():
-            self.broken(f"jobs {sorted(lost)} are neither done nor dead; the lag is {lag}")
+            self.report_violation(
+                f"jobs {sorted(lost)} are neither done nor dead; the lag is {lag}"
+            )
         if twice := [number for number, count in dead.items() if count > 1]:
-            self.broken(f"jobs {twice} have two letters")
+            self.report_violation(f"jobs {twice} have two letters")
         if beyond := [number for number, tries in self._tries.items() if max(tries) > TRIES]:
-            self.broken(f"jobs {beyond} had more than {TRIES} tries")
+            self.report_violation(f"jobs {beyond} had more than {TRIES} tries")
         for letter in letters:
             self._check(letter)
         self.counts |= {"jobs": len(self._done), "letters": len(letters)}
@@ -80,13 +82,15 @@ class Jobs(Workload):
     def _check(self, letter: Any) -> None:
         number = letter.message.payload
         if letter.delivery_count != TRIES:
-            self.broken(f"job {number} died after {letter.delivery_count} tries")
+            self.report_violation(f"job {number} died after {letter.delivery_count} tries")
         if not letter.error:
-            self.broken(f"the letter of job {number} has no error")
+            self.report_violation(f"the letter of job {number} has no error")
         if letter.error.startswith("ValueError") and not (
             letter.error.endswith(f"of job {number}") and "_handle" in letter.traceback
         ):
-            self.broken(f"the letter of job {number} has another one's error: {letter.error}")
+            self.report_violation(
+                f"the letter of job {number} has another one's error: {letter.error}"
+            )
 
 
 class SingleTries(Workload):
@@ -129,11 +133,11 @@ class SingleTries(Workload):
             await asyncio.sleep(1)
             lag = sum((await patiently(queue.lag)).values())
         if never := set(range(self._count)) - self._runs.keys():
-            self.broken(f"jobs {sorted(never)} have never run; the lag is {lag}")
+            self.report_violation(f"jobs {sorted(never)} have never run; the lag is {lag}")
         if twice := [number for number, count in self._runs.items() if count > 1]:
-            self.broken(f"jobs {twice} have run twice")
+            self.report_violation(f"jobs {twice} have run twice")
         if parked := await patiently(queue.parked):
-            self.broken(f"{len(parked)} jobs are parked")
+            self.report_violation(f"{len(parked)} jobs are parked")
 
 
 class Orders(Workload):
@@ -151,7 +155,7 @@ class Orders(Workload):
 
     async def _sell(self, engine: StreamingEngine) -> None:
         store = EventStore(engine)
-        while not self.is_calm:
+        while not self.have_faults_ended:
             number = self._count = self._count + 1
             placed = Event("Placed", {"number": number})
             mails = [Outgoing("mails", number), Outgoing("mails", -number, delay=0.3)]
@@ -166,7 +170,7 @@ class Orders(Workload):
         events = await patiently(partial(EventStore(engine).load, "orders"))
         stored = [event.data["number"] for event in events]
         if missing := self._promised - set(stored):
-            self.broken(f"orders {sorted(missing)} are lost")
+            self.report_violation(f"orders {sorted(missing)} are lost")
         wanted = Counter([*stored, *(-number for number in stored)])
         until_us, mails = self.now_us + LATE_US, Counter[int]()
         while self.now_us < until_us:
@@ -175,7 +179,9 @@ class Orders(Workload):
             if (mails := Counter(mail.payload for mail in found)) >= wanted:
                 break
         if mails != wanted:
-            self.broken(f"mails {[*wanted - mails]} are missing, {[*mails - wanted]} too many")
+            self.report_violation(
+                f"mails {[*wanted - mails]} are missing, {[*mails - wanted]} too many"
+            )
         self.counts["orders"] = len(stored)
 
 

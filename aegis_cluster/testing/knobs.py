@@ -66,7 +66,7 @@ INTERNAL_PARTITIONS: Final = 2
 
 
 def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
-    """The constants of the product that the plan replaces, as `replaced` takes them.
+    """The constants of the product that the plan replaces, as `patched` takes them.
 
     They are not `Final`, since compiled modules do not look up the value of a `Final` name.
     """
@@ -99,7 +99,7 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
 
 
 @contextmanager
-def replaced(wanted: Sequence[tuple[Any, str, object]]) -> Iterator[None]:
+def patched(wanted: Sequence[tuple[Any, str, object]]) -> Iterator[None]:
     """Replace attributes within the block.
 
     wanted: (module, name, value) of each.

@@ -7,8 +7,8 @@ end, new ones must be stored, all replicas must agree, and everything must be re
 The rule it protects: a seed always gives the same run. All random numbers come from generators made
 from the seed, and `Report.trace` is a hash of everything that was delivered.
 
-The `Adversary` injects the faults of the `Plan`, and `ReplicaWatch` checks Raft's invariants. An
-`OffsetClient` polls end offsets, and `PassingTopic` creates and deletes a topic again and again.
+The `FaultScheduler` injects the faults of the `Plan`, and `ReplicaWatch` checks Raft's invariants. An
+`OffsetClient` polls end offsets, and `ShortLivedTopic` creates and deletes a topic again and again.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from aegis_cluster.testing.convergence import (
     nothing_is_kept,
     replicas_agree,
 )
-from aegis_cluster.testing.knobs import knobs, replaced
+from aegis_cluster.testing.knobs import knobs, patched
 from aegis_cluster.testing.load.clients import (
     LoadTopic,
     OffsetClient,
@@ -36,19 +36,19 @@ from aegis_cluster.testing.load.clients import (
 )
 from aegis_cluster.testing.load.events import EVENTS, EventWriter, lost_event, stored_events
 from aegis_cluster.testing.load.lease import Holder, LeaseService
-from aegis_cluster.testing.load.passing import PASSING, PassingTopic
+from aegis_cluster.testing.load.passing import SHORT_LIVED_TOPIC, ShortLivedTopic
 from aegis_cluster.testing.load.transactions import TransactionRun
 from aegis_cluster.testing.load.workloads import WORKLOADS
 from aegis_cluster.testing.plan import Plan, draw_additions, draw_plan
 from aegis_cluster.testing.report import VIOLATIONS_SHOWN, Report, Verdict, traceback_lines
-from aegis_cluster.testing.simulator.faults import Adversary
+from aegis_cluster.testing.simulator.faults import FaultScheduler
 from aegis_cluster.testing.simulator.gateways import add_gateways
-from aegis_cluster.testing.simulator.network import Network, Repeats
+from aegis_cluster.testing.simulator.network import Network, RequestDuplicator
 from aegis_cluster.testing.simulator.node import SimulatedNode, bootstrap_of, new_nodes
 from aegis_cluster.testing.simulator.operations import Operations
 from aegis_cluster.testing.simulator.programs import Programs
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND, Runaway, Scheduler
-from aegis_cluster.testing.simulator.threads import Interruptions
+from aegis_cluster.testing.simulator.threads import ThreadPreemption
 from aegis_cluster.testing.simulator.watch import ReplicaWatch, check_states, whole_logs
 from aegis_cluster.testing.verdicts.checkers import check_history, check_logs, settled
 from aegis_cluster.testing.verdicts.history import History, Outcome
@@ -91,7 +91,7 @@ class Simulation:
         self.topic = LoadTopic("numbers")
         self.report = Report(seed)
         # Suspends the jobs of the nodes' helper threads at random lines.
-        self.interruptions = Interruptions(
+        self.interruptions = ThreadPreemption(
             self.scheduler, random.Random(f"threads {seed}"), plan.interrupted
         )
         self.nodes = self._make_nodes()
@@ -99,7 +99,7 @@ class Simulation:
             node.run_job = self.interruptions.run
         # The operator's view of the cluster: its logs, leaders and members.
         self.operations = Operations(self.nodes, self.topic)
-        self.adversary = Adversary(
+        self.adversary = FaultScheduler(
             plan=self.plan,
             rng=self._generator(),
             scheduler=self.scheduler,
@@ -124,7 +124,7 @@ class Simulation:
             )
         self.events = LoadTopic(EVENTS)
         self.event_writer: EventWriter | None = None
-        self.passing: PassingTopic | None = None
+        self.passing: ShortLivedTopic | None = None
         self.lease: LeaseService | None = None
         self.producers: list[Producer] = []
         self.readers: list[ReadingClient] = []
@@ -174,7 +174,7 @@ class Simulation:
         # Knobs override constants of the product; `surroundings` patches clocks and randomness.
         of_workloads = [knob for workload in self.workloads.values() for knob in workload.knobs]
         try:
-            with replaced([*knobs(self.plan), *of_workloads]), self.programs.surroundings:
+            with patched([*knobs(self.plan), *of_workloads]), self.programs.surroundings:
                 self._run()
         except (Runaway, MemoryError) as error:
             self.report.fail(
@@ -295,7 +295,9 @@ class Simulation:
         load = run.load
         if load.repeated:
             rng = random.Random(f"repeated requests {self.seed}")
-            self.network.repeats = Repeats(rng, load.repeated, longest_us=load.repeated_us)
+            self.network.repeats = RequestDuplicator(
+                rng, load.repeated, longest_us=load.repeated_us
+            )
 
     def _client(self) -> dict[str, Any]:
         """The arguments of a new client."""
@@ -323,8 +325,8 @@ class Simulation:
         if plan.events:
             self.event_writer = EventWriter(**self._client())
         if plan.passing:
-            client = {**self._client(), "topic": LoadTopic(PASSING)}
-            self.passing = PassingTopic(deleted=self.watch.deleted, **client)
+            client = {**self._client(), "topic": LoadTopic(SHORT_LIVED_TOPIC)}
+            self.passing = ShortLivedTopic(deleted=self.watch.deleted, **client)
         for workload in self.workloads.values():
             workload.begin()
             self.scheduler.after(SECOND // 2, workload.inject_fault)

@@ -12,7 +12,7 @@
 The rule it protects: the same seed always gives the same run.
 
 A shard is a worker process of a node. A cluster writes the formats of the release at which it is
-finalized. The `Adversary` injects the random faults.
+finalized. The `FaultScheduler` injects the random faults.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from aegis_cluster.testing.plan import (
     Plan,
 )
 from aegis_cluster.testing.plan import FAULTS as PLANNED
-from aegis_cluster.testing.simulator.faults import Adversary
+from aegis_cluster.testing.simulator.faults import FaultScheduler
 from aegis_cluster.testing.simulator.gateways import add_gateways, kafka_of
 from aegis_cluster.testing.simulator.network import Network
 from aegis_cluster.testing.simulator.node import bootstrap_of, new_nodes
@@ -105,11 +105,11 @@ class World:
     def _generator(self) -> random.Random:
         return random.Random(self._rng.getrandbits(64))
 
-    def _new_adversary(self, faults: Mapping[str, int]) -> Adversary:
+    def _new_adversary(self, faults: Mapping[str, int]) -> FaultScheduler:
         unknown = [kind for kind in faults if kind not in FAULTS]
         if unknown or not self.nodes:
             raise Misuse(f"faults: {unknown or 'without nodes'}; there are {', '.join(FAULTS)}.")
-        adversary = Adversary(
+        adversary = FaultScheduler(
             plan=Plan(nodes=len(self.nodes), faults=dict(faults)),
             rng=self._generator(),
             scheduler=self.scheduler,

@@ -19,7 +19,7 @@ from aegis_cluster.cluster import controller
 from aegis_cluster.kafka import leaders
 from aegis_cluster.kafka.groups import membership
 from aegis_cluster.raft import log as raft_log
-from aegis_cluster.testing.knobs import replaced
+from aegis_cluster.testing.knobs import patched
 from chaos.age import absences, kafka_users, outages, residents, visitors
 from chaos.age.growth import USAGES_MIN
 
@@ -125,7 +125,7 @@ def small_limits(plan: Plan) -> AbstractContextManager[None]:
     """Lower the limits of tables that keep their newest entries, so that they are full in the youth
     of a run, as they are after months of real load. No limit of time is changed."""
     streams = {**(EventStateMachine.__init__.__kwdefaults__ or {}), "remembered": 4}
-    return replaced(
+    return patched(
         [
             (controller, "INTERNAL_PARTITIONS", 3),
             (last_snapshot, "SNAPSHOT_FRAMES", 8),

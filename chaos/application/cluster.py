@@ -16,7 +16,7 @@ from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.cli.app import app
 from aegis_cluster.cluster import controller
 from aegis_cluster.errors import GroupNotEmpty, SubscriptionInUse
-from aegis_cluster.testing.knobs import replaced
+from aegis_cluster.testing.knobs import patched
 from aegis_cluster.testing.load.clients import LoadTopic
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.testing.simulator.node import bootstrap_of
@@ -46,7 +46,7 @@ class Cluster(Users):
 
     @contextmanager
     def running(self, seed: int, nodes: int) -> Iterator[None]:
-        with self.with_keys(), replaced(FOR_SPEED):
+        with self.with_keys(), patched(FOR_SPEED):
             self.world = World(seed, nodes=nodes)
             try:
                 self._connect()
@@ -116,7 +116,7 @@ class Cluster(Users):
                 return False
             return True
 
-        simulated = replaced([(asyncio, "run", self.run)])
+        simulated = patched([(asyncio, "run", self.run)])
         with simulated, redirect_stdout(output), redirect_stderr(output):
             self.until(f"nothing is in the way of `{command}`", is_done, every_s=1)
         return output.getvalue()

@@ -82,7 +82,7 @@ class Backups(Workload):
         self.keep_running(PRUNER, self._prune_again)
 
     async def _take_again(self, engine: StreamingEngine) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             await asyncio.sleep(self.rng.choice(self.rests_s))
             await self._take(engine)
 
@@ -94,7 +94,7 @@ class Backups(Workload):
             self.counts["backups"] += 1
 
     async def _prune_again(self) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             await asyncio.sleep(self.rng.random() * 2)
             await self._prune()
 
@@ -105,7 +105,7 @@ class Backups(Workload):
 
     async def _ask_shard(self, *arguments: Any) -> Reply:
         self._step(type(arguments[2]))
-        if isinstance(arguments[2], HoldLogs | CutLogs) and not self.is_calm:
+        if isinstance(arguments[2], HoldLogs | CutLogs) and not self.have_faults_ended:
             await asyncio.sleep(self.rng.choice(self.lates_s))
         return await ask_shard(*arguments)
 
@@ -126,7 +126,7 @@ class Backups(Workload):
         return getattr(self._programs.surroundings.process, "name", "")
 
     def _strike(self, name: str) -> None:
-        if not self.is_calm and name in self.under_way:
+        if not self.have_faults_ended and name in self.under_way:
             if self.rng.random() >= self.cluster_share:
                 self.disturb(name)
             else:
@@ -138,10 +138,10 @@ class Backups(Workload):
         await self._prune()
         (name,) = backup_names(self.archive)
         if damage := verify_backups(self.archive)[name]:
-            self.broken(f"the last backup is damaged: {damage}")
+            self.report_violation(f"the last backup is damaged: {damage}")
         needed = {chunk.path for chunk in read_manifest(self.archive, name).chunks()}
         for path in sorted(self.archive.files.keys() - needed - {f"{MANIFESTS}/{name}"}):
-            self.broken(f"{path} stays for ever")
+            self.report_violation(f"{path} stays for ever")
         await self.until(
             lambda: not any(shard.env.is_pinned for n in self.nodes for shard in n.running())
         )

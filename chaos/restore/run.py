@@ -31,7 +31,7 @@ from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY
 from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.testing import simulated
-from aegis_cluster.testing.knobs import TINY_CACHE, replaced
+from aegis_cluster.testing.knobs import TINY_CACHE, patched
 from aegis_cluster.testing.plan import SMALL_STORE
 from aegis_cluster.testing.simulator.disk import SimulatedCrash, SimulatedDisk
 from aegis_cluster.testing.simulator.machine import NODE_DIR, Machine, new_disk
@@ -73,7 +73,7 @@ class Taken(NamedTuple):
 def run_seed(seed: int) -> list[str]:
     """Return a sentence for each problem."""
     try:
-        with replaced(TINY_CACHE if seed % 2 else ()):
+        with patched(TINY_CACHE if seed % 2 else ()):
             restore_and_go_on(seed, back_up(seed))
     except Broken as error:
         return [str(error)]

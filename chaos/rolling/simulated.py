@@ -25,7 +25,7 @@ from aegis_cluster.broker.shard import Shard
 from aegis_cluster.cluster import controller as decisions
 from aegis_cluster.cluster.controller import assign_replicas
 from aegis_cluster.cluster.metadata_table import MetadataTable
-from aegis_cluster.testing.knobs import TINY_CACHE, knobs, replaced
+from aegis_cluster.testing.knobs import TINY_CACHE, knobs, patched
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator import operations
 from aegis_cluster.testing.simulator.node import SimulatedNode
@@ -141,7 +141,7 @@ class RolledSimulation(Simulation):
     def run(self) -> Report:
         """Run the simulation, with the plan's settings for the older program, too."""
         deciding = partial(self._decide, decisions.finalize)
-        with _old_knobs(self.plan), replaced([(decisions, "finalize", deciding)]):
+        with _old_knobs(self.plan), patched([(decisions, "finalize", deciding)]):
             report = super().run()
         report.acts.insert(0, f"releases: {self.end}")
         return report
@@ -229,7 +229,7 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
             continue  # it keeps all streams in memory
         old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
-    return replaced(wanted)
+    return patched(wanted)
 
 
 def _old_config(plan: Plan) -> Any:

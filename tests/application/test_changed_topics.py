@@ -13,7 +13,7 @@ from aegis_cluster.errors import ConfigError, TopicNotFound
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.stream import Count, StreamProcessor
 from aegis_cluster.testing import simulated
-from aegis_cluster.testing.knobs import replaced
+from aegis_cluster.testing.knobs import patched
 from chaos.application.cluster import FOR_SPEED
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -29,7 +29,7 @@ def with_two_engines(work, nodes=1):
             await engine.create_topic("out")
             await work(engine, other)
 
-    with replaced(FOR_SPEED), simulated(nodes=nodes) as world:
+    with patched(FOR_SPEED), simulated(nodes=nodes) as world:
         world.run(main(), timeout=60)
 
 

@@ -10,7 +10,7 @@ from aegis_cluster.errors import InvariantBroken, OffsetOutOfRange, invariant
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.storage.log.partition_log import PartitionLog
 from aegis_cluster.testing.simulator.scheduler import SECOND, Scheduler
-from aegis_cluster.testing.simulator.threads import Interruptions
+from aegis_cluster.testing.simulator.threads import ThreadPreemption
 from tests.planted import assert_found, fails, replacing
 from tests.storage.support import commit_round, frames_after, run_checkpoint
 from tests.storage.test_log import LOG_ID, NO_CACHE, a_log
@@ -31,7 +31,7 @@ def read_while_segments_go(line: int, patch: pytest.MonkeyPatch) -> int:
     commit_round(store)
     run_checkpoint(store)
     scheduler = Scheduler()
-    interruptions = Interruptions(scheduler, random.Random(1), share=1.0)
+    interruptions = ThreadPreemption(scheduler, random.Random(1), share=1.0)
     patch.setattr("aegis_cluster.testing.simulator.threads.int", lambda _: line, raising=False)
     node: Any = SimpleNamespace(disk=disk, guarded=lambda _, call, *rest: call(*rest))
     process: Any = SimpleNamespace(node=node, number=0, up=True, boot=1, holds_lock=False)

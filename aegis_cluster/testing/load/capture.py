@@ -1,7 +1,7 @@
 """A simulated CDC workload: programs write to a SQLite file, and connectors capture its changes.
 
 The changes go to a topic (the feed), which a mirror applies to a second file. `keep` runs a process
-and restarts it after faults, until these end (`is_calm`); `broken` reports a violation. With
+and restarts it after faults, until these end (`have_faults_ended`); `report_violation` reports a violation. With
 `leave_requests`, a connector's last requests may arrive after its death.
 
 The rule it protects: whichever process dies, the feed has every change once and in order. So the
@@ -103,7 +103,7 @@ class Capture(Workload):
 
     async def _write(self, _engine: StreamingEngine) -> None:
         with contextlib.closing(self._open()) as database:
-            while not self.is_calm:
+            while not self.have_faults_ended:
                 self._change(database)
                 await asyncio.sleep(self.rng.random() / 10)
 
@@ -136,7 +136,7 @@ class Capture(Workload):
 
     async def _ask(self, engine: StreamingEngine) -> None:
         """Ask for snapshots of tables while changes go on."""
-        while not self.is_calm:
+        while not self.have_faults_ended:
             await asyncio.sleep(self.rng.random() * 2)
             await self._reader(engine).snapshot(self.rng.choice([*TABLES]))
 
@@ -148,7 +148,7 @@ class Capture(Workload):
         try:
             yield
         except SourceError as error:
-            self.broken(f"a database is refused: {error}")
+            self.report_violation(f"a database is refused: {error}")
 
     # ---- the end
 
@@ -163,7 +163,7 @@ class Capture(Workload):
             while feed.rows() != rows:
                 feed.take(await anext(changes))
                 if feed.problem:
-                    self.broken(feed.problem)
+                    self.report_violation(feed.problem)
                     return
         await self.until(lambda: _rows_of(self._copy) == rows)
         self.counts["changes"] = self._written

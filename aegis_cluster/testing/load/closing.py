@@ -1,6 +1,6 @@
 """A simulated workload whose producers send without waiting, and are closed at any moment.
 
-`keep` restarts the senders after faults, until these end (`is_calm`); `broken` reports a violation.
+`keep` restarts the senders after faults, until these end (`have_faults_ended`); `report_violation` reports a violation.
 To post a message is to send it without a result to await.
 
 The rule it protects: after the close, each message is stored, or awaiting it raises an error that
@@ -27,7 +27,7 @@ SENT_MAX: Final = 30
 POSTED_MAX: Final = 300
 
 
-class Closing(Workload):
+class ClosingWorkload(Workload):
     """Senders that close their producers at once."""
 
     async def prepare(self, engine: StreamingEngine) -> None:
@@ -42,7 +42,7 @@ class Closing(Workload):
             self.keep(f"sender-{number}", self._send_on)
 
     async def _send_on(self, _engine: StreamingEngine) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             if self.rng.random() < 0.5:
                 await self._send_and_close()
             else:
@@ -89,7 +89,7 @@ class Closing(Workload):
 
     async def _is_stored(self, message: Pending) -> bool:
         if not message.done:
-            self.broken("everything is closed, and nobody says what became of a message")
+            self.report_violation("everything is closed, and nobody says what became of a message")
             return False
         try:
             await message
@@ -102,19 +102,21 @@ class Closing(Workload):
         await self.until(lambda: not self.under_way)
         missing = await self._send_and_close()
         if missing:
-            self.broken(f"nothing failed, and {len(missing)} messages were not stored")
+            self.report_violation(f"nothing failed, and {len(missing)} messages were not stored")
         self._stored |= set(await self._post_and_close())
         messages = await engine.history(TOPIC, 100_000)
         payloads = [message.payload for message in messages]
         if lost := self._stored - set(payloads):
-            self.broken(f"messages were acknowledged and are not there: {sorted(lost)}")
+            self.report_violation(f"messages were acknowledged and are not there: {sorted(lost)}")
         if len(payloads) != len(set(payloads)):
-            self.broken("messages are stored twice")
+            self.report_violation("messages are stored twice")
         positions = {message.payload: (message.partition, message.offset) for message in messages}
         for posted in self._posted:
             for partition in (0, 1):
                 kept = [positions[number] for number in posted if number in positions]
                 kept_offsets = [offset for where, offset in kept if where == partition]
                 if kept_offsets != sorted(kept_offsets):
-                    self.broken("the messages of one producer are stored in another order")
+                    self.report_violation(
+                        "the messages of one producer are stored in another order"
+                    )
         self.counts["sent"] = self._last

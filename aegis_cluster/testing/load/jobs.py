@@ -1,6 +1,6 @@
 """A simulated workload: a consumer group handles each job at least once, as members come and go.
 
-`keep` runs a process and restarts it after faults, and `is_calm` is set once these have ended.
+`keep` runs a process and restarts it after faults, and `have_faults_ended` is set once these have ended.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Jobs(Workload):
             self.keep(f"member-{number}", self._handle)
 
     async def _send(self, engine: StreamingEngine) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             self._sent = number = self._sent + 1
             try:
                 await engine.publish(TOPIC, Message(payload=number), timeout=3)

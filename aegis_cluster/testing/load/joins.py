@@ -6,8 +6,8 @@ processor. At the end, the results are compared with the times at which the logs
 The rule it protects: each order is joined once, with the row that its key had when it was stored.
 Where the clocks of two logs disagree, a message may count as stored just after an earlier one.
 
-In this simulated workload, `keep` restarts a process after faults, until these end (`is_calm`).
-`broken` reports a violation, and `knobs` overrides constants of the product.
+In this simulated workload, `keep` restarts a process after faults, until these end (`have_faults_ended`).
+`report_violation` reports a violation, and `knobs` overrides constants of the product.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class Joins(Workload):
             super().disturb(name)
 
     async def _send(self, engine: StreamingEngine) -> None:
-        while self._sent < MESSAGES_MAX and not self.is_calm:
+        while self._sent < MESSAGES_MAX and not self.have_faults_ended:
             await self._send_one(engine)
             await asyncio.sleep(0.02 + self.rng.random() / 8)
 
@@ -124,7 +124,7 @@ class Joins(Workload):
                 await asyncio.sleep(0.3)
         numbers = Counter(number for number, _ in results)
         if numbers != Counter(order.value["number"] for order in orders):
-            self.broken(f"orders were not joined once each: {numbers}")
+            self.report_violation(f"orders were not joined once each: {numbers}")
         elif self._is_ordered:
             self._check(dict(results), rows, orders)
         self.counts["orders"] = len(orders)
@@ -151,7 +151,9 @@ class Joins(Workload):
             most = sum(row.time_ms <= latest[number] for row in matching)
             allowed = [None, *values][max(before, default=0) : most + 1]
             if seen[number] not in allowed:
-                self.broken(f"order {number} got the row {seen[number]}, and not one of {allowed}")
+                self.report_violation(
+                    f"order {number} got the row {seen[number]}, and not one of {allowed}"
+                )
 
 
 def _row(value: dict[str, Any]) -> Any:

@@ -46,7 +46,7 @@ class _DeliberateAbort(Exception):
     """Raised within a transaction to abort it."""
 
 
-class Mover(Client):
+class TransactionalClient(Client):
     """A process with a transactional id. It ends when another process takes that id.
 
     aborted: the share of transactions that are aborted on purpose.

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import LogId
 
-PASSING: Final = "passing"
+SHORT_LIVED_TOPIC: Final = "passing"
 """The topic's name."""
 PARTITIONS: Final = 2
 WRITES: Final = (0, 1, 6)
@@ -33,7 +33,7 @@ CALL_S: Final = 60.0
 KEYS: Final = keys_for(PARTITIONS)
 
 
-class PassingTopic(Client):
+class ShortLivedTopic(Client):
     """The client of the short-lived (passing) topic. Each violation adds to `problems`.
 
     deleted: this set gets the logs of each deleted topic. The `topic` argument is kept up to date,
@@ -69,8 +69,8 @@ class PassingTopic(Client):
         self.made += 1
         config = TopicConfig(partitions=PARTITIONS, retention="unlimited")
         try:
-            await engine.create_topic(PASSING, config, exist_ok=True, timeout=CALL_S)
-            await engine.cluster.refresh([PASSING], engine.deadline(CALL_S))
+            await engine.create_topic(SHORT_LIVED_TOPIC, config, exist_ok=True, timeout=CALL_S)
+            await engine.cluster.refresh([SHORT_LIVED_TOPIC], engine.deadline(CALL_S))
         except AegisError as error:
             self.problems.append(f"topic {self.made} could not be made: {error}")
             raise
@@ -83,7 +83,7 @@ class PassingTopic(Client):
         self._topic.log_ids = []
         self._topic.replicas = []
         try:
-            await engine.delete_topic(PASSING, timeout=CALL_S)
+            await engine.delete_topic(SHORT_LIVED_TOPIC, timeout=CALL_S)
         except AegisError as error:
             self.problems.append(f"topic {self.made} could not be deleted: {error}")
             raise
@@ -97,7 +97,9 @@ class PassingTopic(Client):
         for number in range(self._rng.choice(WRITES)):
             value = b"%d.%d.%d" % (self.made, partition, number)
             try:
-                await engine.publish(PASSING, Message(key=key, payload=value), timeout=CALL_S)
+                await engine.publish(
+                    SHORT_LIVED_TOPIC, Message(key=key, payload=value), timeout=CALL_S
+                )
             except AegisError:
                 continue
             acknowledged.append(value)
@@ -106,7 +108,7 @@ class PassingTopic(Client):
     async def _read(self, engine: StreamingEngine, written: Sequence[Sequence[bytes]]) -> None:
         read: list[list[bytes]] = [[] for _ in written]
         try:
-            for message in await engine.history_after(PASSING, EPOCH, timeout=CALL_S):
+            for message in await engine.history_after(SHORT_LIVED_TOPIC, EPOCH, timeout=CALL_S):
                 read[message.partition].append(message.payload)
         except AegisError as error:
             self.problems.append(f"topic {self.made} cannot be read: {error}")

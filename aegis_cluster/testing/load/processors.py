@@ -9,7 +9,7 @@ among the late ones. A reading is late only if an earlier one with a correct dat
 window.
 
 In this simulated workload, `keep` runs a process and restarts it after faults, `under_way` names
-those that still run, and `broken` reports a violation.
+those that still run, and `report_violation` reports a violation.
 """
 
 from __future__ import annotations
@@ -181,14 +181,16 @@ class Processors(Workload):
             totals[total.key].append(total.payload)
         for sensor, count in Counter(reading.key for reading in stored.readings).items():
             if totals[sensor] != list(range(1, count + 1)):
-                self.broken(f"{count} readings of {sensor} have the totals {totals[sensor]}")
+                self.report_violation(
+                    f"{count} readings of {sensor} have the totals {totals[sensor]}"
+                )
 
     def _check_windows(self, stored: StoredTopics) -> None:
         late = Counter(number for message in stored.late for number in message.payload)
         if wrong := late.keys() - _may_be_late(stored.readings):
-            self.broken(f"readings came in time, and were late: {sorted(wrong)}")
+            self.report_violation(f"readings came in time, and were late: {sorted(wrong)}")
         if late.total() > len(late):
-            self.broken(f"readings were late twice: {late}")
+            self.report_violation(f"readings were late twice: {late}")
         numbers: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
         for reading in stored.in_windows:
             if (number := reading.payload["number"]) not in late:
@@ -201,7 +203,9 @@ class Processors(Workload):
         if sorted(sent) != sorted(expected):
             missing = [window for window in expected if window not in sent]
             unexpected = [window for window in sent if window not in expected]
-            self.broken(f"windows are {unexpected or 'sent twice'}, and should be {missing}")
+            self.report_violation(
+                f"windows are {unexpected or 'sent twice'}, and should be {missing}"
+            )
 
 
 async def run_until_replaced(workload: Workload, name: str, running: Running) -> None:
@@ -212,7 +216,7 @@ async def run_until_replaced(workload: Workload, name: str, running: Running) ->
                 with suppress(TimeoutError):
                     await asyncio.wait_for(running.wait(), 0.5)
     except AegisError as error:
-        workload.broken(f"{name} has stopped by itself: {error}")
+        workload.report_violation(f"{name} has stopped by itself: {error}")
 
 
 class StoredTopics(NamedTuple):

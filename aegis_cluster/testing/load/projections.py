@@ -4,8 +4,8 @@ The rule it protects: streams have no gaps. An append is stored once and whole, 
 was acknowledged to its writer. A follower gets each event once and in order, from any position. A
 projection has the state that a plain pass over the streams gives.
 
-In this simulated workload, `keep` restarts a process after faults, until these end (`is_calm`), and
-`broken` reports a violation.
+In this simulated workload, `keep` restarts a process after faults, until these end (`have_faults_ended`), and
+`report_violation` reports a violation.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Projections(Workload):
 
     async def _write(self, engine: StreamingEngine) -> None:
         store = self._store(engine)
-        while not self.is_calm:
+        while not self.have_faults_ended:
             names = self.rng.sample(STREAMS, self.rng.choice((1, 1, 1, 2)))
             expected = {name: (await store.describe(name, timeout=2)).version for name in names}
             await asyncio.sleep(self.rng.choice((0, 0, 0.01)))  # another writer may append first
@@ -113,7 +113,9 @@ class Projections(Workload):
                 append.first = {name: appended.first_version for name, appended in results.items()}
         for name, first in append.first.items():
             if first != expected[name] + 1:
-                self.broken(f"{name} was to be at {expected[name]}, and {first} was appended")
+                self.report_violation(
+                    f"{name} was to be at {expected[name]}, and {first} was appended"
+                )
 
     # ---- following
 
@@ -125,7 +127,9 @@ class Projections(Workload):
             async for event in events:
                 name = event.aggregate_id or ""
                 if event.version != following.get(name, 0):
-                    self.broken(f"{event!r} comes in place of version {following.get(name, 0)}")
+                    self.report_violation(
+                        f"{event!r} comes in place of version {following.get(name, 0)}"
+                    )
                 following[name] = (event.version or 0) + 1
                 self._followed = str(events.position), dict(following)
 
@@ -149,7 +153,7 @@ class Projections(Workload):
         streams = {name: await store.load(name) for name in STREAMS}
         for name, events in streams.items():
             if [event.version for event in events] != list(range(len(events))):
-                self.broken(f"{name} has versions {[event.version for event in events]}")
+                self.report_violation(f"{name} has versions {[event.version for event in events]}")
         for number, append in enumerate(self._appends):
             self._check(number, append, streams)
         followed = STREAMS if self._pattern.endswith("*") else (self._pattern,)
@@ -159,7 +163,7 @@ class Projections(Workload):
             await running.catch_up()
             states = running.states()
         if states != (expected := _expected_states(streams)):
-            self.broken(f"the projection has {states}, and the streams make {expected}")
+            self.report_violation(f"the projection has {states}, and the streams make {expected}")
         self.counts["appends"] = len(self._appends)
 
     def _check(self, number: int, append: Append, streams: Mapping[str, Sequence[Event]]) -> None:
@@ -171,17 +175,19 @@ class Projections(Workload):
         }
         is_there = any(loaded.values())
         if is_there and append.is_refused:
-            self.broken(f"append {number} was refused, and is there: {loaded}")
+            self.report_violation(f"append {number} was refused, and is there: {loaded}")
         if append.first and not is_there:
-            self.broken(f"append {number} was acknowledged, and is not there")
+            self.report_violation(f"append {number} was acknowledged, and is not there")
         if is_there:
             for name, events in loaded.items():
                 if [got.event_id for got in events] != [
                     appended.event_id for appended in append.events[name]
                 ]:
-                    self.broken(f"append {number} is there in part, or twice: {events}")
+                    self.report_violation(f"append {number} is there in part, or twice: {events}")
                 elif append.first and events[0].version != append.first[name]:
-                    self.broken(f"append {number} is not where its writer was told: {events}")
+                    self.report_violation(
+                        f"append {number} is not where its writer was told: {events}"
+                    )
 
 
 def _expected_states(streams: Mapping[str, Sequence[Event]]) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """A simulated workload whose readers seek and pause while messages are in flight.
 
-`keep` restarts a process after faults, until these end (`is_calm`); `broken` reports a violation.
+`keep` restarts a process after faults, until these end (`have_faults_ended`); `report_violation` reports a violation.
 
 The rule it protects: a seek or a pause takes effect at once. A reader gets every offset after its
 new position in order, and nothing from a paused partition. A group whose members sometimes seek
@@ -28,7 +28,7 @@ TOPIC: Final = "pages"
 PARTITIONS: Final = 2
 
 
-class Seeking(Workload):
+class SeekWorkload(Workload):
     """A sender, a reader that seeks and pauses, and the members of a group."""
 
     async def prepare(self, engine: StreamingEngine) -> None:
@@ -45,7 +45,7 @@ class Seeking(Workload):
             self.keep(f"member-{number}", self._work)
 
     async def _send(self, engine: StreamingEngine) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             first = self._sent
             self._sent += self.rng.choice((1, 20))
             numbers = range(first, self._sent)
@@ -66,14 +66,16 @@ class Seeking(Workload):
             engine.subscribe(TOPIC, config) as pages,
             background_tasks(self._move_about(pages, next_of, paused)),
         ):
-            while not self._stored <= self._read or not self.is_calm:
+            while not self._stored <= self._read or not self.have_faults_ended:
                 for message in await pages.poll(self.rng.choice((1, 7, 100)), timeout=0.2):
                     partition = message.partition
                     offset = message.offset
                     if partition in paused:
-                        self.broken(f"partition {partition} is paused, and {offset} comes")
+                        self.report_violation(
+                            f"partition {partition} is paused, and {offset} comes"
+                        )
                     if offset != (wanted := next_of[partition]):
-                        self.broken(f"{offset} of {partition} comes in place of {wanted}")
+                        self.report_violation(f"{offset} of {partition} comes in place of {wanted}")
                     next_of[partition] = offset + 1
                     self._read.add(message.payload)
 
@@ -81,7 +83,7 @@ class Seeking(Workload):
         self, pages: Subscriber, next_of: defaultdict[int, int], paused: set[int]
     ) -> None:
         """Seek, pause or resume at random moments."""
-        while not self.is_calm:
+        while not self.have_faults_ended:
             await asyncio.sleep(self.rng.random() / 10)
             partition = self.rng.randrange(PARTITIONS)
             if partition in paused:
@@ -112,7 +114,7 @@ class Seeking(Workload):
                     await message.ack()
                 if self.rng.random() < 0.3:
                     await pages.commit(timeout=3)
-                if messages and not self.is_calm and self.rng.random() < 0.1:
+                if messages and not self.have_faults_ended and self.rng.random() < 0.1:
                     last = messages[-1]
                     if any(assigned.partition == last.partition for assigned in pages.assignment):
                         await pages.seek(last.partition, max(0, last.offset - 5))

@@ -1,7 +1,7 @@
 """A simulated workload for a queue (a persistent subscription), with some very slow jobs.
 
 A job's lock is its visibility timeout, and a parked job is set aside until a replay. `keep`
-restarts a process after faults, until these end (`is_calm`); `broken` reports a violation.
+restarts a process after faults, until these end (`have_faults_ended`); `report_violation` reports a violation.
 
 The rule it protects: an acknowledged job is not delivered again, any other one is delivered until
 it is handled, and no job is parked that no program has seen. Without faults, every job is delivered
@@ -102,7 +102,7 @@ class Subscription(Workload):
     # ---- sending
 
     async def _send(self, engine: StreamingEngine) -> None:
-        while not self.is_calm and len(self._jobs) < JOBS_MAX:
+        while not self.have_faults_ended and len(self._jobs) < JOBS_MAX:
             await self._send_some(engine, self.rng.choice((1, 1, 10)))
             await asyncio.sleep(self.rng.random() / 2)
 
@@ -147,16 +147,16 @@ class Subscription(Workload):
         job = self._jobs[number]
         job.shown += 1
         if job.settled:
-            self.broken(f"{job} comes again")
+            self.report_violation(f"{job} comes again")
         if self.now_us < job.not_before_us:
             early_ms = (job.not_before_us - self.now_us) // 1000
-            self.broken(f"{job} comes again {early_ms} ms too early")
+            self.report_violation(f"{job} comes again {early_ms} ms too early")
         if self._is_exact and message.delivery_count != job.shown:
             self._miscounts.append(f"{job} comes as delivery {message.delivery_count}")
         if self._rules.ordered and message.key is not None:
             key_queue = message.partition, message.key
             if offset < self._newest.get(key_queue, 0):
-                self.broken(f"{job} comes after a later one of its key, {message.key!r}")
+                self.report_violation(f"{job} comes after a later one of its key, {message.key!r}")
             self._newest[key_queue] = offset
 
     async def _handle(self, message: LeasedMessage) -> None:
@@ -229,11 +229,13 @@ class Subscription(Workload):
         for number, job in self._jobs.items():
             times = given_up.count(number)
             if times > 1:
-                self.broken(f"{job} was put aside {times} times")
+                self.report_violation(f"{job} was put aside {times} times")
             elif job.settled and times != (job.settled == "parked"):
-                self.broken(f"{job} was put aside" if times else f"{job} is not among the parked")
+                self.report_violation(
+                    f"{job} was put aside" if times else f"{job} is not among the parked"
+                )
             elif times and not job.shown and self._rules.max_deliveries == TRIES_MAX:
-                self.broken(f"{job} was put aside, and no program has seen it")
+                self.report_violation(f"{job} was put aside, and no program has seen it")
 
     def _expected(self, job: JobHistory) -> int:
         """The number of deliveries of a job without faults."""

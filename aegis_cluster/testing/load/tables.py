@@ -4,8 +4,8 @@ The rule it protects: a reader that gets from the start to the end within the to
 has no key that was deleted before it began, and no aborted value. `simulator/tables.py` checks that
 the files of each replica give the same table as all that was ever committed.
 
-In this simulated workload, `keep` restarts a process after faults, until these end (`is_calm`).
-`broken` reports a violation, and `knobs` overrides constants of the product.
+In this simulated workload, `keep` restarts a process after faults, until these end (`have_faults_ended`).
+`report_violation` reports a violation, and `knobs` overrides constants of the product.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Tables(Workload):
 
     async def _write(self, engine: StreamingEngine) -> None:
         to_delete: list[str] = []
-        while not self.is_calm:
+        while not self.have_faults_ended:
             number = next(self._numbers)
             if to_delete and self.rng.random() < 0.25:
                 key = to_delete.pop(0)
@@ -80,7 +80,7 @@ class Tables(Workload):
 
     async def _run_teller(self, engine: StreamingEngine) -> None:
         async with engine.producer(transactional_id="table", transaction_timeout="2s") as producer:
-            while not self.is_calm:
+            while not self.have_faults_ended:
                 number = next(self._numbers)
                 aborts = self.rng.random() < 0.4
                 with suppress(_DeliberateAbortError):
@@ -93,7 +93,7 @@ class Tables(Workload):
                 await asyncio.sleep(self.rng.random() / 10)
 
     async def _read_again(self, engine: StreamingEngine) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             await self._read(engine, pause_s=self.rng.choice((0, 0.6)))
             await asyncio.sleep(0.1)
 
@@ -109,7 +109,7 @@ class Tables(Workload):
             while position < end:
                 for message in await reader.poll(5, timeout=0.2):
                     if message.payload == ABORTED or message.offset < position:
-                        self.broken(
+                        self.report_violation(
                             f"a reader at {position} got {message.offset}: {message.payload}"
                         )
                     table[message.key] = message.payload
@@ -122,7 +122,9 @@ class Tables(Workload):
                     return
         self.counts["tables_read"] += 1
         for key in sorted(key for key in deleted if table.get(key) is not None):
-            self.broken(f"a reader of the table has {key}, which was deleted before it began")
+            self.report_violation(
+                f"a reader of the table has {key}, which was deleted before it began"
+            )
 
     async def finish(self, engine: StreamingEngine) -> None:
         # `under_way` names the processes that have not returned yet.

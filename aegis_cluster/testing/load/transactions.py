@@ -29,7 +29,7 @@ from aegis_cluster.testing.load.worker import (
     ORDERS,
     RESULTS,
     OrderHandler,
-    Teller,
+    TransferClient,
 )
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.testing.verdicts.checkers import settled
@@ -110,9 +110,9 @@ class TransactionRun:
         self._network = network
         self._new_client = client
         self._numbers = itertools.count(1)
-        self._movers: list[OrderHandler | Teller] = []
+        self._movers: list[OrderHandler | TransferClient] = []
         """All workers and tellers that were ever started."""
-        self._now: dict[str, OrderHandler | Teller] = {}
+        self._now: dict[str, OrderHandler | TransferClient] = {}
         """The newest one of each transactional id."""
         self._lives: dict[str, int] = {}
         self._active = False
@@ -175,13 +175,13 @@ class TransactionRun:
 
     def _start_process_for(self, name: str) -> None:
         self._lives[name] = self._lives.get(name, 0) + 1
-        new_client: OrderHandler | Teller
+        new_client: OrderHandler | TransferClient
         if name.startswith("worker"):
             load = self.load
             load_options = {"think_us": load.think_us, "balance_bytes": load.balance_bytes}
             new_client = OrderHandler(name=name, **load_options, **self._mover())
         else:
-            new_client = Teller(name=name, **self._mover())
+            new_client = TransferClient(name=name, **self._mover())
         self._network.repeat_requests_of(new_client.program.port.machine)
         self._movers.append(new_client)
         self._now[name] = new_client
@@ -218,7 +218,7 @@ class TransactionRun:
         """Send no more orders. Tellers end; workers continue until every order is handled."""
         self._active = False
         for name, mover in sorted(self._now.items()):
-            if isinstance(mover, Teller):
+            if isinstance(mover, TransferClient):
                 mover.stopping = True
             elif mover.closed:
                 self._start_process_for(name)

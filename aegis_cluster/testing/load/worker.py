@@ -1,6 +1,6 @@
 """The clients of a simulated bank: workers handle orders exactly once, and tellers move money.
 
-Their base class `Mover` runs transactions and records them for the checks. It `hurries`, without
+Their base class `TransactionalClient` runs transactions and records them for the checks. It `hurries`, without
 deliberate aborts or delays, once the faults have ended.
 
 A worker reads orders as a member of a group. In one transaction, it moves the money, writes a
@@ -17,7 +17,7 @@ from zlib import crc32
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import DeliveryMode, SubscribeConfig
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.testing.load.mover import Mover
+from aegis_cluster.testing.load.mover import TransactionalClient
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.verdicts.history import Outcome
 from aegis_cluster.testing.verdicts.transaction_history import Append, Position
@@ -45,7 +45,7 @@ MEMBERSHIP: Final = SubscribeConfig(
 )
 
 
-class OrderHandler(Mover):
+class OrderHandler(TransactionalClient):
     """Handles orders exactly once."""
 
     def __init__(self, *, think_us: int, balance_bytes: int, **rest: Any) -> None:
@@ -99,7 +99,7 @@ class OrderHandler(Mover):
             yield Append(at, b"%d.%s.result" % (transaction.number, order), order=order)
 
 
-class Teller(Mover):
+class TransferClient(TransactionalClient):
     """Moves money with a transactional id, but without a group."""
 
     def __init__(self, **rest: Any) -> None:

@@ -3,7 +3,7 @@
 The idea: a workload is a class with three methods. `prepare` creates topics before anything fails.
 `begin` starts processes with `keep`, which run while nodes, links and the processes themselves
 fail. `finish` runs after all faults have ended: it waits for the expected results, and calls
-`broken` for each promise that was not kept. So a workload reads like a user's program whose results
+`report_violation` for each promise that was not kept. So a workload reads like a user's program whose results
 are checked.
 
 The rule it protects: the seed decides everything that happens in a run.
@@ -77,7 +77,7 @@ class Workload:
     ) -> None:
         self.rng = rng
         self.bootstrap = bootstrap
-        self.is_calm = False
+        self.have_faults_ended = False
         """All faults have ended, so endless work should return now."""
         self.problems: list[str] = []
         self.counts: dict[str, int] = {}
@@ -101,7 +101,7 @@ class Workload:
         """Start the processes that work under faults, with `keep`."""
 
     async def finish(self, engine: StreamingEngine) -> None:
-        """Wait for the expected results and check them; all faults have ended, and `is_calm` is
+        """Wait for the expected results and check them; all faults have ended, and `have_faults_ended` is
         True. Afterwards, all remaining processes are cancelled."""
 
     # ---- methods to use
@@ -138,7 +138,7 @@ class Workload:
         while not holds():  # noqa: ASYNC110 - other processes change it
             await asyncio.sleep(0.05)
 
-    def broken(self, what: str) -> None:
+    def report_violation(self, what: str) -> None:
         """Report a broken promise."""
         self.problems.append(what)
 
@@ -169,7 +169,7 @@ class Workload:
             self._scheduler.after(RESTART_US, self._again, name, program)
             return
         except Exception as error:  # noqa: BLE001 - any error is a finding of this run
-            self.broken(f"{name} has ended by {type(error).__name__}: {error}")
+            self.report_violation(f"{name} has ended by {type(error).__name__}: {error}")
         process = self._lives.get(name)
         if process is not None and process.program is program:  # else it was replaced
             del self._lives[name]
@@ -185,13 +185,13 @@ class Workload:
             self.keep_running(name, process.work)
 
     def _failed(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        self.broken(f"nobody hears of: {context['message']} {context.get('exception')!r}")
+        self.report_violation(f"nobody hears of: {context['message']} {context.get('exception')!r}")
 
     # ---- for the simulation
 
     def inject_fault(self) -> None:
         """Disturb one of its processes now, and another one later."""
-        if self.is_calm or not self.fault_kinds:
+        if self.have_faults_ended or not self.fault_kinds:
             return
         if self._lives:
             some = [name for name in self._lives if name.startswith(self.leave_requests)]
@@ -208,7 +208,7 @@ class Workload:
         if name.startswith(self.leave_requests):
 
             def disturb() -> None:
-                if not self.is_calm:  # else the data came after the faults
+                if not self.have_faults_ended:  # else the data came after the faults
                     self._disturb(name, process, kind)
 
             program.network.at_next_data[program.port.machine] = disturb
@@ -230,7 +230,7 @@ class Workload:
 
     def calm(self) -> None:
         """Note that all faults have ended."""
-        self.is_calm = True
+        self.have_faults_ended = True
 
     def leave(self) -> None:
         """Cancel all remaining processes."""

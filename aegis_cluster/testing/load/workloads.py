@@ -8,12 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.testing.load.capture import Capture
-from aegis_cluster.testing.load.closing import Closing
+from aegis_cluster.testing.load.closing import ClosingWorkload
 from aegis_cluster.testing.load.jobs import Jobs
 from aegis_cluster.testing.load.joins import Joins
 from aegis_cluster.testing.load.processors import Processors
 from aegis_cluster.testing.load.projections import Projections
-from aegis_cluster.testing.load.seeking import Seeking
+from aegis_cluster.testing.load.seeking import SeekWorkload
 from aegis_cluster.testing.load.subscription import Subscription
 from aegis_cluster.testing.load.tables import Tables
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
     "capture": Capture,
-    "closing": Closing,
+    "closing": ClosingWorkload,
     "jobs": Jobs,
     "joins": Joins,
     "processors": Processors,
     "projections": Projections,
-    "seeking": Seeking,
+    "seeking": SeekWorkload,
     "subscription": Subscription,
     "tables": Tables,
 }

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.simulator.scheduler import Scheduler
 
 
-class Adversary:
+class FaultScheduler:
     """Causes faults from `begin` until `heal`, which undoes them."""
 
     def __init__(

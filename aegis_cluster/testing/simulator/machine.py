@@ -81,7 +81,7 @@ class Machine:
         """Where Kafka clients reach it, from its next start on."""
         self.rack = ""
         self.run_job: Callable[[Any, Callable[[], None]], None] = lambda _process, job: job()
-        """Runs a job of a process's helper thread; `Interruptions` may pause it."""
+        """Runs a job of a process's helper thread; `ThreadPreemption` may pause it."""
         self.keeps_settled = False
         """Whether faults may corrupt its synced data, for which it tracks `settled`."""
         self.settled: dict[int, dict[str, bytes]] = {}

@@ -94,7 +94,7 @@ class NetworkFaults:
 
 
 @dataclass(slots=True)
-class Repeats:
+class RequestDuplicator:
     """Repeats some requests of some clients later, over another connection.
 
     It has its own random generator, so that runs without it do not change.
@@ -156,7 +156,7 @@ class Network:
 
     def __init__(self, scheduler: Scheduler, rng: random.Random) -> None:
         self.faults = NetworkFaults()
-        self.repeats: Repeats | None = None
+        self.repeats: RequestDuplicator | None = None
         self.cuts: set[tuple[int, int]] = set()
         """The (from, to) pairs of machines between which no message passes; only for lookups."""
         self.blocked: set[tuple[int, int]] = set()
@@ -359,7 +359,7 @@ class Network:
         connection.arrivals[way] = max(connection.arrivals[way], sent_us)
 
     def _maybe_repeat(
-        self, repeats: Repeats, connection: SimulatedConnection, parts: list[bytes]
+        self, repeats: RequestDuplicator, connection: SimulatedConnection, parts: list[bytes]
     ) -> None:
         """Keep a copy of a client's request, to deliver it again 1 s to 60 s later."""
         if connection.source.machine not in repeats.machines:
@@ -371,7 +371,7 @@ class Network:
             self._scheduler.after(delay_us, self._repeat, repeats, connection, parts)
 
     def _repeat(
-        self, repeats: Repeats, connection: SimulatedConnection, parts: list[bytes]
+        self, repeats: RequestDuplicator, connection: SimulatedConnection, parts: list[bytes]
     ) -> None:
         repeats.count += self._deliver_late(connection, parts)
 

@@ -6,7 +6,7 @@ clock. If it is killed, which may happen at any moment, nothing of it continues,
 
 The rule it protects: an ended program has no further effects.
 
-Its `Surroundings` replace clocks and randomness while its code runs. Their `ahead_us` is the time
+Its `RuntimePatches` replace clocks and randomness while its code runs. Their `ahead_us` is the time
 for which that code has blocked within the current event.
 """
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.stores.sqlite_store import StateFolder
     from aegis_cluster.testing.simulator.network import Network
     from aegis_cluster.testing.simulator.scheduler import Scheduler
-    from aegis_cluster.testing.simulator.surroundings import Surroundings
+    from aegis_cluster.testing.simulator.surroundings import RuntimePatches
 
     Work = Callable[[], Any]
     Done = Callable[[Any, BaseException | None], None]
@@ -76,7 +76,7 @@ class Program:
         name: str,
         *,
         scheduler: Scheduler,
-        surroundings: Surroundings,
+        surroundings: RuntimePatches,
         network: Network,
         rng: random.Random,
     ) -> None:

@@ -1,6 +1,6 @@
 """Creates the simulated processes (programs), and patches what the client library uses.
 
-`Surroundings` installs the patches while the simulation runs.
+`RuntimePatches` installs the patches while the simulation runs.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from aegis_cluster.testing.simulator.event_loop import SimulatedLoop, SimulatedL
 from aegis_cluster.testing.simulator.links import SimulatedSocket
 from aegis_cluster.testing.simulator.program import Program
 from aegis_cluster.testing.simulator.scheduler import SECOND
-from aegis_cluster.testing.simulator.surroundings import Surroundings
+from aegis_cluster.testing.simulator.surroundings import RuntimePatches
 from aegis_cluster.testing.simulator.tcp import Ports
 from aegis_cluster.testing.simulator.view_leases import ViewLeases
 
@@ -95,7 +95,7 @@ class Programs:
             (reporter, "without_passwords", _without_folders),
             *aiokafka_parts.PARTS,
         )
-        self.surroundings = Surroundings(scheduler, self._generator(), parts)
+        self.surroundings = RuntimePatches(scheduler, self._generator(), parts)
         scheduler.surroundings = self.surroundings
 
     def _open_file(self, *arguments: Any, **options: Any) -> sqlite3.Connection:

@@ -63,7 +63,7 @@ class Process(Protocol):
         """How far its time of day is ahead, in microseconds."""
 
 
-class Surroundings:
+class RuntimePatches:
     """The replacements of one simulation, as a context manager that may be nested.
 
     parts: additional replacements, as (module or class, name, value).

@@ -43,7 +43,7 @@ class _JobAborted(BaseException):
     """Raised in a job that must not continue."""
 
 
-class Interruptions:
+class ThreadPreemption:
     """Interrupts some jobs of all simulated processes for a while."""
 
     def __init__(self, scheduler: Scheduler, rng: random.Random, share: float) -> None:

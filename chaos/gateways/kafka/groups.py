@@ -109,7 +109,7 @@ class KafkaGroups(KafkaWorkload):
             self.keep_running(f"member-{number}", partial(self._work, f"member-{number}"))
 
     async def _send(self, engine: StreamingEngine) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             await engine.publish(TOPIC, b"%d" % next(self._jobs), timeout=3)
             await asyncio.sleep(self.rng.random() / 4)
 
@@ -140,7 +140,9 @@ class KafkaGroups(KafkaWorkload):
                 Start(record.partition, record.offset, tenure.joined_us, self.now_us)
             )
         elif record.offset != expected:
-            self.broken(f"a member got {record.partition}@{record.offset}, not @{expected}")
+            self.report_violation(
+                f"a member got {record.partition}@{record.offset}, not @{expected}"
+            )
         tenure.positions[record.partition] = record.offset + 1
         self._handled.add((record.partition, record.offset, record.value))
 

@@ -92,7 +92,7 @@ class KafkaRecords(KafkaWorkload):
             while True:
                 sent = [await self._send(producer, number) for _ in range(rng.choice((1, 2, 6)))]
                 await asyncio.gather(*sent)
-                if self.is_calm:
+                if self.have_faults_ended:
                     return
                 await asyncio.sleep(rng.random() / 3)
 
@@ -114,7 +114,9 @@ class KafkaRecords(KafkaWorkload):
                 stored = future.result()
                 write.outcome, write.base_offset = Outcome.OK, stored.offset
                 if stored.partition != write.partition or stored.timestamp_type:
-                    self.broken(f"{sent} belongs to partition {write.partition}, and is {stored}")
+                    self.report_violation(
+                        f"{sent} belongs to partition {write.partition}, and is {stored}"
+                    )
 
         future: asyncio.Future[Any] = await producer.send(
             self.topic, sent.value, sent.key, timestamp_ms=sent.time_ms, headers=list(sent.headers)
@@ -142,7 +144,9 @@ class KafkaRecords(KafkaWorkload):
                     mark = consumer.highwater(source)
                     self._mark(number, source.partition, mark, self.now_us, linearizable=False)
                     if mark < end:
-                        self.broken(f"a fetch has {source}@{end - 1}, and says it ends at {mark}")
+                        self.report_violation(
+                            f"a fetch has {source}@{end - 1}, and says it ends at {mark}"
+                        )
                 if self._ends is None:  # so that a fetch finds several batches
                     await asyncio.sleep(self.rng.choice((0, 0.1, 0.6)))
 
@@ -150,7 +154,9 @@ class KafkaRecords(KafkaWorkload):
         name = dict(record.headers).get(NAME, b"")
         seen = Sent(record.key, record.value, record.timestamp, record.headers)
         if seen != self._sent.get(name) or record.timestamp_type:
-            self.broken(f"{self._sent.get(name)} was sent, and reader {reader} got {record}")
+            self.report_violation(
+                f"{self._sent.get(name)} was sent, and reader {reader} got {record}"
+            )
         self._history.reads.append(Read(reader, record.partition, record.offset, name, self.now_us))
 
     def _mark(self, who: int, partition: int, end: int, at_us: int, *, linearizable: bool) -> None:
@@ -196,7 +202,7 @@ class KafkaRecords(KafkaWorkload):
             len(message.headers),
         )
         if sent is None or seen != (sent.value, sent.time_ms, len(sent.headers)):
-            self.broken(f"{sent} was sent, and our own client reads {message}")
+            self.report_violation(f"{sent} was sent, and our own client reads {message}")
         return name
 
     def _check(self) -> Iterable[str]:
@@ -249,7 +255,7 @@ class KafkaTables(KafkaRecords):
                 if error.retriable:
                     raise
             else:
-                self.broken("a compacted topic has taken a record without a key")
+                self.report_violation("a compacted topic has taken a record without a key")
 
     def _check(self) -> Iterable[str]:
         kept = (

@@ -89,7 +89,7 @@ class KafkaTransactions(KafkaWorkload):
         self.keep_running("reader", self._read)
 
     async def _send(self, engine: StreamingEngine) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             await engine.publish(ORDERS[0].topic, b"order-%d" % next(self._numbers), timeout=3)
             await asyncio.sleep(self.rng.random() / 2)
 
@@ -126,7 +126,9 @@ class KafkaTransactions(KafkaWorkload):
         offset: int = await consumer.committed(KafkaPartition(*partition)) or 0
         self._record.positions.append(Position(partition, offset, asked_us, self.now_us, stable))
         if offset not in self._asked[partition]:
-            self.broken(f"the group is at {partition}@{offset}, which no transaction has committed")
+            self.report_violation(
+                f"the group is at {partition}@{offset}, which no transaction has committed"
+            )
         return offset
 
     async def _teller(self) -> None:
@@ -136,7 +138,7 @@ class KafkaTransactions(KafkaWorkload):
         async with self.producer(
             transactional_id=name, transaction_timeout_ms=TIMEOUT_MS
         ) as producer:
-            while not self.is_calm:
+            while not self.have_faults_ended:
                 await self._run(producer, self._begin(name, client, [None]), {})
                 await asyncio.sleep(self.rng.random() / 3)
 
@@ -170,9 +172,9 @@ class KafkaTransactions(KafkaWorkload):
             if offsets:
                 wanted = {KafkaPartition(*p): offset for p, offset in offsets.items()}
                 await producer.send_offsets_to_transaction(wanted, GROUP)
-            oversleeps = not self.is_calm and rng.random() < OVERSLEPT
+            oversleeps = not self.have_faults_ended and rng.random() < OVERSLEPT
             await asyncio.sleep(1.3 * TIMEOUT_MS / 1_000 if oversleeps else rng.random() / 10)
-            if not self.is_calm and rng.random() < ABORTED:
+            if not self.have_faults_ended and rng.random() < ABORTED:
                 await producer.abort_transaction()
                 return False
             transaction.outcome, transaction.commit_us = Outcome.UNKNOWN, self.now_us
@@ -213,7 +215,7 @@ class KafkaTransactions(KafkaWorkload):
                 self._record.rounds.append(Round(number, at))
                 if all(at[p] >= self._ends.get(p, at[p] + 1) for p in RESULTS):
                     return
-                if not self.is_calm:  # so that a fetch finds several transactions
+                if not self.have_faults_ended:  # so that a fetch finds several transactions
                     await asyncio.sleep(self.rng.choice((0, 0.2, 1)))
 
     # ---- the end

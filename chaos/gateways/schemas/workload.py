@@ -99,13 +99,13 @@ class Schemas(GatewayWorkload):
 
     def _expect(self, what: str, answer: Any, right: Any) -> bool:
         if repr(answer) != repr(right):
-            self.broken(f"{what}: {answer!r}, not {right!r}")
+            self.report_violation(f"{what}: {answer!r}, not {right!r}")
         return not self.problems
 
     def _note(self, schema_id: int, text: str) -> None:
         known = self._texts.setdefault(schema_id, text)
         if json.loads(known) != json.loads(text):
-            self.broken(f"the id {schema_id} stands for {known} and for {text}")
+            self.report_violation(f"the id {schema_id} stands for {known} and for {text}")
 
     # ---- a writer's own subject
 
@@ -119,7 +119,7 @@ class Schemas(GatewayWorkload):
             if self.rng.random() < 0.15:
                 await asyncio.gather(*(self._race() for _ in range(RACERS)))
             await self._step(name, self._possible[name][0])
-            if not self.is_calm:
+            if not self.have_faults_ended:
                 await asyncio.sleep(self.rng.random() / 3)
 
     async def _step(self, name: str, now: Subject) -> None:

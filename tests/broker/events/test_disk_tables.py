@@ -16,7 +16,7 @@ from aegis_cluster.storage.compaction.rules import AbortedTransactions, Scavenge
 from aegis_cluster.storage.files import runs
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
 from aegis_cluster.storage.shard.run_files import RunFiles
-from aegis_cluster.testing.knobs import TINY_CACHE, replaced
+from aegis_cluster.testing.knobs import TINY_CACHE, patched
 from aegis_cluster.testing.simulator.disk import SimulatedDisk
 from aegis_cluster.wire.event_frames import ANY, encode_annotation
 from aegis_cluster.wire.messages.events import StreamAppend
@@ -30,7 +30,7 @@ REMEMBERED = 20
 
 @pytest.fixture(autouse=True)
 def tiny_cache():
-    with replaced(TINY_CACHE):
+    with patched(TINY_CACHE):
         yield
 
 

@@ -13,7 +13,7 @@ from aegis_cluster.broker.maintenance import scavenging
 from aegis_cluster.broker.reconcile import snapshot_transfer
 from aegis_cluster.errors import CorruptLog, NotLeader, NotReady, Throttled
 from aegis_cluster.storage.files.runs import parse_run_name, run_path
-from aegis_cluster.testing.knobs import TINY_CACHE, replaced
+from aegis_cluster.testing.knobs import TINY_CACHE, patched
 from aegis_cluster.testing.simulator.watch import content_of
 from aegis_cluster.wire.event_frames import ANY, DELETED, NO_STREAM
 from aegis_cluster.wire.messages.peers import CopySnapshot
@@ -29,7 +29,7 @@ STREAMS = 40
 
 @pytest.fixture(autouse=True)
 def tiny_cache():
-    with replaced(TINY_CACHE):
+    with patched(TINY_CACHE):
         yield
 
 

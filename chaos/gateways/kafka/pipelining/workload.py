@@ -73,7 +73,7 @@ class KafkaPipelining(GatewayWorkload):
         return write
 
     async def _write(self, style: Style) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             await self._with_producer(style, self._write_bursts)
 
     async def _with_producer(self, style: Style, work: Work) -> None:
@@ -94,14 +94,14 @@ class KafkaPipelining(GatewayWorkload):
         for _ in range(rng.choice((4, 12, 40))):
             await asyncio.sleep(rng.choice((0.01, 0.1, 0.3)))
             partition = rng.randrange(self._partitions)
-            for _ in range(0 if self.is_calm else rng.choice((1, 2, 5))):
+            for _ in range(0 if self.have_faults_ended else rng.choice((1, 2, 5))):
                 send(partition)
                 await asyncio.sleep(rng.choice((0, 0.001, 0.03)))
-            if self.is_calm:
+            if self.have_faults_ended:
                 return
 
     async def _write_without_acks(self) -> None:
-        while not self.is_calm:
+        while not self.have_faults_ended:
             partition = self.rng.randrange(self._partitions)
             leader = (await leaders_of(self, TOPIC)).get(partition)
             with suppress(*BROKEN):
@@ -161,7 +161,9 @@ class KafkaPipelining(GatewayWorkload):
             late = next(
                 write for write in self._history.writes[before:] if write.outcome is Outcome.OPEN
             )
-            self.broken(f"{self._styles[late.producer]} waits for {node.name} with {late}")
+            self.report_violation(
+                f"{self._styles[late.producer]} waits for {node.name} with {late}"
+            )
         node.resume()
         node.end_hang()
         await writers

@@ -55,7 +55,7 @@ class KafkaRequests(GatewayWorkload):
     async def _hold(self, engine: StreamingEngine, kind: type[Conversation]) -> None:
         tries = 0
         while True:
-            name, tries = f"talk-{next(self._numbers)}", tries + self.is_calm
+            name, tries = f"talk-{next(self._numbers)}", tries + self.have_faults_ended
             await engine.create_topic(
                 name, TopicConfig(partitions=PARTITIONS, retention="unlimited")
             )
@@ -63,12 +63,12 @@ class KafkaRequests(GatewayWorkload):
                 with closing(kind(self, name)) as conversation:
                     await conversation.run()
             except WrongAnswer as wrong:
-                self.broken(f"{kind.__name__}: {wrong}")
+                self.report_violation(f"{kind.__name__}: {wrong}")
             except (Interrupted, OSError, EOFError) as error:
                 if tries < TRIES_MAX:
                     await asyncio.sleep(AGAIN_S)
                     continue
-                self.broken(f"{kind.__name__} is interrupted without faults: {error!r}")
+                self.report_violation(f"{kind.__name__} is interrupted without faults: {error!r}")
             return
 
     async def finish(self, engine: StreamingEngine) -> None:
