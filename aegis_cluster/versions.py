@@ -4,7 +4,7 @@ The idea: a release opens the data of all earlier ones and serves their clients,
 cluster can go back until somebody runs `aegis cluster finalize`. So this module lists, for each
 format, the release that first wrote each version. Readers accept every version that a release has
 written. Writers use the version of the release at which the cluster is finalized, however old that
-is: `Format.written`, `may_write`. Only nodes that run at the same time have to be of neighbouring
+is: `Format.written`, `supports_feature`. Only nodes that run at the same time have to be of neighbouring
 releases.
 
 The rule it protects: nothing that an older release cannot read is written while a node may still go
@@ -59,7 +59,7 @@ class Format(NamedTuple):
         return max(version for version, release in self.since.items() if release <= finalized)
 
 
-class Addition(NamedTuple):
+class FormatFeature(NamedTuple):
     """An addition to a format that keeps its version.
 
     where, what: clients name an addition by these texts (`needed_for`), so they never change.
@@ -90,7 +90,7 @@ clear reason. Each release has at least one of its own: the one that finalizes a
 GROUP_COMMANDS: Final = Format("commands in `__groups`", {1: 1})
 TRANSACTION_COMMANDS: Final = Format("commands in `__transactions`", {1: 1})
 SUBSCRIPTION_COMMANDS: Final = Format("commands in `__subscriptions`", {1: 1})
-LATER_COMMANDS: Final = Format("messages and commands in `__later+`", {1: 3})
+DELAYED_COMMANDS: Final = Format("messages and commands in `__later+`", {1: 3})
 
 # --- other files in a node's directory ------------------------------------------------------------
 
@@ -115,502 +115,510 @@ FORMATS: Final = tuple(value for value in list(globals().values()) if isinstance
 
 # --- additions ------------------------------------------------------------------------------------
 
-GREETING: Final = Addition(
+GREETING: Final = FormatFeature(
     "greetings", "the newest protocol that the sender speaks, and its program's version", 2, True
 )
-LOG_CLOCK: Final = Addition(
+LOG_CLOCK: Final = FormatFeature(
     "`NOOP` frames of a log, and the body of its snapshots",
     "what the log's clock has skipped",
     2,
     True,
 )
-AGGREGATES: Final = Addition(
+AGGREGATES: Final = FormatFeature(
     "snapshots of aggregates",
     "what they were made from; events `PackedSnapshot` where JSON does not hold a state",
     2,
     True,
 )
-CDC_PROGRESS: Final = Addition(
+CDC_PROGRESS: Final = FormatFeature(
     "`aegis_cdc_offsets` of a mirror, `_aegis_cdc_state` of a SQLite file, the topic `aegis.cdc`",
     "rows, a key and a message of their own",
     2,
     True,
 )
-FINALIZED: Final = Addition(
+FINALIZED: Final = FormatFeature(
     "`identity`",
     "the release at which the cluster is, and for older programs a sentence that says so",
     2,
 )
-USERS: Final = Addition("`__cluster` and its snapshots", "users", 2)
-LONG_TOPICS: Final = Addition(
+USERS: Final = FormatFeature("`__cluster` and its snapshots", "users", 2)
+LONG_TOPICS: Final = FormatFeature(
     "folders of partitions",
     "a digest in the place of what makes a topic's name too long for one",
     2,
 )
-PACKED_STATES: Final = Addition(
+PACKED_STATES: Final = FormatFeature(
     "states of a `StateProjection`", "bytes where JSON does not hold them", 2
 )
-LOCAL_TIMES: Final = Addition("state of processors", "times with a `ZoneInfo` or `fold=1`", 2)
-KAFKA_GROUPS: Final = Addition(
+LOCAL_TIMES: Final = FormatFeature("state of processors", "times with a `ZoneInfo` or `fold=1`", 2)
+KAFKA_GROUPS: Final = FormatFeature(
     "commands in `__groups`, and its snapshots",
     "the members of Kafka's groups; the text and leader epoch of a committed offset",
     2,
 )
-KEPT_EPOCHS: Final = Addition(
+KEPT_EPOCHS: Final = FormatFeature(
     "commands in `__transactions`, transaction markers and snapshots",
     "producers that keep their epoch, as Kafka's do, and the numbers of their transactions",
     2,
 )
-KAFKA_CONFIGS: Final = Addition(
+KAFKA_CONFIGS: Final = FormatFeature(
     "topics in `__cluster` and its snapshots", "the configs that Kafka's clients have set", 2
 )
-UNDERSCORED_TOPICS: Final = Addition(
+UNDERSCORED_TOPICS: Final = FormatFeature(
     "topics in `__cluster` and its snapshots", "users' topics whose names begin with `__`", 2
 )
-KAFKA_LISTENERS: Final = Addition(
+KAFKA_LISTENERS: Final = FormatFeature(
     "announcements of nodes in the cluster view", "the addresses of `kafka_listeners`", 3, True
 )
-ASSIGNMENT_EPOCHS: Final = Addition(
+ASSIGNMENT_EPOCHS: Final = FormatFeature(
     "members of Kafka's groups in `__groups`",
     "the epochs since which they hold their partitions",
     3,
     True,
 )
-LONG_NAMES: Final = Addition(
+LONG_NAMES: Final = FormatFeature(
     "requests, `__groups` and `__transactions`",
     "groups and transactional ids of more than 255 characters",
     3,
 )
-LARGE_GROUPS: Final = Addition(
+LARGE_GROUPS: Final = FormatFeature(
     "requests about Kafka's groups, and commands in `__groups`",
     "compressed changes of members; more than 1,000 KiB of their data",
     3,
 )
-FORGOTTEN_TOPICS: Final = Addition(
+FORGOTTEN_TOPICS: Final = FormatFeature(
     "commands in `__groups`", "a group forgets topics that were deleted", 3
 )
-JOINING_WRITES: Final = Addition(
+JOINING_WRITES: Final = FormatFeature(
     "requests to write, and to verify a transaction",
     "a batch adds its partition to its transaction",
     3,
     True,
 )
-RAISED_EPOCHS: Final = Addition(
+RAISED_EPOCHS: Final = FormatFeature(
     "requests to end a transaction", "one of Kafka's producers gets its next epoch", 3
 )
-LOST_MESSAGES: Final = Addition(
+LOST_MESSAGES: Final = FormatFeature(
     "commands in `__subscriptions`, its snapshots, and requests about subscriptions",
     "counts of messages that retention has removed; the limits that hold messages back",
     3,
     True,
 )
-HELD_RECORDS: Final = Addition(
+HELD_RECORDS: Final = FormatFeature(
     "state of processors, and their repartition and progress topics",
     "records that wait for a join with a table, and the times at which they were stored",
     3,
 )
-LARGE_BATCHES: Final = Addition(
+LARGE_BATCHES: Final = FormatFeature(
     "frames of a log", "batches of Kafka's clients with more than 100,000 records", 3
 )
-LONG_CONFIGS: Final = Addition(
+LONG_CONFIGS: Final = FormatFeature(
     "topics in `__cluster` and its snapshots",
     "a config of Kafka with more than 100 characters, in pieces",
     3,
     True,
 )
-RANDOM_TOPIC_IDS: Final = Addition(
+RANDOM_TOPIC_IDS: Final = FormatFeature(
     "topics in `__cluster`, its snapshots and replies", "a random id for Kafka's clients", 3
 )
-HOME: Final = Addition(
+HOME: Final = FormatFeature(
     "a node's directory",
     "the file `home`, by which a copy is recognised; an ending for the cluster id of a copy",
     3,
     True,
 )
-SEEN_LOGS: Final = Addition(
+SEEN_LOGS: Final = FormatFeature(
     "heartbeats of a group's members", "the newest log that the member has seen", 3, True
 )
-VERIFICATIONS: Final = Addition(
+VERIFICATIONS: Final = FormatFeature(
     "the topic `aegis.cdc`",
     "requests of verifications, their answers, and the last result",
     3,
     True,
 )
-FORGOTTEN_IDS: Final = Addition(
+FORGOTTEN_IDS: Final = FormatFeature(
     "`_schemas`", "up to which id the records of removed schemas may be lost", 3, True
 )
-BROKER_ADDRESSES: Final = Addition(
+BROKER_ADDRESSES: Final = FormatFeature(
     "nodes in `__cluster`, its snapshots, requests and replies",
     "the addresses at which Kafka's clients reach a node",
     3,
 )
-RACKS: Final = Addition(
+RACKS: Final = FormatFeature(
     "nodes in `__cluster`, its snapshots, requests and replies", "the rack of a node", 3
 )
-MOVES: Final = Addition(
+MOVES: Final = FormatFeature(
     "`__cluster` and its snapshots",
     "nodes that join, are drained, leave or were removed; moves of replicas, and their limit",
     3,
 )
-TOKENS: Final = Addition("`__cluster` and its snapshots, requests", "the hashes of tokens", 3)
-RESTORED_TOPICS: Final = Addition(
+TOKENS: Final = FormatFeature("`__cluster` and its snapshots, requests", "the hashes of tokens", 3)
+RESTORED_TOPICS: Final = FormatFeature(
     "requests, and frames of a log", "the batches of a topic that is restored from a backup", 3
 )
-RESTORED_FEEDS: Final = Addition(
+RESTORED_FEEDS: Final = FormatFeature(
     "the writer of a feed's position", "where the feed was in the backup that it is from", 3, True
 )
-DEPARTING: Final = Addition(
+DEPARTING: Final = FormatFeature(
     "replies with metadata; requests to finalize",
     "the nodes that a moving partition leaves; nodes that need not answer",
     3,
     True,
 )
-ACLS: Final = Addition(
+ACLS: Final = FormatFeature(
     "`__cluster` and its snapshots, requests", "rules, their mode, and the keys of gateways", 3
 )
-READERS: Final = Addition(
+READERS: Final = FormatFeature(
     "members in `__groups`; replies with metadata",
     "the user of a member that follows patterns; the topics that are hidden from a client",
     3,
     True,
 )
-SHORT_SALTS: Final = Addition(
+SHORT_SALTS: Final = FormatFeature(
     "users in `__cluster`, its snapshots and replies", "salts of less than 16 bytes", 3
 )
-NAMED_CALLERS: Final = Addition("greetings", "the user for whom a gateway acts", 3, True)
-RECOVERIES: Final = Addition(
+NAMED_CALLERS: Final = FormatFeature("greetings", "the user for whom a gateway acts", 3, True)
+RECOVERIES: Final = FormatFeature(
     "`__cluster` and its snapshots, the terms of logs, requests",
     "logs that go on without their majority; the replicas that topics had before",
     3,
 )
-UNUSED_GROUPS: Final = Addition(
+UNUSED_GROUPS: Final = FormatFeature(
     "commands in `__groups`, and its snapshots", "since when a group is unused", 3
 )
-MACHINE_INFO: Final = Addition(
+MACHINE_INFO: Final = FormatFeature(
     "the status of a shard", "facts about its machine; why replicas lag", 3, True
 )
-SORTED_BODIES: Final = Addition(
+SORTED_BODIES: Final = FormatFeature(
     "the ids of HTTP writes to new topics", "made from the body with sorted fields", 4
 )
-UNKNOWNS: Final = Addition(
+UNKNOWNS: Final = FormatFeature(
     "the status of a shard or group", "what is hidden; where records end; share topics", 4, True
 )
-ADDRESSES: Final = Addition(
+ADDRESSES: Final = FormatFeature(
     "a node's directory, and requests between nodes of this release",
     "the file `addresses`; where a node is, and where it reaches the others",
     3,
     True,
 )
-OWN_LOGS: Final = Addition(
+RESIZED_INTERNAL_LOGS: Final = FormatFeature(
     "members of `__cluster`; commands and snapshots of the cluster view",
     "voters that follow the size of the cluster",
     3,
 )
-GAPS: Final = Addition(
+GAPS: Final = FormatFeature(
     "frames of a log, and its segments",
     "`GAP` frames in the place of what compaction has removed; segments that it has joined",
     3,
 )
-SETTLED: Final = Addition(
+AGREED_COMPACTION: Final = FormatFeature(
     "`POSITION` frames, snapshots, requests between nodes",
     "how far all replicas are compacted, and since when; the log's clock in a snapshot's transfer",
     3,
 )
-SKIPPED_CHANGES: Final = Addition(
+SKIPPED_CHANGES: Final = FormatFeature(
     "the topic `aegis.cdc`", "records of skipped changes; the tables that are no copies", 3, True
 )
-CDC_TYPES: Final = Addition(
+CDC_TYPES: Final = FormatFeature(
     "records of a feed; the comment of its publication in PostgreSQL; a captured SQLite file",
     "`declared`, the types of columns; the stamps of tables; the table `_aegis_cdc_rowids`",
     3,
     True,
 )
-MYSQL_NOTES: Final = Addition(
+MYSQL_NOTES: Final = FormatFeature(
     "marks of a MySQL feed",
     "its tables, those that are stale or skipped, a digest of them, and each partition's GTIDs",
     3,
     True,
 )
-BACKUPS: Final = Addition("backups", "their manifests, whose version is 3, and chunks", 3, True)
-METADATA_CHANGES: Final = Addition(
+BACKUPS: Final = FormatFeature(
+    "backups", "their manifests, whose version is 3, and chunks", 3, True
+)
+METADATA_CHANGES: Final = FormatFeature(
     "requests about topics and for status, and their replies",
     "only the topics that have changed; only some replicas; several changes at once",
     3,
     True,
 )
-FETCH_SESSIONS: Final = Addition(
+FETCH_SESSIONS: Final = FormatFeature(
     "requests to fetch, and their replies",
     "sessions, in which only the partitions that have changed are named",
     3,
     True,
 )
-FAILURE_REASONS: Final = Addition(
+FAILURE_REASONS: Final = FormatFeature(
     "requests about subscriptions, and their replies",
     "why a message has failed, and whether it may have ended its consumer",
     3,
     True,
 )
-DEAD_LETTER_STATES: Final = Addition(
+DEAD_LETTER_STATES: Final = FormatFeature(
     "commands in `__subscriptions`, its snapshots, and requests",
     "the errors for dead letters; the letters that were replayed",
     3,
 )
-STORED_MODELS: Final = Addition(
+STORED_MODELS: Final = FormatFeature(
     "state and repartition topics of processors", "dataclasses, structs and Pydantic models", 3
 )
-TIMETABLE_LINES: Final = Addition(
+TIMETABLE_LINES: Final = FormatFeature(
     "`later-N.sqlite`", "the order of messages for a time of day", 4, is_passed_over=True
 )
-DECLARED_TYPES: Final = Addition(
+DECLARED_TYPES: Final = FormatFeature(
     "headers of messages and events",
     "where the JSON has decimals, times and the like; the name of a model's class",
     4,
     is_passed_over=True,
 )
-STORED_TYPES: Final = Addition(
+STORED_TYPES: Final = FormatFeature(
     "state of processors, projections and aggregates",
     "UUIDs, times of day, `UNCHANGED`; what a model has beside its JSON",
     4,
 )
-SNAPSHOT_STEPS: Final = Addition(
+SNAPSHOT_STEPS: Final = FormatFeature(
     "state of processors",
     "the keys that a stream of changes has had, and changes that wait for a snapshot",
     4,
 )
-RECORD_METADATA: Final = Addition(
+RECORD_METADATA: Final = FormatFeature(
     "repartition topics of processors", "the headers and the window of a record", 4
 )
-BATCH_ENDS: Final = Addition(
+BATCH_ENDS: Final = FormatFeature(
     "headers in feeds with several partitions", "where a batch ends in each", 4, is_passed_over=True
 )
-READING_DIGESTS: Final = Addition(
+READING_DIGESTS: Final = FormatFeature(
     "polls of a subscription, and their replies",
     "a digest in the place of the partitions to read ahead, while they stay the same",
     3,
     True,
 )
-QUOTAS: Final = Addition(
+QUOTAS: Final = FormatFeature(
     "`__cluster` and its snapshots, requests", "quotas, and bookings of their bytes", 3
 )
-DELAY_NOTICES: Final = Addition("replies", "notices that a quota delays an answer", 3, True)
-AUDIT: Final = Addition("the topic `__audit`, requests", "refusals and administrative acts", 3)
-LATER: Final = Addition(
+DELAY_NOTICES: Final = FormatFeature("replies", "notices that a quota delays an answer", 3, True)
+AUDIT: Final = FormatFeature("the topic `__audit`, requests", "refusals and administrative acts", 3)
+DELAYED_MESSAGES: Final = FormatFeature(
     "the topic `__later+`; annotations and snapshots of the logs that it delivers to; requests",
     "messages for a later time; in `__subscriptions`, messages that are shelved",
     3,
 )
-SHARE_GROUPS: Final = Addition(
+SHARE_GROUPS: Final = FormatFeature(
     "`__groups`, `__subscriptions`, their snapshots and requests",
     "Kafka's share groups and the configs of groups; polls and resets of only some partitions",
     3,
 )
-SCHEMA_CONTEXTS: Final = Addition(
+SCHEMA_CONTEXTS: Final = FormatFeature(
     "the topic `_schemas`", "an id with different schemas in different contexts", 4
 )
-PERIODS: Final = Addition(
+PERIODS: Final = FormatFeature(
     "commands in `__subscriptions`, its snapshots and replies",
     "what resets have delivered again; the replays of deleted subscriptions",
     4,
 )
-GRANTS: Final = Addition("`__cluster` and its snapshots, requests", "ACL presets; revoked keys", 4)
-OWN_USER: Final = Addition(
+GRANTS: Final = FormatFeature(
+    "`__cluster` and its snapshots, requests", "ACL presets; revoked keys", 4
+)
+OWN_USER: Final = FormatFeature(
     "replies with metadata; messages in `__later+`",
     "the client's user, and the topics that it may not read; the user who has published a message",
     4,
     True,
 )
-DEPLOYMENTS: Final = Addition(
+DEPLOYMENTS: Final = FormatFeature(
     "topics and state of processors; replies with committed offsets",
     "the stored topology, the offsets of sources, fills; whether an offset was reset",
     4,
     True,
 )
-EVENT_STAMPS: Final = Addition(
+EVENT_STAMPS: Final = FormatFeature(
     "annotations, `POSITION` frames, snapshots and index of an event store; requests",
     "the order of all events; reads of many streams and of prefixes",
     4,
     True,
 )
-EPOCH_BASES: Final = Addition(
+EPOCH_BASES: Final = FormatFeature(
     "`__cluster`, its snapshots and replies", "where the leader epochs of a topic begin", 4
 )
-LAST_BACKUP: Final = Addition(
+LAST_BACKUP: Final = FormatFeature(
     "`__cluster` and its snapshots, requests", "the time of the last backup", 4
 )
-BACKUP_KEYS: Final = Addition("manifests of backups", "whether the cluster had keys", 4, True)
-TIMELINES: Final = Addition(
+BACKUP_KEYS: Final = FormatFeature("manifests of backups", "whether the cluster had keys", 4, True)
+TIMELINES: Final = FormatFeature(
     "snapshots, `LOG_START` frames, requests for records and offsets, stored positions",
     "the times of a log's terms; where its removed records end; fingerprints of frames",
     4,
     True,
 )
-LIVENESS: Final = Addition(
+LIVENESS: Final = FormatFeature(
     "requests between nodes; replies to greetings",
     "whether a shard is overloaded or loses packets; calls through a third node; a node's"
     " `link_timeout`",
     5,
     True,
 )
-GATEWAY_WATCH: Final = Addition("requests", "whether a node's Kafka gateway is silent", 5)
-MUST_KEEP: Final = Addition(
+GATEWAY_WATCH: Final = FormatFeature("requests", "whether a node's Kafka gateway is silent", 5)
+MUST_KEEP: Final = FormatFeature(
     "requests that change a topic", "whether the change must not remove records", 5, True
 )
-WRITE_LINES: Final = Addition(
+WRITE_LINES: Final = FormatFeature(
     "requests to write", "the earlier batch behind which one without a sequence belongs", 5, True
 )
-BOOTSTRAP: Final = Addition(
+BOOTSTRAP: Final = FormatFeature(
     "a node's directory, and requests",
     "the file `candidate`; the founders' names in `identity`; whether a node has a cluster",
     5,
     True,
 )
-REBUILDS: Final = Addition(
+REBUILDS: Final = FormatFeature(
     "a processor's topology, state and repartition topics; a feed's control topic",
     "rebuilds of live tables, which release 0.4 refuses until they have ended; notes of snapshots",
     5,
     True,
 )
-RELEASED_IDS: Final = Addition("requests", "a producer releases its transactional id", 6, True)
-MANY_GROUPS: Final = Addition("requests", "the members and offsets of many groups at once", 6, True)
-POLL_WAITS: Final = Addition(
+RELEASED_IDS: Final = FormatFeature("requests", "a producer releases its transactional id", 6, True)
+MANY_GROUPS: Final = FormatFeature(
+    "requests", "the members and offsets of many groups at once", 6, True
+)
+POLL_WAITS: Final = FormatFeature(
     "replies about queues", "how long a poll has waited; the lowest unfinished offset", 6, True
 )
-QUEUE_CONTROLS: Final = Addition(
+QUEUE_CONTROLS: Final = FormatFeature(
     "commands in `__subscriptions`, its snapshots and requests",
     "paused queues; `keep_unfinished`; the offsets of shelved tasks; keys that are learned late",
     6,
 )
-ISSUED_KEYS: Final = Addition(
+ISSUED_KEYS: Final = FormatFeature(
     "`__cluster` and its snapshots, requests", "the public keys of credentials", 5
 )
-DISK_MARKS: Final = Addition(
+DISK_MARKS: Final = FormatFeature(
     "a node's directory; greetings and requests between nodes; surveys",
     "the files `marks-N`, by which an old copy is recognised; `has_gone_back` in `identity`",
     5,
     True,
 )
-SINK_COUNTS: Final = Addition(
+SINK_COUNTS: Final = FormatFeature(
     "the offsets topic of a processor, `aegis_stream_fences`",
     "the number of each task's rows in a `DatabaseSink`, and the name of its database",
     5,
     True,
 )
-TARGET_NOTES: Final = Addition(
+TARGET_NOTES: Final = FormatFeature(
     "`aegis_projection`, `aegis_cdc_offsets`, the columns of a `TableSink`",
     "a projection's decoding, layout and unsent dead letters; a chosen schema; guessed types",
     5,
     True,
 )
-CATALOGS: Final = Addition(
+CATALOGS: Final = FormatFeature(
     "the topic `aegis.cdc`, the writer of a feed's position, a publication's comment",
     "the catalog of a feed, and which one holds; the parents of a table",
     5,
     True,
 )
-DECLARED_TABLES: Final = Addition(
+DECLARED_TABLES: Final = FormatFeature(
     "state of processors, and their repartition topics",
     "rows of partitions and of tables with a replica identity; texts with their declared types",
     5,
 )
-REPORTS: Final = Addition(
+REPORTS: Final = FormatFeature(
     "commands in `__groups`, its snapshots, requests", "what consumers report about themselves", 5
 )
-UNREAD_ENDS: Final = Addition(
+UNREAD_ENDS: Final = FormatFeature(
     "replies with offsets", "the age of a batch, and its end if no reader gets it", 5, True
 )
-VIEWS: Final = Addition(
+VIEWS: Final = FormatFeature(
     "a processor's topology, state and topics", "views in SQL, their rows, and how far they are", 5
 )
-POLL_REPLIES: Final = Addition(
+POLL_REPLIES: Final = FormatFeature(
     "commands in `__subscriptions`, and its snapshots",
     "the last poll of each consumer that has got messages",
     5,
 )
-TASKS: Final = Addition(
+TASKS: Final = FormatFeature(
     "`__subscriptions`, `__later+`, their snapshots and requests; a header of messages",
     "tasks with their states and results; the limits of queues, and their recent starts",
     5,
 )
-STAGED_TASKS: Final = Addition(
+STAGED_TASKS: Final = FormatFeature(
     "messages in `__later+`, and requests about tasks",
     "tasks that are enqueued in a transaction; a name that stands for another task",
     6,
 )
-CELERY_CHUNKS: Final = Addition(
+CELERY_CHUNKS: Final = FormatFeature(
     "messages and results of Celery", "references to large ones, which are stored in chunks", 6
 )
-FINGERPRINTS: Final = Addition(
+FINGERPRINTS: Final = FormatFeature(
     "snapshots of aggregates; notes of projections; a processor's topology",
     "fingerprints of functions, version 2; the settings of the stream `$fingerprints`",
     6,
     True,
 )
-DUPLICATES: Final = Addition(
+DUPLICATES: Final = FormatFeature(
     "the directory of a node that was refused", "the file `duplicate`", 6, True
 )
-FAILED_BACKUPS: Final = Addition(
+FAILED_BACKUPS: Final = FormatFeature(
     "`__cluster` and its snapshots, requests", "how many backups have failed since the last one", 6
 )
-SKIPPED_FAILURES: Final = Addition(
+SKIPPED_FAILURES: Final = FormatFeature(
     "a processor's topology; notes of projections", "the failures that an operator skips", 6, True
 )
-OWN_FINGERPRINTS: Final = Addition(
+OWN_FINGERPRINTS: Final = FormatFeature(
     "snapshots of aggregates; notes of projections", "a fingerprint of their own functions", 6, True
 )
-CREATOR_MARKS: Final = Addition(
+CREATOR_MARKS: Final = FormatFeature(
     "comments of publications and of SQLite's tables", "whether Aegis has created them", 6, True
 )
-REVOCABLE_TASKS: Final = Addition("Celery's delayed tasks", "the header `kombu-sent`", 6, True)
-SCHEDULE_VERSIONS: Final = Addition(
+REVOCABLE_TASKS: Final = FormatFeature("Celery's delayed tasks", "the header `kombu-sent`", 6, True)
+SCHEDULE_VERSIONS: Final = FormatFeature(
     "the states of schedules", "which of two versions with different timings ticks", 6
 )
-STREAM_RUNS: Final = Addition(
+STREAM_RUNS: Final = FormatFeature(
     "folders of partitions, and their snapshots",
     "the files `run-N` with the versions, settings and event ids of streams",
     6,
 )
-WAITING_LOOKUPS: Final = Addition(
+WAITING_LOOKUPS: Final = FormatFeature(
     "the state of stream processors", "records that wait for the row of a join's table", 6
 )
-PURGES: Final = Addition(
+PURGES: Final = FormatFeature(
     "commands in `__subscriptions`, and its snapshots",
     "the tasks and shelved messages that a purge has dropped",
     6,
 )
-KEY_IDS: Final = Addition(
+KEY_IDS: Final = FormatFeature(
     "commands in `__subscriptions`, its snapshots, and requests",
     "the digests and IDs of keys that have limits",
     6,
 )
-SUCCESSIONS: Final = Addition(
+SUCCESSIONS: Final = FormatFeature(
     "commands in `__subscriptions`, its snapshots, and requests",
     "the handler of a topic's tasks; what a queue has finished before it was renamed",
     6,
 )
-TASK_DEPARTURES: Final = Addition(
+TASK_DEPARTURES: Final = FormatFeature(
     "rows of tasks in `__subscriptions` and `__later+`; requests; a header of dead letters",
     "where the message of a named task has arrived; the unique names and options of failed tasks",
     6,
     True,
 )
-VIEW_PAGES: Final = Addition(
+VIEW_PAGES: Final = FormatFeature(
     "a processor's state and repartition topics", "the inputs of views, as pages of columns", 6
 )
 
-ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
+FORMAT_FEATURES: Final = tuple(
+    value for value in list(globals().values()) if isinstance(value, FormatFeature)
+)
 
 
-def may_write(addition: Addition, finalized: int) -> bool:
+def supports_feature(addition: FormatFeature, finalized: int) -> bool:
     """Whether an addition may be written in a cluster that is finalized at this release."""
     return addition.is_passed_over or addition.since <= finalized
 
 
 def needed_for(addition: str, otherwise: int) -> int:
     """The release that first writes an addition, which is given as its `str`."""
-    return next((known.since for known in ADDITIONS if str(known) == addition), otherwise)
+    return next((known.since for known in FORMAT_FEATURES if str(known) == addition), otherwise)
 
 
-def too_old(node: str, program: str) -> UnsupportedVersion:
+def node_too_old_error(node: str, program: str) -> UnsupportedVersion:
     """The error for a cluster that cannot be finalized yet, because a node is too old."""
     if release_of(program) < PREVIOUS:
         how = "Stop all nodes and start them with that"

@@ -53,7 +53,7 @@ async def _hold(cluster: ClusterClient) -> None:
 async def note_finished(cluster: ClusterClient, manifest: Manifest, timeout_s: float) -> None:
     """Record a backup as the cluster's last one."""
     # A feature may be written only once the cluster has irreversibly upgraded to its release.
-    if versions.may_write(versions.LAST_BACKUP, manifest.release):
+    if versions.supports_feature(versions.LAST_BACKUP, manifest.release):
         request = NoteBackup(max(0, int(time.time() * 1_000) - manifest.time_ms))
         try:
             await cluster.ask_controller(request, cluster.deadline_in(timeout_s))
@@ -63,7 +63,7 @@ async def note_finished(cluster: ClusterClient, manifest: Manifest, timeout_s: f
 
 async def note_failed(cluster: ClusterClient) -> None:
     """Record that a backup has ended with an error, if the cluster can be reached."""
-    if versions.may_write(versions.FAILED_BACKUPS, cluster.metadata.release):
+    if versions.supports_feature(versions.FAILED_BACKUPS, cluster.metadata.release):
         with suppress(AegisError):
             request = NoteBackup(0, has_failed=True)
             await cluster.ask_controller(request, cluster.deadline_in(FAILURE_NOTE_S))

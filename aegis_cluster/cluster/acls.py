@@ -75,7 +75,7 @@ def change_grants(
     table: MetadataTable, added: Sequence[Grant], removed: Sequence[Grant]
 ) -> ChangeGrants | None:
     """Record and forget grants. Returns None if nothing changes. Raises `Refused`."""
-    if not versions.may_write(versions.GRANTS, table.release):
+    if not versions.supports_feature(versions.GRANTS, table.release):
         raise versions.not_finalized("ACL presets", table.release)
     new = tuple(grant for grant in dict.fromkeys(added) if grant not in table.grants)
     gone = tuple(grant for grant in dict.fromkeys(removed) if grant in table.grants)
@@ -116,5 +116,5 @@ def _locked_out(what: str) -> Refused:
 
 
 def _require_release(table: MetadataTable) -> None:
-    if not versions.may_write(versions.ACLS, table.release):
+    if not versions.supports_feature(versions.ACLS, table.release):
         raise versions.not_finalized("ACLs", table.release)

@@ -80,11 +80,11 @@ def register_node(
     """
     if info.node in table.removed:
         raise removed_node_error(table.removed[info.node])
-    if not versions.may_write(versions.RACKS, max(table.release, noted)):
+    if not versions.supports_feature(versions.RACKS, max(table.release, noted)):
         info = replace(info, rack="")
-    if not versions.may_write(versions.ACLS, max(table.release, noted)):
+    if not versions.supports_feature(versions.ACLS, max(table.release, noted)):
         info = replace(info, gateway_key="")
-    if not versions.may_write(versions.BROKER_ADDRESSES, max(table.release, noted)):
+    if not versions.supports_feature(versions.BROKER_ADDRESSES, max(table.release, noted)):
         info = replace(info, listeners=None)
     known = table.nodes.get(info.node)
     if known == info:
@@ -148,7 +148,7 @@ def create_topic(
     _check_folders(table, name, 0, count, release)
     infos = new_partitions(table, count, factor, down)
     random_id = b""
-    if token and versions.may_write(versions.RANDOM_TOPIC_IDS, release):
+    if token and versions.supports_feature(versions.RANDOM_TOPIC_IDS, release):
         random_id = _random_id(token, infos[0].log_id)
     # `epoch_base` is added to Raft terms to make Kafka's leader epochs.
     return CreateTopic(TopicInfo(name, settings, infos, token, random_id, table.epoch_base))
@@ -251,7 +251,7 @@ def has_cut_folders(table: MetadataTable, topic: str, first: int, count: int) ->
 
 
 def _check_folders(table: MetadataTable, topic: str, first: int, count: int, release: int) -> None:
-    if has_cut_folders(table, topic, first, count) and not versions.may_write(
+    if has_cut_folders(table, topic, first, count) and not versions.supports_feature(
         versions.LONG_TOPICS, release
     ):
         raise InvalidTopic(
@@ -262,7 +262,7 @@ def _check_folders(table: MetadataTable, topic: str, first: int, count: int, rel
 
 
 def _check_configs(settings: TopicSettings, release: int) -> None:
-    if settings.kafka_configs and not versions.may_write(versions.KAFKA_CONFIGS, release):
+    if settings.kafka_configs and not versions.supports_feature(versions.KAFKA_CONFIGS, release):
         raise versions.not_finalized("Kafka's configs", release)
 
 
@@ -296,7 +296,7 @@ def internal_topic(
         return None
     settings = TopicSettings()
     if name == DELAYED_TOPIC:
-        if not versions.may_write(versions.LATER, table.release):
+        if not versions.supports_feature(versions.DELAYED_MESSAGES, table.release):
             raise versions.not_finalized("Delayed messages", table.release)
         settings = TopicSettings(max_message_bytes=BATCH_BYTES_MAX)  # that of their topic applies
     awaited = set(range(1, initial_size + 1)) - table.nodes.keys() - table.removed.keys()
@@ -321,7 +321,7 @@ def delete_topic(table: MetadataTable, name: str, seen_term: int = 0) -> DeleteT
             " ids of its schemas. Delete subjects through the registry."
         )
     # A later topic of this name needs higher leader epochs, so the base of these rises.
-    has_bases = versions.may_write(versions.EPOCH_BASES, table.release)
+    has_bases = versions.supports_feature(versions.EPOCH_BASES, table.release)
     return DeleteTopic(name, base_after(table, info, seen_term) if has_bases else 0)
 
 
@@ -393,7 +393,7 @@ def finalize(
                     node=name,
                 )
             if process.newest < release:
-                raise versions.too_old(name, process.program)
+                raise versions.node_too_old_error(name, process.program)
     return Finalize(release)
 
 

@@ -31,7 +31,7 @@ USUAL_MAX: Final = 5
 def follows_size(table: MetadataTable) -> bool:
     """Whether the own logs may have more than three members, which release 0.2 does not expect."""
     # A feature may be written only once the cluster has irreversibly upgraded to its release.
-    return versions.may_write(versions.OWN_LOGS, table.release)
+    return versions.supports_feature(versions.RESIZED_INTERNAL_LOGS, table.release)
 
 
 def size_for(table: MetadataTable, nodes: int) -> int:

@@ -40,7 +40,7 @@ def admitted(
     unstarted: the initial members that never have.
     """
     # Nodes can join only once the cluster has irreversibly upgraded ("finalized").
-    if not versions.may_write(versions.MOVES, table.release):
+    if not versions.supports_feature(versions.MOVES, table.release):
         raise versions.not_finalized("New nodes", table.release)
     nodes = [*table.nodes.values(), *unstarted]
     known = next((info for info in nodes if info.name == wanted.name), None)

@@ -47,7 +47,7 @@ NAMED_MAX: Final = 5
 
 def require_finalized(table: MetadataTable, down: Iterable[NodeId] = ()) -> None:
     """Raise `UnsupportedVersion` while nodes may go back to a release without moves."""
-    if versions.may_write(versions.MOVES, table.release):
+    if versions.supports_feature(versions.MOVES, table.release):
         return
     error = versions.not_finalized("Moves of replicas and states of nodes", table.release)
     lost = " ".join(f"--without {table.nodes[node].name}" for node in sorted(down))

@@ -20,7 +20,7 @@ def change_quotas(table: MetadataTable, changes: Sequence[QuotaChange]) -> SetQu
     """Return the command that changes the quotas; None if nothing would change. Raises
     `Refused`."""
     # Quotas need a cluster that has irreversibly upgraded ("finalized") to a release with them.
-    if not versions.may_write(versions.QUOTAS, table.release):
+    if not versions.supports_feature(versions.QUOTAS, table.release):
         raise versions.not_finalized("Quotas", table.release)
     after: dict[Entity, Quota] = {}
     for entity, direction, rate in changes:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def set_user(table: MetadataTable, user: User, *, replace: bool) -> SetUser | None:
     """Add a user, or replace it. Returns None for a repeated request, which has the same salts.
     Raises `Refused`."""
-    if not versions.may_write(versions.USERS, table.release):
+    if not versions.supports_feature(versions.USERS, table.release):
         raise versions.not_finalized("Users", table.release)
     known = table.users.get(user.name)
     if known == user:
@@ -46,7 +46,7 @@ def remove_user(table: MetadataTable, name: str) -> RemoveUser:
 
 def revoke_keys(table: MetadataTable, user: str, keys: Sequence[str]) -> RevokeKeys | None:
     """Revoke public keys. Returns None for a repeated request. Raises `Refused`."""
-    if not versions.may_write(versions.GRANTS, table.release):
+    if not versions.supports_feature(versions.GRANTS, table.release):
         raise versions.not_finalized("Revoked keys", table.release)
     new = tuple(sorted({*keys} - table.revoked_keys.keys()))
     if len(table.revoked_keys) + len(new) > REVOKED_KEYS_MAX:
@@ -56,7 +56,7 @@ def revoke_keys(table: MetadataTable, user: str, keys: Sequence[str]) -> RevokeK
 
 def issue_key(table: MetadataTable, user: str, public: str) -> IssueKey | None:
     """Accept a public key. Returns None for a repeated request. Raises `Refused`."""
-    if not versions.may_write(versions.ISSUED_KEYS, table.release):
+    if not versions.supports_feature(versions.ISSUED_KEYS, table.release):
         raise versions.not_finalized("Credentials", table.release)
     if public in table.revoked_keys or table.issued_keys.get(public, user) != user:
         raise Refused("This key was issued before. Make another one.")
@@ -70,7 +70,7 @@ def issue_key(table: MetadataTable, user: str, public: str) -> IssueKey | None:
 def add_token(table: MetadataTable, token: Token) -> ChangeTokens | None:
     """Add a token. Expired ones are removed first. Returns None for a repeated request. Raises
     `Refused`."""
-    if not versions.may_write(versions.TOKENS, table.release):
+    if not versions.supports_feature(versions.TOKENS, table.release):
         raise versions.not_finalized("Tokens", table.release)
     if token.user not in table.users:
         raise Refused(f"There is no user {token.user!r}. `aegis user add` adds one.")

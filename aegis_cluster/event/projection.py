@@ -525,7 +525,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         allowed = {
             addition: True
             for addition in (versions.PACKED_STATES, versions.STORED_TYPES)
-            if versions.may_write(addition, cluster.metadata.release)
+            if versions.supports_feature(addition, cluster.metadata.release)
         }
         projection._may_pack = None if versions.STORED_TYPES in allowed else allowed
         while True:
@@ -533,7 +533,9 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
                 return await self._calls.retrying(self._writer.apply, events, begin, end)
             except UnknownRelease as error:
                 (needed,) = error.args
-                allowed[needed] = await cluster.may_write(needed, self._store.engine.deadline(None))
+                allowed[needed] = await cluster.supports_feature(
+                    needed, self._store.engine.deadline(None)
+                )
 
     async def _how_built(self) -> Decoding | None:
         """Open the target for a moment, to return how its tables were built."""

@@ -5,7 +5,7 @@ are stored in the format of stream processors' states, which also supports keys 
 sets, times and exact numbers. A state is refused if readers would not get it back equal and with
 the same types.
 
-An `Addition` names a stored format of a newer release, which is written only once the whole cluster
+A `FormatFeature` names a stored format of a newer release, which is written only once the whole cluster
 has been upgraded.
 """
 
@@ -44,7 +44,7 @@ def _packed(state: Any, name: str) -> bytes:
         raise UnsupportedPayload(f"{name} is not kept. {error}") from error
 
 
-def feature_for(state: Any) -> versions.Addition:
+def feature_for(state: Any) -> versions.FormatFeature:
     """Return the addition to the formats that a release needs to read a state that is stored as
     bytes."""
     from aegis_cluster.wire.values import has_new_types
@@ -52,7 +52,7 @@ def feature_for(state: Any) -> versions.Addition:
     return versions.STORED_TYPES if has_new_types(state) else versions.PACKED_STATES
 
 
-def packed_for_old(state: Any, name: str, needed: versions.Addition) -> str:
+def packed_for_old(state: Any, name: str, needed: versions.FormatFeature) -> str:
     """Encode a state as release 0.1 does, for a cluster that may still go back to it. Tuples become
     lists, and keys become text. Raises `UnsupportedPayload` for a state that release 0.1 cannot
     store."""

@@ -529,7 +529,7 @@ class EventStore(EventLog):
         records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
         deadline = self._engine.deadline(timeout)
         cluster = self._engine.cluster
-        if is_new and not await cluster.may_write(versions.STORED_TYPES, deadline):
+        if is_new and not await cluster.supports_feature(versions.STORED_TYPES, deadline):
             raise versions.not_finalized(
                 "UUIDs and times of day in a snapshot", cluster.metadata.release
             )

@@ -67,6 +67,6 @@ async def api_versions(
             response.finalized_features = [
                 FinalizedFeatureKey(name, level, level)
                 for name, (level, needed) in FEATURES.items()
-                if versions.may_write(needed, release)
+                if versions.supports_feature(needed, release)
             ]
     return response

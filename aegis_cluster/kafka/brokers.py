@@ -215,7 +215,7 @@ class Brokers:
         """Return the answers of these nodes. The own node is asked too, as a sign of life."""
         metadata = self._cluster.metadata
         # Nodes of older releases do not know `AskNodeState`, so they are asked for metadata.
-        if versions.may_write(versions.GATEWAY_WATCH, metadata.release):
+        if versions.supports_feature(versions.GATEWAY_WATCH, metadata.release):
             local_state = self._ask_state(
                 self.endpoint, AskNodeState(self._own.node, self.table_sizes())
             )

@@ -188,7 +188,9 @@ def _is_by_id(asked: MetadataRequestTopic) -> bool:
 
 def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
     # Users' topics may begin with `__` once the upgrade from release 0.1 is complete (finalized).
-    is_finalized = versions.may_write(versions.UNDERSCORED_TOPICS, gateway.cluster.metadata.release)
+    is_finalized = versions.supports_feature(
+        versions.UNDERSCORED_TOPICS, gateway.cluster.metadata.release
+    )
     if name == OFFSETS_TOPIC or (is_topic_name(name) and (is_finalized or name[:2] != "__")):
         if creates or gateway.brokers.is_isolated:  # the others may have created it since
             return ErrorCode.LEADER_NOT_AVAILABLE

@@ -1,6 +1,6 @@
 """Whether the cluster's release can store what Kafka clients ask for.
 
-An `Addition` is a stored format with the release that has introduced it. It may be written once the
+A `FormatFeature` is a stored format with the release that has introduced it. It may be written once the
 cluster has completed its upgrade to that release.
 """
 
@@ -13,7 +13,9 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
 
 
-async def can_store(cluster: ClusterClient, addition: versions.Addition, deadline: float) -> bool:
+async def can_store(
+    cluster: ClusterClient, addition: versions.FormatFeature, deadline: float
+) -> bool:
     """Whether a format may be written.
 
     Clients take a refusal as final, so all nodes are asked first: one that has just joined does not
@@ -24,4 +26,4 @@ async def can_store(cluster: ClusterClient, addition: versions.Addition, deadlin
         await cluster.refresh([], deadline)
     if cluster.metadata.release < release:
         await cluster.ask_around(lambda reply: reply.release >= release, deadline)
-    return cluster.metadata.release >= release or await cluster.may_write(addition, deadline)
+    return cluster.metadata.release >= release or await cluster.supports_feature(addition, deadline)

@@ -63,7 +63,9 @@ def check_underscores(name: str, release: int) -> None:
 
     release: the latest one to which the cluster has completed its upgrade.
     """
-    if name.startswith("__") and not versions.may_write(versions.UNDERSCORED_TOPICS, release):
+    if name.startswith("__") and not versions.supports_feature(
+        versions.UNDERSCORED_TOPICS, release
+    ):
         raise InvalidTopic(str(versions.not_finalized("Topics that begin with '__'", release)))
 
 

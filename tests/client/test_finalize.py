@@ -120,9 +120,12 @@ def test_a_client_that_needs_a_new_format_finalizes_a_single_node(finalizes, may
             cluster = ClusterClient([node.endpoint])
             try:
                 await cluster.connect(cluster.deadline(10))
-                assert await cluster.may_write(versions.GREETING, cluster.deadline(10))
+                assert await cluster.supports_feature(versions.GREETING, cluster.deadline(10))
                 assert node.count(Api.FINALIZE) == 0
-                assert await cluster.may_write(versions.LOCAL_TIMES, cluster.deadline(10)) is may
+                assert (
+                    await cluster.supports_feature(versions.LOCAL_TIMES, cluster.deadline(10))
+                    is may
+                )
             finally:
                 await cluster.close()
 

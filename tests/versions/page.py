@@ -29,7 +29,7 @@ def tables() -> str:
             versions.name_of(entry.since),
             "at once: older releases ignore it" if entry.is_passed_over else "after `finalize`",
         )
-        for entry in versions.ADDITIONS
+        for entry in versions.FORMAT_FEATURES
     ]
     formats = [
         (entry.name, _span(entry.oldest, entry.newest), str(entry.newest), _since(entry))

@@ -40,7 +40,7 @@ def with_others(monkeypatch):
     """Act as a cluster of several nodes, which only its operator can finalize."""
 
     async def may_write(self, addition, deadline) -> bool:
-        return versions.may_write(addition, self.metadata.release)
+        return versions.supports_feature(addition, self.metadata.release)
 
     monkeypatch.setattr(ClusterClient, "may_write", may_write)
 

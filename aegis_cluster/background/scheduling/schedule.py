@@ -297,7 +297,7 @@ class Ticker(BackgroundActivity):
         ticks, state = advance(
             stored.state, timing, schedule._policy, started_ms=started_ms, now_ms=time_ms
         )
-        if not versions.may_write(
+        if not versions.supports_feature(
             versions.SCHEDULE_VERSIONS, self._session.cluster.metadata.release
         ):
             state = replace(state, version_ms=0, probed_ms=0)

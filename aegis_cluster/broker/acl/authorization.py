@@ -242,7 +242,9 @@ class Authorization:
         """Raise `NotReady`, because the rules may have changed while this process was down."""
         env = self._env
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
-        if not versions.may_write(versions.ACLS, max(env.context.finalized, env.table.release)):
+        if not versions.supports_feature(
+            versions.ACLS, max(env.context.finalized, env.table.release)
+        ):
             return
         is_starting = env.now_ms - self._started_ms < STARTING_MS
         if not repairs or (is_starting and self._metadata.reader is not None):

@@ -114,4 +114,4 @@ class CopyForward(Command, frozen=True, tag="keep"):
 
 Decision = Send | Sent | Cancel | CopyForward
 
-CODEC: Final = CommandCodec(Decision, versions.LATER_COMMANDS)
+CODEC: Final = CommandCodec(Decision, versions.DELAYED_COMMANDS)

@@ -61,7 +61,9 @@ class OutboxSender:
     def _create(self) -> None:
         env = self._env
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
-        if env.now_ms >= self._create_ms and versions.may_write(versions.LATER, env.table.release):
+        if env.now_ms >= self._create_ms and versions.supports_feature(
+            versions.DELAYED_MESSAGES, env.table.release
+        ):
             self._create_ms = env.now_ms + CREATE_MS
             env.call_controller(HaveInternalTopic(DELAYED_TOPIC), lambda _: None, wait_ms=CREATE_MS)
 

@@ -65,7 +65,7 @@ class TableMaintenance:
                 state_machine.attach(backing)
 
     def _may_write(self) -> bool:
-        is_finalized = versions.may_write(versions.STREAM_RUNS, self._release())
+        is_finalized = versions.supports_feature(versions.STREAM_RUNS, self._release())
         return is_finalized and not self._env.store.space.is_full
 
     def removed(self, partition: Partition) -> None:

@@ -60,7 +60,7 @@ class ReportRequests:
             coordinator.reply_on_commit(index, exchange, [])
 
     def _store(self, coordinator: GroupCoordinator, subject: messages.Subject) -> LogIndex | None:
-        is_allowed = versions.may_write(versions.REPORTS, self._env.table.release)
+        is_allowed = versions.supports_feature(versions.REPORTS, self._env.table.release)
         if is_allowed and (kept := coordinator.reports.to_store(subject)):
             with suppress(Refused):  # as on a full disk; a later check stores it
                 index = coordinator.write([kept]).index

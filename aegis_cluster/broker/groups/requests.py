@@ -103,11 +103,13 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def tick(self) -> None:
         super().tick()
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
-        if versions.may_write(versions.FORGOTTEN_TOPICS, self._env.table.release):
+        if versions.supports_feature(versions.FORGOTTEN_TOPICS, self._env.table.release):
             for coordinator in self:
                 coordinator.forgetting.tick(self._env.now_ms, self._is_gone)
         retention_ms = self._env.context.group_retention_ms
-        if retention_ms and versions.may_write(versions.UNUSED_GROUPS, self._env.table.release):
+        if retention_ms and versions.supports_feature(
+            versions.UNUSED_GROUPS, self._env.table.release
+        ):
             for coordinator in self:
                 coordinator.expiry.tick(self._env.now_ms, self._has_state)
 
@@ -141,7 +143,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _configure(self, exchange: Exchange, request: hosted.ChangeConfigs) -> None:
         coordinator = self.of(request)
         group = request.group
-        if not versions.may_write(versions.SHARE_GROUPS, self._env.table.release):
+        if not versions.supports_feature(versions.SHARE_GROUPS, self._env.table.release):
             raise NotReady("This node does not know yet that the cluster is finalized.")
         added = (name for name, value in request.changes.items() if value is not None)
         if (

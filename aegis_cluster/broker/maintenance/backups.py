@@ -205,7 +205,7 @@ class Backups:
         # Until replicas agree on their compaction progress ("settling"), a leader removes
         # tombstones whose older values its followers still have.
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
-        are_alike = versions.may_write(versions.SETTLED, table.release)
+        are_alike = versions.supports_feature(versions.AGREED_COMPACTION, table.release)
         for log_id, partition in env.partitions.items():
             # `is_being_replaced`: a snapshot is replacing the log.
             if not partition.integrity.is_usable or partition.log.is_being_replaced:

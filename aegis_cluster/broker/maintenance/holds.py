@@ -70,7 +70,7 @@ class HoldChecker:
         table = self._env.table
         has_queues = SUBSCRIPTIONS_TOPIC in table.topics
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
-        return has_queues and versions.may_write(versions.QUEUE_CONTROLS, table.release)
+        return has_queues and versions.supports_feature(versions.QUEUE_CONTROLS, table.release)
 
     def add(self, partition: Partition) -> None:
         """Have the next `ask` include a log."""

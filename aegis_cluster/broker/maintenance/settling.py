@@ -76,7 +76,7 @@ class CompactionAgreement:
     def tick(self) -> None:
         env = self._env
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
-        if not versions.may_write(versions.SETTLED, env.table.release):
+        if not versions.supports_feature(versions.AGREED_COMPACTION, env.table.release):
             return
         # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         led = {

@@ -147,7 +147,9 @@ class MetadataRequests:
         listed, wanted = to_list(table, request, table.acls.version if is_limited else 0)
         hidden = []
         # `DELAYED_TOPIC` is the internal topic of delayed messages.
-        if exchange.client.release < versions.LATER.since:  # it would take it for a user's topic
+        if (
+            exchange.client.release < versions.DELAYED_MESSAGES.since
+        ):  # it would take it for a user's topic
             wanted = [name for name in wanted if name != DELAYED_TOPIC]
         if is_limited:
             wanted = [name for name in wanted if authorizer.sees_topic(caller, name)]

@@ -142,7 +142,7 @@ class SnapshotServer:
         """Capture the current state, and send chunk 0."""
         package, slices = partition.capture()
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
-        if not versions.may_write(versions.SETTLED, self._env.table.release):
+        if not versions.supports_feature(versions.AGREED_COMPACTION, self._env.table.release):
             # Older releases cannot read the settings of the log's clock.
             package = package._replace(marks=None)
         self._count += 1

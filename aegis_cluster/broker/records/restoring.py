@@ -46,7 +46,7 @@ def restore_batches(
         raise InvalidTopic(f"Only a topic of messages can be restored, and not {partition.name}.")
     # The release whose formats the cluster has irreversibly upgraded to ("finalized").
     release = max(env.table.release, env.context.finalized)
-    if not versions.may_write(versions.RESTORED_TOPICS, release):
+    if not versions.supports_feature(versions.RESTORED_TOPICS, release):
         raise versions.not_finalized("Restored topics", release)
     if len(exchange.parts) > BATCHES_MAX:
         raise InvalidBatch(f"A request restores at most {BATCHES_MAX} batches.")

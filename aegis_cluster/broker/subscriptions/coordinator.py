@@ -137,7 +137,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         live.answer(exchange, [state.token, list(state.rules.stored)], is_proposer=live.index > 0)
 
     def _if_finalized(self, past: MarkLettersResolved | None) -> list[MarkLettersResolved]:
-        is_written = versions.may_write(versions.PERIODS, self.release())
+        is_written = versions.supports_feature(versions.PERIODS, self.release())
         return [past] if past is not None and is_written else []
 
     def _is_replaced(self, state: Subscription, command: Create) -> bool:

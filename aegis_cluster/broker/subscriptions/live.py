@@ -163,7 +163,9 @@ class LiveSubscription:
     def needs_digests(self) -> bool:
         """Whether keys have IDs; see `key_ids`."""
         release = self.coordinator.release
-        return self.state.rules.has_key_limits and versions.may_write(versions.KEY_IDS, release())
+        return self.state.rules.has_key_limits and versions.supports_feature(
+            versions.KEY_IDS, release()
+        )
 
     def _with_key_ids(self, labels: Sequence[int | None], packed: bytes) -> Sequence[int | None]:
         """Return the labels with the IDs of their keys instead of hashes. Raises `Refused`."""
@@ -252,7 +254,7 @@ class LiveSubscription:
 
     def hand_out(self, poll: messages.PollSubscription, runs: Sequence[DeliveredRange]) -> None:
         """Count the delivery of these messages."""
-        is_noted = versions.may_write(versions.POLL_REPLIES, self.coordinator.release())
+        is_noted = versions.supports_feature(versions.POLL_REPLIES, self.coordinator.release())
         noted = Poll(poll.consumer, poll.number) if is_noted else None
         self.append([RecordDelivery(self.state.key, tuple(runs), noted)])
 
@@ -385,7 +387,9 @@ class LiveSubscription:
                 labels.append((log, offset, label))
         # Until the cluster's upgrade is finalized, only this coordinator knows them, and the next
         # one asks again.
-        if labels and versions.may_write(versions.QUEUE_CONTROLS, self.coordinator.release()):
+        if labels and versions.supports_feature(
+            versions.QUEUE_CONTROLS, self.coordinator.release()
+        ):
             self.append([SetMessageKeys(self.state.key, tuple(labels))])
 
     def settle_on_commit(self, exchange: Exchange, request: messages.SettleDeadLetters) -> None:
@@ -584,7 +588,7 @@ class LiveSubscription:
             machine = manager.machine(deliveries)
             given_up = finish_deliveries(machine, deliveries, tasks.released, command, answers)
             tasks.released = []
-        if not versions.may_write(versions.DEAD_LETTER_STATES, self.coordinator.release()):
+        if not versions.supports_feature(versions.DEAD_LETTER_STATES, self.coordinator.release()):
             for failure in failures:  # only this coordinator knows them
                 self.state.apply(failure, 0)
             failures = ()
@@ -731,7 +735,9 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         commands: those of the queue that belong into the same frame (log entry).
         """
         table = manager.table
-        if effects.purge is not None and not versions.may_write(versions.PURGES, self.release()):
+        if effects.purge is not None and not versions.supports_feature(
+            versions.PURGES, self.release()
+        ):
             effects.purge = None
         changes = table.changes_for(effects, manager.log_ms)
         if effects.schedules:

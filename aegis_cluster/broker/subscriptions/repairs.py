@@ -77,7 +77,7 @@ class FailedMessageRequests:
         if spilled := sum(progress.spill_set.messages for progress in live.state.progress.values()):
             # A feature may be written only once the cluster has irreversibly upgraded to its
             # release.
-            if not versions.may_write(versions.PURGES, coordinator.release()):
+            if not versions.supports_feature(versions.PURGES, coordinator.release()):
                 what = "Purges of queues with many postponed messages"
                 raise versions.not_finalized(what, coordinator.release())
             count += spilled
@@ -162,7 +162,7 @@ class FailedMessageRequests:
             for letter in request.letters
             if letter.original is not None and request.number
         ]
-        if request.number and not versions.may_write(
+        if request.number and not versions.supports_feature(
             versions.DEAD_LETTER_STATES, coordinator.release()
         ):
             raise NotReady("This node has not heard yet that the cluster is finalized.")

@@ -131,7 +131,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             raise PeerViolation(f"There is no strategy {rules.strategy[:40]!r}.")
         if request.rules is not None and request.rules.needs_tasks:
             self._check_limits(request.rules)
-        has_controls = versions.may_write(versions.QUEUE_CONTROLS, self._env.table.release)
+        has_controls = versions.supports_feature(versions.QUEUE_CONTROLS, self._env.table.release)
         if request.rules is not None and request.rules.needs_controls and not has_controls:
             raise NotReady("This node has not heard yet that the cluster is finalized.")
         # "look" needs an existing subscription, and "have" creates a missing one.
@@ -149,7 +149,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 raise PeerViolation(f"To {request.mode} a subscription takes its options.")
 
     def _check_limits(self, rules: messages.Rules) -> None:
-        if not versions.may_write(versions.TASKS, self._env.table.release):
+        if not versions.supports_feature(versions.TASKS, self._env.table.release):
             raise NotReady("This node has not heard yet that the cluster is finalized.")
         try:
             for rate in filter(None, (rules.rate_limit, rules.rate_limit_per_key)):
@@ -168,7 +168,9 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     def _reset(self, exchange: Exchange, request: subscription_admin.ResetSubscription) -> None:
         coordinator = self.of(request)
         release = self._env.table.release
-        if request.keeps_others is True and not versions.may_write(versions.SHARE_GROUPS, release):
+        if request.keeps_others is True and not versions.supports_feature(
+            versions.SHARE_GROUPS, release
+        ):
             raise NotReady("This node does not know yet that the cluster is finalized.")
         self.repairs.reset(coordinator, exchange, request)
 

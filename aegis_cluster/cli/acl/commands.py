@@ -86,7 +86,7 @@ async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output
     cluster = engine.cluster
     deadline = engine.deadline(None)
     rules = list(by_rule(grants))
-    if not versions.may_write(versions.GRANTS, cluster.metadata.release):
+    if not versions.supports_feature(versions.GRANTS, cluster.metadata.release):
         rules += dict.fromkeys(rule for grant in grants for rule in grant.former_rules())
     acls, user_rules, recorded = await _read(cluster, user, deadline)
     live = in_force(recorded, user_rules)

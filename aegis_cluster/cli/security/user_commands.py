@@ -176,7 +176,7 @@ async def remove(engine: StreamingEngine, name: str, purge: bool, keep_keys: boo
     accounts = await read_accounts(cluster, engine.deadline(None))
     account = accounts.of(name)
     deadline = engine.deadline(None)
-    revokes = not keep_keys and versions.may_write(versions.GRANTS, cluster.metadata.release)
+    revokes = not keep_keys and versions.supports_feature(versions.GRANTS, cluster.metadata.release)
     revoked = sorted({key.public for key in account.keys if revokes and key.state == "active"})
     left = [key for key in account.keys if key.state != "revoked" and key.public not in revoked]
     warnings = [*map(_still_works, left), *accounts.unknown]

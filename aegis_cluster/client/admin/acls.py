@@ -1,6 +1,6 @@
 """Changes and lists a cluster's ACL rules, and caches them for a gateway.
 
-A grant records the options of one `aegis acl add`, from which rules were made. `may_write` says
+A grant records the options of one `aegis acl add`, from which rules were made. `supports_feature` says
 whether the cluster has finalized its upgrade to the release that can store a feature.
 """
 
@@ -62,7 +62,7 @@ async def change_rules(
 
 async def read_grants(cluster: ClusterClient, user: str, deadline: float) -> set[Grant]:
     """Return the recorded grants of a user."""
-    if not versions.may_write(versions.GRANTS, cluster.metadata.release):
+    if not versions.supports_feature(versions.GRANTS, cluster.metadata.release):
         return set()
     return {*chain(*(await cluster.ask_controller(AskGrants(user), deadline)).chunks)}
 
@@ -71,7 +71,7 @@ async def record_grants(
     cluster: ClusterClient, before: set[Grant], after: set[Grant], deadline: float
 ) -> None:
     """Change the recorded grants, if the cluster can store any."""
-    if versions.may_write(versions.GRANTS, cluster.metadata.release):
+    if versions.supports_feature(versions.GRANTS, cluster.metadata.release):
         for some in in_chunks(sorted(after - before)):
             await cluster.ask_controller(ChangeGrants(some, []), deadline)
         for some in in_chunks(sorted(before - after)):
@@ -100,7 +100,7 @@ async def read_acls(cluster: ClusterClient, deadline: float) -> Acls:
 
 
 async def _require_release(cluster: ClusterClient, deadline: float) -> None:
-    if not await cluster.may_write(versions.ACLS, deadline):
+    if not await cluster.supports_feature(versions.ACLS, deadline):
         raise versions.not_finalized("ACLs", cluster.metadata.release)
 
 

@@ -28,8 +28,8 @@ async def add_node(
     cluster is not finalized; `RequestTimeout`, `OutcomeUnknown`.
     """
     await cluster.refresh([], deadline)
-    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
-    if not versions.may_write(versions.MOVES, cluster.metadata.release):
+    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+    if not versions.supports_feature(versions.MOVES, cluster.metadata.release):
         raise versions.not_finalized("New nodes", cluster.metadata.release)
     added = await cluster.ask_controller(AddNode(node_to_fields(info), replaces, dry_run), deadline)
     await cluster.refresh([], deadline, added.index)

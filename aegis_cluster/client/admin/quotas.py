@@ -1,6 +1,6 @@
 """Changes and lists the cluster's quotas.
 
-Quotas need a cluster whose upgrade to their release is finalized, which `may_write` checks.
+Quotas need a cluster whose upgrade to their release is finalized, which `supports_feature` checks.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ async def set_quotas(
     cluster: ClusterClient, changes: Sequence[QuotaChange], deadline: float
 ) -> None:
     """Make all of these changes or none, on all nodes that answer. Raises `Refused`."""
-    if not await cluster.may_write(versions.QUOTAS, deadline):
+    if not await cluster.supports_feature(versions.QUOTAS, deadline):
         raise versions.not_finalized("Quotas", cluster.metadata.release)
     done = await cluster.ask_controller(ChangeQuotas(list(changes)), deadline)
     # Wait until the reachable nodes have applied this entry of the metadata log.
@@ -29,15 +29,15 @@ async def set_quotas(
 
 async def list_quotas(cluster: ClusterClient, deadline: float) -> list[Quota]:
     """Return all quotas. Raises `Unavailable`."""
-    if not versions.may_write(versions.QUOTAS, cluster.metadata.release):
+    if not versions.supports_feature(versions.QUOTAS, cluster.metadata.release):
         await cluster.refresh([], deadline)
-        if not versions.may_write(versions.QUOTAS, cluster.metadata.release):
+        if not versions.supports_feature(versions.QUOTAS, cluster.metadata.release):
             return []
     return (await cluster.ask_any(AskQuotas(), deadline)).quotas or []
 
 
 async def read_usages(cluster: ClusterClient, deadline: float) -> list[Usage]:
     """Return the use of each quota in the last ten minutes. Raises `RequestTimeout`."""
-    if not versions.may_write(versions.QUOTAS, cluster.metadata.release):
+    if not versions.supports_feature(versions.QUOTAS, cluster.metadata.release):
         return []
     return (await cluster.ask_controller(AskUsages(), deadline)).usages

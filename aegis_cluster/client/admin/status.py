@@ -164,7 +164,7 @@ async def _require_one_release(cluster: ClusterClient, deadline: float) -> None:
     await asyncio.gather(*map(greet, cluster.metadata.nodes.values()))
     if len({release for release, _, _ in running}) > 1:
         _, name, program = min(running)
-        raise versions.too_old(name, program)
+        raise versions.node_too_old_error(name, program)
 
 
 async def _merge_metadata_of(cluster: ClusterClient, info: NodeInfo, deadline: float) -> str | None:

@@ -111,8 +111,8 @@ async def read_accounts(cluster: ClusterClient, deadline: float) -> Accounts:
     for user in await cluster.users(None, deadline):
         accounts.of(user.name).has_password = True
     try:
-        # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
-        if versions.may_write(versions.TOKENS, cluster.metadata.release):
+        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+        if versions.supports_feature(versions.TOKENS, cluster.metadata.release):
             for token in await tokens_of(cluster, None, deadline):
                 accounts.of(token.user).tokens.append(token)
     except Forbidden:

@@ -5,7 +5,7 @@ and waiting, except for a quota (`delays`). A request is only repeated if that i
 the cluster can recognise the repeated request.
 
 A link is a connection to a shard, one broker process of a node. Finalizing an upgrade enables the
-new release's formats (`versions.Addition`) and rules out a rollback.
+new release's formats (`versions.FormatFeature`) and rules out a rollback.
 """
 
 from __future__ import annotations
@@ -716,7 +716,7 @@ class ClusterClient:
                 info = self.metadata.nodes.get(self.metadata.controller)
                 if "api" not in error.details or info is None:
                     raise
-                raise versions.too_old(info.name, versions.FIRST_PROGRAM) from error
+                raise versions.node_too_old_error(info.name, versions.FIRST_PROGRAM) from error
             if not reply.why:
                 break
             if self.now() >= deadline - LAST_TRY_S:
@@ -726,21 +726,24 @@ class ClusterClient:
         await self.await_propagation(reply.index, deadline, 0 if wanted else self.metadata.release)
         return self.metadata.release
 
-    # An `Addition` is a format feature that may be written once its release is finalized.
-    async def may_write(self, addition: versions.Addition, deadline: float) -> bool:
+    # A `FormatFeature` is a format feature that may be written once its release is finalized.
+    async def supports_feature(self, addition: versions.FormatFeature, deadline: float) -> bool:
         """Whether all releases that may run in this cluster can read an addition. A cluster with a
         single node is finalized for it."""
-        # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
-        if not versions.may_write(addition, self.metadata.release) and len(self.metadata.nodes) < 2:
+        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+        if (
+            not versions.supports_feature(addition, self.metadata.release)
+            and len(self.metadata.nodes) < 2
+        ):
             with contextlib.suppress(UnsupportedVersion):  # the node runs the older release
                 await self.finalize(str(addition), deadline)
-        return versions.may_write(addition, self.metadata.release)
+        return versions.supports_feature(addition, self.metadata.release)
 
     async def set_user(self, user: User, deadline: float, *, replace: bool) -> None:
         """Add a user, or replace it, on all nodes that answer. Raises `Refused`."""
         from aegis_cluster.wire.messages.users import SetUser
 
-        if not await self.may_write(versions.USERS, deadline):
+        if not await self.supports_feature(versions.USERS, deadline):
             raise versions.not_finalized("Users", self.metadata.release)
         done = await self.ask_controller(SetUser(user, replace), deadline)
         await self.await_propagation(done.index, deadline)

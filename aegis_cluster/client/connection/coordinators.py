@@ -105,10 +105,10 @@ async def ask_coordinator(
 
 async def _require_long_names(cluster: ClusterClient, deadline: float) -> None:
     """Raise `UnsupportedVersion` while a node may run a release that refuses them."""
-    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
-    if not versions.may_write(versions.LONG_NAMES, cluster.metadata.release):
+    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+    if not versions.supports_feature(versions.LONG_NAMES, cluster.metadata.release):
         await cluster.refresh([], deadline)
-    if not await cluster.may_write(versions.LONG_NAMES, deadline):
+    if not await cluster.supports_feature(versions.LONG_NAMES, deadline):
         what = f"Names of more than {GROUP_NAME_CHARS_MAX} characters"
         raise versions.not_finalized(what, cluster.metadata.release)
 

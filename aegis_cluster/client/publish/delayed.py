@@ -219,10 +219,10 @@ async def checked_topic(
 
 
 async def _create(cluster: ClusterClient, deadline: float) -> TopicInfo:
-    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
-    if not versions.may_write(versions.LATER, cluster.metadata.release):
+    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+    if not versions.supports_feature(versions.DELAYED_MESSAGES, cluster.metadata.release):
         await cluster.refresh([], deadline)
-    if not await cluster.may_write(versions.LATER, deadline):
+    if not await cluster.supports_feature(versions.DELAYED_MESSAGES, deadline):
         raise versions.not_finalized("Delayed messages", cluster.metadata.release)
     return await coordinators.internal_topic(cluster, deadline, DELAYED_TOPIC)
 

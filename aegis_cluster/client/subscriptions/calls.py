@@ -174,18 +174,18 @@ class SubscriptionCalls:
         if is_paused:
             await self.require_controls("Paused queues", deadline)
         # Older nodes do not know the rule, and have no paused queue.
-        # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
+        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
         if (
-            versions.may_write(versions.QUEUE_CONTROLS, self.cluster.metadata.release)
+            versions.supports_feature(versions.QUEUE_CONTROLS, self.cluster.metadata.release)
             or opened.rules.paused
         ):
             await self.update(opened, replace(opened.rules, paused=is_paused), ["paused"], deadline)
 
     async def require_controls(self, what: str, deadline: float) -> None:
         """Raise `UnsupportedVersion` while a node may run a release without `QUEUE_CONTROLS`."""
-        if not versions.may_write(versions.QUEUE_CONTROLS, self.cluster.metadata.release):
+        if not versions.supports_feature(versions.QUEUE_CONTROLS, self.cluster.metadata.release):
             await self.cluster.refresh([], deadline)
-        if not await self.cluster.may_write(versions.QUEUE_CONTROLS, deadline):
+        if not await self.cluster.supports_feature(versions.QUEUE_CONTROLS, deadline):
             raise versions.not_finalized(what, self.cluster.metadata.release)
 
     async def parked(

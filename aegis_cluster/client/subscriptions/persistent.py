@@ -462,9 +462,9 @@ class PersistentSubscription(Generic[ModelT]):
         rules = config.rules
         if config.keep_unfinished == IF_NEW:  # this must not finalize a single node
             release = cluster.metadata.release
-            # `may_write` says whether the cluster has finalized its upgrade to the feature's
+            # `supports_feature` says whether the cluster has finalized its upgrade to the feature's
             # release.
-            rules.keep_unfinished = versions.may_write(versions.QUEUE_CONTROLS, release)
+            rules.keep_unfinished = versions.supports_feature(versions.QUEUE_CONTROLS, release)
         await succeed_if_renamed(self.calls, deadline)
         opened = await self.calls.open("have", deadline, rules, tuple(starts))
         if not (others := differing(opened.rules, config, self._named)):

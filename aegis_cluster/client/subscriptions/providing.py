@@ -18,6 +18,6 @@ if TYPE_CHECKING:
 
 async def ensure_queue(queue: PersistentSubscription, timeout: float | None = None) -> None:
     """Create the queue of a new topic, so that it keeps the tasks before the first worker."""
-    if versions.may_write(versions.QUEUE_CONTROLS, queue.calls.cluster.metadata.release):
+    if versions.supports_feature(versions.QUEUE_CONTROLS, queue.calls.cluster.metadata.release):
         with suppress(Forbidden):  # a sender need not be allowed to read; a worker creates it
             await queue.create(timeout=timeout)

@@ -403,8 +403,10 @@ class DeadLetters:
         )
 
     async def _fresh(self, page: _LetterPage) -> list[_StoredLetter]:
-        # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
-        if not versions.may_write(versions.DEAD_LETTER_STATES, self._cluster.metadata.release):
+        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+        if not versions.supports_feature(
+            versions.DEAD_LETTER_STATES, self._cluster.metadata.release
+        ):
             return page.letters
         offsets = await self._ask(page, [stored.written() for stored in page.letters], 0)
         fresh = [stored for stored in page.letters if stored.record.offset in offsets]
@@ -446,7 +448,9 @@ class DeadLetters:
         return len((await self._calls.ask(request, self._deadline_of())).offsets)
 
     async def _require_states(self) -> None:
-        if not await self._cluster.may_write(versions.DEAD_LETTER_STATES, self._deadline_of()):
+        if not await self._cluster.supports_feature(
+            versions.DEAD_LETTER_STATES, self._deadline_of()
+        ):
             raise versions.not_finalized("Replays of dead letters", self._cluster.metadata.release)
 
     async def _replay(self, page: _LetterPage, replayed: Replayed) -> None:

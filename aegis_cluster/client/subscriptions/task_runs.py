@@ -95,8 +95,10 @@ def name_of_handler(handler: object) -> str:
 async def succeed_if_renamed(calls: SubscriptionCalls, deadline: float) -> None:
     """Take over the tasks of a stopped queue with the same handler, if this queue is new."""
     cluster = calls.cluster
-    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
-    if not (calls.handler and versions.may_write(versions.SUCCESSIONS, cluster.metadata.release)):
+    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+    if not (
+        calls.handler and versions.supports_feature(versions.SUCCESSIONS, cluster.metadata.release)
+    ):
         return
     # `DELAYED_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
     if not await exists(cluster, deadline, DELAYED_TOPIC):
@@ -121,7 +123,7 @@ class TaskTableBinder:
     async def declare_handler(self) -> None:
         """Name the handler to the coordinator of a queue that has the task table."""
         cluster = self._calls.cluster
-        if not self._is_declared and versions.may_write(
+        if not self._is_declared and versions.supports_feature(
             versions.SUCCESSIONS, cluster.metadata.release
         ):
             with suppress(AegisError):  # it is tried again when the coordinator changes
@@ -141,9 +143,11 @@ class TaskTableBinder:
         name = self._calls.name
         if cluster.now() < self._again_at[has_seen_tasks]:
             return
-        if has_seen_tasks and not versions.may_write(versions.TASKS, cluster.metadata.release):
+        if has_seen_tasks and not versions.supports_feature(
+            versions.TASKS, cluster.metadata.release
+        ):
             await cluster.refresh([], deadline)
-        if versions.may_write(versions.TASKS, cluster.metadata.release):
+        if versions.supports_feature(versions.TASKS, cluster.metadata.release):
             tasks = TaskClient(cluster, await cluster.topic(topic, deadline))
             handler = self._calls.handler
             holder = await tasks.bind(name, deadline, creates=has_seen_tasks, handler=handler)

@@ -59,17 +59,17 @@ ROW_BYTES: Final = 50
 
 async def has_tasks(cluster: ClusterClient, deadline: float) -> bool:
     """Whether the cluster has completed its upgrade to a release that has tasks."""
-    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
-    if not versions.may_write(versions.TASKS, cluster.metadata.release):
+    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+    if not versions.supports_feature(versions.TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
-    return versions.may_write(versions.TASKS, cluster.metadata.release)
+    return versions.supports_feature(versions.TASKS, cluster.metadata.release)
 
 
 async def require_tasks(cluster: ClusterClient, deadline: float, what: str = "Tasks") -> None:
     """Raise `UnsupportedVersion` while a node may run a release without them."""
     if await has_tasks(cluster, deadline):
         return
-    if not await cluster.may_write(versions.TASKS, deadline):
+    if not await cluster.supports_feature(versions.TASKS, deadline):
         raise versions.not_finalized(what, cluster.metadata.release)
 
 
@@ -223,10 +223,10 @@ async def task_client_for_reading(
 ) -> TaskClient | None:
     """Return the shared client of a topic, for reading; None if the topic can have no tasks."""
     cluster = session.cluster
-    if not versions.may_write(versions.TASKS, cluster.metadata.release):
+    if not versions.supports_feature(versions.TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
     try:
         calls = await task_calls(session, topic, deadline)
     except TopicNotFound:
         return None
-    return calls if versions.may_write(versions.TASKS, cluster.metadata.release) else None
+    return calls if versions.supports_feature(versions.TASKS, cluster.metadata.release) else None

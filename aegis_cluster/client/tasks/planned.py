@@ -48,10 +48,10 @@ JSON_FIELD: Final = "aegis-task-1"
 
 async def require_planned_tasks(cluster: ClusterClient, deadline: float) -> None:
     """Raise `UnsupportedVersion` while a node may run a release without them."""
-    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
-    if not versions.may_write(versions.STAGED_TASKS, cluster.metadata.release):
+    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+    if not versions.supports_feature(versions.STAGED_TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
-    if not await cluster.may_write(versions.STAGED_TASKS, deadline):
+    if not await cluster.supports_feature(versions.STAGED_TASKS, deadline):
         raise versions.not_finalized("Tasks in transactions", cluster.metadata.release)
 
 

@@ -28,7 +28,7 @@ _PUT_STATE: Final = (
 
 class UnknownRelease(Exception):
     """Raised if it is not known yet whether the cluster's release can read a state. Its argument
-    is the `Addition` that the state needs: a format feature that only newer releases can read."""
+    is the `FormatFeature` that the state needs: a format feature that only newer releases can read."""
 
 
 class Projection:
@@ -69,7 +69,7 @@ class StateProjection(Projection):
     equal.
     """
 
-    _may_pack: dict[versions.Addition, bool] | None = None
+    _may_pack: dict[versions.FormatFeature, bool] | None = None
     """Whether the cluster's release can read states that are stored as bytes, as far as that is
     known; None: it reads all."""
 

@@ -145,7 +145,7 @@ class HttpCall(NamedTuple):
         is_new = True
         with suppress(errors.TopicNotFound):
             is_new = ":" in (await self.topic()).token
-        if is_new and versions.may_write(
+        if is_new and versions.supports_feature(
             versions.SORTED_BODIES, self.engine.cluster.metadata.release
         ):
             with suppress(ValueError, RecursionError):  # such as several values

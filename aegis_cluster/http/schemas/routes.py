@@ -38,7 +38,7 @@ from aegis_cluster.schemas.records import attached, references_from_json, refere
 from aegis_cluster.schemas.registry import GLOBAL
 from aegis_cluster.schemas.store import SchemaStore
 from aegis_cluster.security.acl.model import Kind, Operation
-from aegis_cluster.versions import SCHEMA_CONTEXTS, may_write
+from aegis_cluster.versions import SCHEMA_CONTEXTS, supports_feature
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -317,8 +317,8 @@ class SchemaRoutes:
         registry = await self._current()
         cluster = self._session.cluster
         if any(user.context != context_of(subject) for user in registry.users_of(schema_id)):
-            return await cluster.may_write(SCHEMA_CONTEXTS, self._deadline())
-        return may_write(SCHEMA_CONTEXTS, cluster.metadata.release)
+            return await cluster.supports_feature(SCHEMA_CONTEXTS, self._deadline())
+        return supports_feature(SCHEMA_CONTEXTS, cluster.metadata.release)
 
     async def _delete_subject(self, request: Request) -> Any:
         permanent = flag(request, "permanent")

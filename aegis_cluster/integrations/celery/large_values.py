@@ -108,9 +108,9 @@ class LargeValues:
         """Whether all programs are known to read references."""
         cluster = self._session.cluster
         # True once the cluster has completed its upgrade to the release that has introduced chunks.
-        if not versions.may_write(versions.CELERY_CHUNKS, cluster.metadata.release):
+        if not versions.supports_feature(versions.CELERY_CHUNKS, cluster.metadata.release):
             await cluster.refresh([], self._session.deadline(None))
-        return versions.may_write(versions.CELERY_CHUNKS, cluster.metadata.release)
+        return versions.supports_feature(versions.CELERY_CHUNKS, cluster.metadata.release)
 
     async def split(self, id: str, data: bytes, ttl_s: int | None) -> bytes:
         """Store chunks, and return their reference. Raises `MessageTooLarge`."""

@@ -379,9 +379,9 @@ class TaskBackend(BaseTaskBackend):
         """Whether the cluster is finalized at a release that has them. Asking does not finalize a
         single node, so that an unchanged project keeps its way back."""
         portal, engine = portal_and_engine(self.engine)
-        return versions.may_write(versions.TASKS, engine.cluster.metadata.release) or portal.run(
-            result_of(lambda: has_tasks(engine.cluster, engine.deadline(None)))
-        )
+        return versions.supports_feature(
+            versions.TASKS, engine.cluster.metadata.release
+        ) or portal.run(result_of(lambda: has_tasks(engine.cluster, engine.deadline(None))))
 
     def load(self, task_id: str) -> TaskRecord | None:
         """Return None for a task that is unknown, or whose result has expired."""

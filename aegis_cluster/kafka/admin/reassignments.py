@@ -147,7 +147,7 @@ async def list_reassignments(
 async def _may_move(gateway: Gateway) -> bool:
     await gateway.state(LeaderCache).topics([])  # loads the release
     # Moves can be stored once the cluster has completed its upgrade to a release that has them.
-    return versions.may_write(versions.MOVES, gateway.cluster.metadata.release)
+    return versions.supports_feature(versions.MOVES, gateway.cluster.metadata.release)
 
 
 async def throttle(gateway: Gateway, configs: Mapping[str, str | None], *, dry: bool) -> None:

@@ -63,7 +63,7 @@ def stores_configs(gateway: Gateway) -> bool:
 
     Those without effect are no reason to end an upgrade's rollback period, or to refuse a topic.
     """
-    return versions.may_write(versions.KAFKA_CONFIGS, gateway.cluster.metadata.release)
+    return versions.supports_feature(versions.KAFKA_CONFIGS, gateway.cluster.metadata.release)
 
 
 async def auto_create(gateway: Gateway, access: Access, names: Sequence[str]) -> None:

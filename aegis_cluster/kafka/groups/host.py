@@ -283,7 +283,7 @@ class GroupHost:
         stored = self._stored
         dropped = sum(len(name.encode()) for name in change.dropped)
         size = dropped + sum(size for _, size in stored.values())
-        can_pack = versions.may_write(versions.LARGE_GROUPS, cluster.metadata.release)
+        can_pack = versions.supports_feature(versions.LARGE_GROUPS, cluster.metadata.release)
         if size > KAFKA_GROUP_PLAIN_BYTES_MAX and not can_pack:
             if not await can_store(
                 cluster, versions.LARGE_GROUPS, cluster.now() + COORDINATOR_TIMEOUT_S

@@ -113,7 +113,7 @@ def _with_checked_header(batch: Part, release: int) -> tuple[Part, BatchHeader]:
     if len(batch) < BATCH_HEADER_BYTES:
         raise InvalidBatch(f"{len(batch)} bytes are too short for a batch.")
     header = batch_header(batch)
-    is_large = versions.may_write(versions.LARGE_BATCHES, release)
+    is_large = versions.supports_feature(versions.LARGE_BATCHES, release)
     most = limits.KAFKA_BATCH_RECORDS_MAX if is_large else limits.BATCH_RECORDS_MAX
     plain = header
     if header.attributes & ~_ATTRIBUTES:  # Kafka ignores or clears the others

@@ -88,7 +88,7 @@ class GatewayThrottle:
             with contextlib.suppress(AegisError):
                 if not cluster.metadata.nodes:
                     await cluster.refresh([], cluster.now() + FOLLOW_S)
-                if versions.may_write(versions.QUOTAS, cluster.metadata.release):
+                if versions.supports_feature(versions.QUOTAS, cluster.metadata.release):
                     reply = await cluster.ask_any(AskQuotas(self._index), cluster.now() + FOLLOW_S)
                     if reply.quotas is not None and reply.index >= (self._index or 0):
                         self._index = reply.index

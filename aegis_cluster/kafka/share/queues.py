@@ -185,7 +185,7 @@ async def delete(gateway: Gateway, access: Access, topics: Sequence[str], group:
 
 async def delete_queues_of(gateway: Gateway, access: Access, group: str) -> None:
     """Delete the queues of a group, if it is a share group without members. Raises `Refusal`."""
-    if not versions.may_write(versions.SHARE_GROUPS, gateway.cluster.metadata.release):
+    if not versions.supports_feature(versions.SHARE_GROUPS, gateway.cluster.metadata.release):
         return
     try:
         stored, topics = await stored_group(gateway, group)

@@ -307,7 +307,7 @@ def write_identity(disk: Disk, directory: str, identity: Identity) -> None:
     body.names = identity.names
     body.is_unnumbered = identity.is_unnumbered
     body.has_gone_back = identity.has_gone_back
-    if versions.may_write(versions.FINALIZED, identity.release):
+    if versions.supports_feature(versions.FINALIZED, identity.release):
         body.initial_members = [_for_older_programs(identity.release)]
         body.first = identity.initial_members
         body.release = identity.release

@@ -124,11 +124,11 @@ async def ensure_layout(
     ordered = topology.ordered
     deadline = engine.cluster.deadline(engine.request_timeout)
     # A newer format may be written only once the cluster's upgrade is finalized.
-    if ordered and not await engine.cluster.may_write(versions.HELD_RECORDS, deadline):
+    if ordered and not await engine.cluster.supports_feature(versions.HELD_RECORDS, deadline):
         ordered = {}
     # Let joins within a partitioned CDC topic wait a moment for rows that are stored later.
     waiting = with_feed_waits(topology, partitions)
-    if waiting is not topology and await engine.cluster.may_write(
+    if waiting is not topology and await engine.cluster.supports_feature(
         versions.WAITING_LOOKUPS, deadline
     ):
         topology = waiting
@@ -186,15 +186,15 @@ async def make_progress_topic(engine: StreamingEngine, topology: Topology) -> No
 
 
 async def may_store(
-    engine: StreamingEngine, addition: versions.Addition, deadline: float, *, is_preview: bool
+    engine: StreamingEngine, addition: versions.FormatFeature, deadline: float, *, is_preview: bool
 ) -> bool:
-    """Whether a start may write an `Addition`: a format feature of a newer release.
+    """Whether a start may write a `FormatFeature`: a format feature of a newer release.
 
     On a single node this finalizes the upgrade, which rules out a rollback. A preview does not.
     """
     if is_preview and len(engine.cluster.metadata.nodes) < 2:
         return True
-    return await engine.cluster.may_write(addition, deadline)
+    return await engine.cluster.supports_feature(addition, deadline)
 
 
 async def _require_release(

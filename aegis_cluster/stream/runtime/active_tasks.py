@@ -131,7 +131,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
             ordered=self.layout.ordered,
             deployment=self.layout.deployment,
             key_checks=self._key_checks,
-            may_page=versions.may_write(versions.VIEW_PAGES, self.engine.cluster.metadata.release),
+            may_page=versions.supports_feature(
+                versions.VIEW_PAGES, self.engine.cluster.metadata.release
+            ),
         )
         task.is_loading = partition.topic in self._loaded_first
         written = self.offsets.written.get(partition, {})

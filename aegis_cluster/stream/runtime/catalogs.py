@@ -169,7 +169,7 @@ class Catalogs:
     def _is_released(self) -> bool:
         # Reading tables by their catalog changes the state's format, so it needs a finalized
         # upgrade.
-        return versions.may_write(versions.DECLARED_TABLES, self._cluster.metadata.release)
+        return versions.supports_feature(versions.DECLARED_TABLES, self._cluster.metadata.release)
 
     async def look(self) -> None:
         for feed in self._readers:

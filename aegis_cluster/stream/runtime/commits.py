@@ -71,9 +71,9 @@ class Committer:
         self.notices = WorkerWarnings(tasks.application_id, tasks.settings.max_ahead)
         self.zones = Zones()
         release = self._engine.cluster.metadata.release
-        self.zones.are_kept = versions.may_write(versions.LOCAL_TIMES, release)
+        self.zones.are_kept = versions.supports_feature(versions.LOCAL_TIMES, release)
         # Models are an application's record classes, whose fields may be unset.
-        self.zones.keeps_unset = versions.may_write(versions.STORED_TYPES, release)
+        self.zones.keeps_unset = versions.supports_feature(versions.STORED_TYPES, release)
 
     def connect(self, subscriber: Subscriber) -> Producer:
         """Commit for this member from now on. Returns the producer, for the caller to open."""
@@ -176,13 +176,19 @@ class Committer:
         cluster = self._engine.cluster
         zones = self.zones
         deadline = cluster.deadline(self._engine.request_timeout)
-        if zones.has_models and not await cluster.may_write(versions.STORED_MODELS, deadline):
+        if zones.has_models and not await cluster.supports_feature(
+            versions.STORED_MODELS, deadline
+        ):
             raise versions.not_finalized("Models in a processor's state", cluster.metadata.release)
-        if zones.has_new_types and not await cluster.may_write(versions.STORED_TYPES, deadline):
+        if zones.has_new_types and not await cluster.supports_feature(
+            versions.STORED_TYPES, deadline
+        ):
             what = "UUIDs, times of day, UNCHANGED, and private or generic attributes of models"
             raise versions.not_finalized(what, cluster.metadata.release)
-        zones.keeps_unset = versions.may_write(versions.STORED_TYPES, cluster.metadata.release)
-        if zones.wanted and await cluster.may_write(versions.LOCAL_TIMES, deadline):
+        zones.keeps_unset = versions.supports_feature(
+            versions.STORED_TYPES, cluster.metadata.release
+        )
+        if zones.wanted and await cluster.supports_feature(versions.LOCAL_TIMES, deadline):
             zones.are_kept = True
             zones.wanted = False
             raise TransactionAborted("Times are stored with their zones from now on.")

@@ -189,7 +189,9 @@ class Membership:
         return SESSION_TIMEOUT_EMBEDDED if self._engine.is_embedded else SESSION_TIMEOUT
 
     def _may_order(self) -> bool:
-        return versions.may_write(versions.HELD_RECORDS, self._engine.cluster.metadata.release)
+        return versions.supports_feature(
+            versions.HELD_RECORDS, self._engine.cluster.metadata.release
+        )
 
     async def order_once_finalized(self) -> None:
         """Wait until the cluster's upgrade is finalized, and then restart all tasks.

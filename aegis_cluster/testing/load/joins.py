@@ -57,7 +57,7 @@ class Joins(Workload):
         for topic in (ROWS, ORDERS):
             await engine.create_topic(topic, partitions=self.rng.choice((1, 2)))
         await engine.create_topic(JOINED)
-        self._is_ordered = versions.may_write(
+        self._is_ordered = versions.supports_feature(
             versions.HELD_RECORDS, engine.cluster.metadata.release
         )
         """False in a cluster that still writes an older release's formats: each order only has to

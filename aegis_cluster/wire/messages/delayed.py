@@ -61,7 +61,7 @@ class Schedule(Command, frozen=True, tag="at"):
         return fields[:-1] if self.owner else fields[:-2]
 
 
-SCHEDULE: Final = CommandCodec(Schedule, versions.LATER_COMMANDS)
+SCHEDULE: Final = CommandCodec(Schedule, versions.DELAYED_COMMANDS)
 
 
 class AboutLater(ToCoordinator[R]):

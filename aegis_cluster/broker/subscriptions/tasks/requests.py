@@ -105,7 +105,7 @@ class TaskRequests:
         coordinator = self._subscriptions.of(request)
         table = self._env.table
         topic = table.topics.get(request.topic)
-        if not versions.may_write(versions.TASKS, table.release):
+        if not versions.supports_feature(versions.TASKS, table.release):
             raise NotReady("This node has not heard yet that the cluster is finalized.")
         if request.log >= table.next_log_id:
             raise NotReady("This node does not know the newest topics yet; ask again.")
@@ -138,7 +138,7 @@ class TaskRequests:
         coordinator, manager = self._manager(request)
         table = manager.table
         queue = coordinator.queue_of(manager)
-        is_known = versions.may_write(versions.SUCCESSIONS, coordinator.release())
+        is_known = versions.supports_feature(versions.SUCCESSIONS, coordinator.release())
         handler = request.handler if is_known else ""
         is_stopped = queue is None or not queue.consumers
         succeeds = request.is_new and is_stopped and handler == table.handler != ""
