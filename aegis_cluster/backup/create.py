@@ -49,7 +49,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.wire.messages.backups import CutFrames, ReadFrames, ReadState, StateChunk
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.protocol import take_part
+from aegis_cluster.wire.protocol import buffer_at
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.archive import Archive
@@ -237,7 +237,7 @@ class _Copying:
                 self._cutter.token, cut.number, log.log, runs.end.index + 1, log.end[0]
             )
             reply = await self._ask_leader(log, request)
-            data = bytes(take_part(reply.parts, 0, "frames"))
+            data = bytes(buffer_at(reply.parts, 0, "frames"))
             # Up to this index, compaction has used nothing that came after the cut.
             trusted_to = read(CutFrames, reply.fields).trusted_to
             await asyncio.to_thread(self._store_frames, copy, runs, data, trusted_to)

@@ -44,7 +44,7 @@ from aegis_cluster.wire.messages.backups import (
     ShardCut,
 )
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.protocol import take_part
+from aegis_cluster.wire.protocol import buffer_at
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -231,6 +231,6 @@ async def ask_shard(
 def decode_part(reply: Reply, kind: type[T]) -> T:
     """Decode the raw part of a reply. Raises `PeerViolation`."""
     try:
-        return msgspec.msgpack.decode(take_part(reply.parts, 0, "content"), type=kind)
+        return msgspec.msgpack.decode(buffer_at(reply.parts, 0, "content"), type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise PeerViolation(f"A node's reply to a backup is malformed: {error}.") from error

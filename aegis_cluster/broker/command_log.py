@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import PartitionInfo
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.markers import Marker
-    from aegis_cluster.wire.messages.base import ToCoordinator
+    from aegis_cluster.wire.messages.base import CoordinatorRequest
 
 # ---- the table
 
@@ -302,7 +302,7 @@ class Coordinators(Generic[C]):
         """
         raise NotImplementedError
 
-    def of(self, request: ToCoordinator[Any]) -> C:
+    def of(self, request: CoordinatorRequest[Any]) -> C:
         """Return the coordinator that this request is for. Raises `NotLeader`, `NotReady`."""
         placed = self._placed()
         number = request.partition_of(len(placed)) if placed else 0
@@ -326,7 +326,7 @@ class Coordinators(Generic[C]):
     def passes(self, method: Callable[[C, Exchange, Any], None]) -> Callable[[Exchange, Any], None]:
         """Return a handler that passes each request to its coordinator."""
 
-        def handle(exchange: Exchange, request: ToCoordinator[Any]) -> None:
+        def handle(exchange: Exchange, request: CoordinatorRequest[Any]) -> None:
             method(self.of(request), exchange, request)
 
         return handle
@@ -334,7 +334,7 @@ class Coordinators(Generic[C]):
     def answers(self, read: Callable[[C, Any], Iterable[Any]]) -> Callable[[Exchange, Any], None]:
         """Return a handler that replies what `read` returns; see `Coordinator.read`."""
 
-        def handle(exchange: Exchange, request: ToCoordinator[Any]) -> None:
+        def handle(exchange: Exchange, request: CoordinatorRequest[Any]) -> None:
             coordinator = self.of(request)
             coordinator.read(exchange, lambda: read(coordinator, request))
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
     from aegis_cluster.wire.messages.base import Request
-    from aegis_cluster.wire.protocol import Api, Part, Reply
+    from aegis_cluster.wire.protocol import Api, Reply, WireBuffer
 
     Done = Callable[[Reply | AegisError], None]
 
@@ -54,8 +54,8 @@ class Environment:
     partitions: Mapping[LogId, Partition]
     registry: HandlerRegistry
     find_table: Callable[[], MetadataTable]
-    # A `Part` is no component, but one binary frame of a multipart message.
-    handle_locally: Callable[[Api, list[Any], Done, Sequence[Part]], None]
+    # A `WireBuffer` is no component, but one binary frame of a multipart message.
+    handle_locally: Callable[[Api, list[Any], Done, Sequence[WireBuffer]], None]
     now_ms: int
     active_ms: int = 0
     """When records were last committed or read. Heartbeats and waiting polls do not count."""
@@ -151,7 +151,7 @@ class Environment:
         done: Done,
         *,
         wait_ms: int,
-        parts: Sequence[Part] = (),
+        parts: Sequence[WireBuffer] = (),
     ) -> None:
         """Send a request to a shard, possibly this one. `done` gets the reply or the error.
 
@@ -170,7 +170,7 @@ class Environment:
         fields: list[Any],
         done: Done,
         wait_ms: int,
-        parts: Sequence[Part],
+        parts: Sequence[WireBuffer],
     ) -> None:
         """Send a request as `call` does, but never through a third node."""
         if key == self.own_peer_key:

@@ -26,7 +26,7 @@ from aegis_cluster.raft.messages import (
     VoteRequest,
 )
 from aegis_cluster.wire.messages.peers import SendRaft
-from aegis_cluster.wire.protocol import take_part
+from aegis_cluster.wire.protocol import buffer_at
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -93,7 +93,7 @@ class RaftMessages:
         assert sender is not None, "a peer has greeted"
         self.heard(exchange.client)
         for item in request.messages:
-            frames = None if item.part < 0 else take_part(parts, item.part, "frames")
+            frames = None if item.part < 0 else buffer_at(parts, item.part, "frames")
             partition = partitions.get(item.log)
             if partition is None and item.log == METADATA_LOG:
                 partition = self.join_metadata(sender)

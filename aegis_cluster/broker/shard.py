@@ -118,7 +118,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.raft.messages import InstallSnapshot
     from aegis_cluster.storage.store import ShardStore
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 IDLE_MS: Final = 5_000
 """A shard is idle if its replicas are quiet, and no record was committed or read for this time."""
@@ -379,8 +379,8 @@ class Shard:
         for client_gone in self.env.registry.on_client_gone:
             client_gone((listener, origin), was_silent=was_silent)
 
-    # A `Part` is one binary frame of a multipart message.
-    def link_message(self, key: PeerKey, message: Sequence[Part]) -> None:
+    # A `WireBuffer` is one binary frame of a multipart message.
+    def link_message(self, key: PeerKey, message: Sequence[WireBuffer]) -> None:
         try:
             self.links.received(key, message)
         except StorageFailed:

@@ -49,7 +49,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import origin_of
 from aegis_cluster.wire.feed_writers import inherited_at, is_as_restored
-from aegis_cluster.wire.messages.reports import Report, Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
@@ -128,7 +128,7 @@ class Connector:
     ) -> None:
         self.state = ConnectorState()
         # Identifies the connector in the monitoring.
-        self.subject = Subject("connector", info.name, "")
+        self.subject = ConsumerIdentity("connector", info.name, "")
         self.last_error: AegisError | None = None
         """The one after which it has last retried."""
         self._batch_at = 0.0

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.wire.messages.reports import Subject
+    from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 log = logging.getLogger(__name__)
 LOOK_S: Final = 0.5
@@ -38,7 +38,7 @@ class FeedFollower(ScopedTask):
 
     _passing: tuple[type[AegisError], ...] = ()
     """Temporary errors, in addition to those of an outage."""
-    _subject: Subject
+    _subject: ConsumerIdentity
 
     def __init__(self, engine: StreamingEngine, feed: str) -> None:
         self.on_progress: Callable[[], None] = lambda: None

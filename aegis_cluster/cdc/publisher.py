@@ -45,7 +45,7 @@ from aegis_cluster.limits import (
     TRANSACTION_TIMEOUT_MS_MAX,
     TRANSACTIONAL_ID_CHARS_MAX,
 )
-from aegis_cluster.wire.messages.reports import Report, Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
@@ -94,7 +94,9 @@ class FeedPublisher(FeedFollower):
         """The offsets after the records that `_prepare` has got."""
         self._name = bounded_name(name, bytes_max=GROUP_NAME_CHARS_MAX)
         # Identifies the publisher in the monitoring.
-        self._subject = Subject("outbox" if self._changes_keys else "debezium", feed, self._name)
+        self._subject = ConsumerIdentity(
+            "outbox" if self._changes_keys else "debezium", feed, self._name
+        )
 
     def _as_report(self) -> Report:
         return Report("standby") if self._stands_by else super()._as_report()

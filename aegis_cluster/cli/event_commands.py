@@ -26,7 +26,7 @@ from aegis_cluster.event import (
 )
 from aegis_cluster.event.event_json import event_to_json, shown
 from aegis_cluster.monitoring.explain.findings import pluralize
-from aegis_cluster.wire.exact_json import keeping_digits, number, text_of
+from aegis_cluster.wire.exact_json import exact_numbers, number, text_of
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -135,7 +135,7 @@ async def append(
 @click.option("--backwards", is_flag=True, help="Start with the newest event.")
 @click.option("--limit", type=click.IntRange(min=0), help="The largest number of events to load.")
 @topic_option
-@keeping_digits()
+@exact_numbers()
 @cluster_command(with_json=False)
 @json_option
 async def load(

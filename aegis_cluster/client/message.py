@@ -37,7 +37,7 @@ from aegis_cluster.wire.payload import (
     decode_payload,
     encode_key,
     encode_payload,
-    true_headers,
+    without_wrong_headers,
 )
 from aegis_cluster.wire.records import Decoders, Record
 
@@ -493,7 +493,7 @@ def to_row(
             rows += key_rows
     if headers:
         rows += (
-            true_headers(value, headers.pairs)
+            without_wrong_headers(value, headers.pairs)
             if type(headers) is KafkaHeaders
             else _headers(headers)
         )

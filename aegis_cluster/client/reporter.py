@@ -6,7 +6,7 @@ record.
 
 The rule it protects: no failure to report ever reaches a consumer, or makes it wait.
 
-A `Subject` names a consumer by kind, topic and name, and a `Fault` describes its last error.
+A `ConsumerIdentity` names a consumer by kind, topic and name, and a `ReportedError` describes its last error.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.outputs import OutputTopics
 from aegis_cluster.errors import AegisError, Forbidden, UnsupportedVersion
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, REPORT_NAMES_MAX, REPORT_TEXT_CHARS_MAX
-from aegis_cluster.wire.messages.reports import Fault, Report, SendReport, Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report, ReportedError, SendReport
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.concurrency.failure import FirstError
@@ -63,7 +63,7 @@ class _ReportedConsumer:
 
     looks: list[Look] = field(default_factory=list)
     end: Report | None = None
-    fault: Fault | None = None
+    fault: ReportedError | None = None
     outputs: tuple[str, ...] = ()
     sent: Report | None = None
     sent_at: float = -math.inf
@@ -78,7 +78,7 @@ class Reporter:
 
     def __init__(self, cluster: Callable[[], ClusterClient | None]) -> None:
         self._cluster = cluster
-        self._consumers: dict[Subject, _ReportedConsumer] = {}
+        self._consumers: dict[ConsumerIdentity, _ReportedConsumer] = {}
         self._tasks = Tasks()
         self._sending: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
@@ -87,7 +87,7 @@ class Reporter:
 
     @contextmanager
     def running(
-        self, subject: Subject, look: Look, failure: FirstError | None = None
+        self, subject: ConsumerIdentity, look: Look, failure: FirstError | None = None
     ) -> Iterator[None]:
         """Report a consumer during the block, and then how it has ended.
 
@@ -107,7 +107,7 @@ class Reporter:
             self._ended(subject, look, raised or (failure.error if failure else None))
 
     @contextmanager
-    def starting(self, subject: Subject, look: Look) -> Iterator[None]:
+    def starting(self, subject: ConsumerIdentity, look: Look) -> Iterator[None]:
         """Report a consumer as failed if the block raises."""
         try:
             yield
@@ -116,12 +116,12 @@ class Reporter:
             raise
 
     def error(
-        self, subject: Subject, error: BaseException | str, *, is_fatal: bool = False
+        self, subject: ConsumerIdentity, error: BaseException | str, *, is_fatal: bool = False
     ) -> None:
         """Note the last error of a consumer."""
         self._of(subject).fault = fault_of(error, is_fatal=is_fatal)
 
-    def outputs(self, subject: Subject) -> OutputTopics:
+    def outputs(self, subject: ConsumerIdentity) -> OutputTopics:
         """Report the topics that the calling task publishes to, until the result is closed."""
         loop = asyncio.get_running_loop()
 
@@ -135,14 +135,14 @@ class Reporter:
 
         return OutputTopics(on_topic)
 
-    def _ended(self, subject: Subject, look: Look, error: BaseException | None) -> None:
+    def _ended(self, subject: ConsumerIdentity, look: Look, error: BaseException | None) -> None:
         if error is not None:
             self.error(subject, error, is_fatal=True)
         state = "stopped" if error is None else "failed"
         self._of(subject).end = replace(_report_from(look), state=state, problem="")
         self._news.set()
 
-    def _of(self, subject: Subject) -> _ReportedConsumer:
+    def _of(self, subject: ConsumerIdentity) -> _ReportedConsumer:
         if self._cluster() is None:
             return _ReportedConsumer()
         if self._sending is None or self._sending.done():
@@ -163,7 +163,7 @@ class Reporter:
             if not await is_set_within(self._closing, GAP_S):
                 await is_set_within(self._news, LOOK_S - GAP_S)
 
-    async def _send(self, subject: Subject) -> None:
+    async def _send(self, subject: ConsumerIdentity) -> None:
         consumer = self._consumers[subject]
         cluster = self._cluster()
         if cluster is None or cluster.now() < consumer.refused_until:
@@ -224,18 +224,18 @@ class Reporter:
             await self._tasks.close()
 
 
-def fault_of(error: BaseException | str, *, is_fatal: bool = False) -> Fault:
+def fault_of(error: BaseException | str, *, is_fatal: bool = False) -> ReportedError:
     """Describe an error for a report.
 
     error: an exception, or the reason that a program has given for rejecting a message.
     """
     if isinstance(error, str):
-        return Fault("Rejected", _sentence(error))
+        return ReportedError("Rejected", _sentence(error))
     try:
         text = " ".join([str(error), *getattr(error, "__notes__", ())])
     except Exception:  # noqa: BLE001 - the `__str__` of a user's class
         text = ""
-    return Fault(_sentence(type(error).__name__, 64), _sentence(text), is_fatal)
+    return ReportedError(_sentence(type(error).__name__, 64), _sentence(text), is_fatal)
 
 
 def _report_from(look: Look) -> Report:
@@ -246,7 +246,7 @@ def _report_from(look: Look) -> Report:
         return Report("starting")
 
 
-def _fitted(report: Report, subject: Subject, cluster: ClusterClient) -> Report:
+def _fitted(report: Report, subject: ConsumerIdentity, cluster: ClusterClient) -> Report:
     """Complete a report, and keep it within the limits."""
     info = cluster.metadata.topics.get(subject.topic)
     return replace(

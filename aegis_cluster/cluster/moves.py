@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.planner import MovePlan, MoveStep
     from aegis_cluster.ids import LogId, Member, NodeId
     from aegis_cluster.wire.descriptions import NodeInfo
-    from aegis_cluster.wire.messages.moves import Act, Assignment
+    from aegis_cluster.wire.messages.moves import Assignment, NodeAction
 
 RECEIVED_AT_ONCE = 50
 """The most planned moves that bring replicas to one node at a time."""
@@ -81,7 +81,7 @@ def node_named(table: MetadataTable, name: str) -> NodeInfo:
 
 
 def change_node(
-    table: MetadataTable, name: str, act: Act, *, force: bool = False
+    table: MetadataTable, name: str, act: NodeAction, *, force: bool = False
 ) -> SetNodeState | None:
     """Return the command for an act, or None if the node is in that state already.
 

@@ -75,7 +75,7 @@ if TYPE_CHECKING:
     from aegis_cluster.event.names import Filter
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Request
-    from aegis_cluster.wire.messages.transactions import Identity
+    from aegis_cluster.wire.messages.transactions import ProducerIdAndEpoch
     from aegis_cluster.wire.records import RecordColumns
 
 T = TypeVar("T")
@@ -100,7 +100,7 @@ class AppendTransaction(NamedTuple):
     """
 
     name: str
-    identity: Identity
+    identity: ProducerIdAndEpoch
     reserved: dict[int, int]
 
 

@@ -76,7 +76,7 @@ from aegis_cluster.event.subscription import Position, is_at_end
 from aegis_cluster.event.target import BuiltinTarget, SQLiteTarget, Target
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.wire.copies import copy_value
-from aegis_cluster.wire.messages.reports import Report, Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -174,7 +174,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         self._database = name_of(self._target)
         name = f"{projection.name}@{short(self._database)}"
         # The projection's identity in the monitoring.
-        self._subject = Subject("projection", store.topic, name)
+        self._subject = ConsumerIdentity("projection", store.topic, name)
         self._reads: Collection[int] | None = None
         """The partitions with its events, once it has begun to read."""
         self._calls = TargetCalls(

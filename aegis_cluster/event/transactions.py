@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from aegis_cluster.event.append_group import AppendGroup
     from aegis_cluster.event.link import EventStoreClient
     from aegis_cluster.wire.messages.events import Appended
-    from aegis_cluster.wire.messages.transactions import Identity
+    from aegis_cluster.wire.messages.transactions import ProducerIdAndEpoch
 
 TIMEOUT_MS: Final = 5_000
 """The transaction timeout, after which the streams of a client that has died are released."""
@@ -75,8 +75,8 @@ class _TransactionalWriter:
     """
 
     name: str
-    identity: Identity | None = None
-    last: Identity | None = None
+    identity: ProducerIdAndEpoch | None = None
+    last: ProducerIdAndEpoch | None = None
     aborting: bool = False
 
 
@@ -210,7 +210,9 @@ class EventTransactions:
         await self._commit(writer, identity, deadline)
         return written
 
-    async def _identity_of(self, writer: _TransactionalWriter, deadline: float) -> Identity:
+    async def _identity_of(
+        self, writer: _TransactionalWriter, deadline: float
+    ) -> ProducerIdAndEpoch:
         if writer.identity is None:
             writer.identity = await transaction_calls.begin_producer(
                 self._cluster,
@@ -262,7 +264,7 @@ class EventTransactions:
         return written
 
     async def _commit(
-        self, writer: _TransactionalWriter, identity: Identity, deadline: float
+        self, writer: _TransactionalWriter, identity: ProducerIdAndEpoch, deadline: float
     ) -> None:
         try:
             ended = await transaction_calls.end(
@@ -278,13 +280,13 @@ class EventTransactions:
         if not ended.committed:
             raise TransactionAborted(f"The append was aborted: {ended.reason}.")
 
-    async def _give_up(self, writer: _TransactionalWriter, identity: Identity) -> None:
+    async def _give_up(self, writer: _TransactionalWriter, identity: ProducerIdAndEpoch) -> None:
         """Abort, so that nobody waits for the timeout. Nothing is appended even if this fails."""
         writer.aborting = True
         abort = self._aborts.start(self._abort(writer, identity))
         await asyncio.wait({abort}, timeout=ABORT_WAIT_S)
 
-    async def _abort(self, writer: _TransactionalWriter, identity: Identity) -> None:
+    async def _abort(self, writer: _TransactionalWriter, identity: ProducerIdAndEpoch) -> None:
         deadline = self._cluster.now() + ABORT_S
         try:
             ended = await transaction_calls.end(

@@ -3,8 +3,8 @@
 Every step has a short deadline, because the result matters most while a part of the cluster is
 down. Consumers that were known before and cannot be listed now stay, in the state `unknown`.
 
-A `Subject` identifies a consumer by kind, topic and name. Consumers send status reports to a
-coordinator (`Reported`), and `StallTracker` tracks how long they have made no progress. A feed is
+A `ConsumerIdentity` identifies a consumer by kind, topic and name. Consumers send status reports to a
+coordinator (`ReportedConsumer`), and `StallTracker` tracks how long they have made no progress. A feed is
 the topic of a CDC connector, and a mirror applies a feed to another database.
 """
 
@@ -33,7 +33,7 @@ from aegis_cluster.monitoring.letter_counts import LetterCounts
 from aegis_cluster.monitoring.model import KINDS, ObservedConsumer, name_of
 from aegis_cluster.monitoring.readers import LagMeter
 from aegis_cluster.monitoring.stalls import StallTracker
-from aegis_cluster.wire.messages.reports import IN_GROUP, ListReports, Subject
+from aegis_cluster.wire.messages.reports import GROUP_BASED_KINDS, ConsumerIdentity, ListReports
 from aegis_cluster.wire.messages.subscription_admin import RUNNING_LISTED_MAX, DescribeSubscription
 
 if TYPE_CHECKING:
@@ -42,10 +42,10 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.session import Session
     from aegis_cluster.monitoring.groups import Groups
-    from aegis_cluster.wire.messages.reports import Reported
+    from aegis_cluster.wire.messages.reports import ReportedConsumer
     from aegis_cluster.wire.report_rights import Permits
 
-    Rows = dict[Subject, Reported]
+    Rows = dict[ConsumerIdentity, ReportedConsumer]
 
 STEP_S = 2.0
 _NEWER_MS: Final = 10_000
@@ -81,7 +81,7 @@ class ConsumerCollector:
         self._stalls = StallTracker()
         # Follows the control topics, in which CDC connectors publish their statuses.
         self._controls = ControlTopics()
-        self._last: dict[Subject, ObservedConsumer] = {}
+        self._last: dict[ConsumerIdentity, ObservedConsumer] = {}
         self._began = 0.0
         self._since_last_ms = 0
         self._is_whole = True
@@ -145,12 +145,12 @@ class ConsumerCollector:
             [found[subject] for subject in order], None if self._is_whole else INCOMPLETE
         )
 
-    def _unanswered(self, subject: Subject) -> ObservedConsumer:
+    def _unanswered(self, subject: ConsumerIdentity) -> ObservedConsumer:
         before = self._last.get(subject) or ObservedConsumer(subject)
         reported = before.reported and _aged(before.reported, self._since_last_ms)
         return replace(before, reported=reported, behind=(), tasks=None, unknown=NO_ANSWER)
 
-    async def _reports(self, snapshot: StatusSnapshot) -> tuple[Rows, list[Subject]]:
+    async def _reports(self, snapshot: StatusSnapshot) -> tuple[Rows, list[ConsumerIdentity]]:
         """Return the reports, and the known consumers whose coordinator has not listed them."""
         cluster = self._session.cluster
         deadline = cluster.deadline_in(STEP_S)
@@ -182,22 +182,26 @@ class ConsumerCollector:
         return {subject: row for subject, row in rows.items() if subject.kind in KINDS}, unlisted
 
     async def _in_groups(
-        self, readers: LagMeter, rows: Rows, groups: Groups, unlisted: Iterable[Subject]
+        self, readers: LagMeter, rows: Rows, groups: Groups, unlisted: Iterable[ConsumerIdentity]
     ) -> list[ObservedConsumer]:
         """Show a group as the processor or other consumer that uses it. The queues of a share group
         stand for it.
         """
-        # `IN_GROUP` has the kinds of consumers that are named after their consumer group.
+        # `GROUP_BASED_KINDS` has the kinds of consumers that are named after their consumer group.
         subjects = [
-            subject for subject in rows if subject.kind in IN_GROUP and subject.kind != "group"
+            subject
+            for subject in rows
+            if subject.kind in GROUP_BASED_KINDS and subject.kind != "group"
         ]
-        taken = {subject.name for subject in (*subjects, *unlisted) if subject.kind in IN_GROUP}
+        taken = {
+            subject.name for subject in (*subjects, *unlisted) if subject.kind in GROUP_BASED_KINDS
+        }
         plain = (
             n for n, group in groups.by_name.items() if group.type != "share" and n not in taken
         )
-        subjects += [Subject("group", "", name) for name in plain]
+        subjects += [ConsumerIdentity("group", "", name) for name in plain]
 
-        async def measure(subject: Subject) -> ObservedConsumer:
+        async def measure(subject: ConsumerIdentity) -> ObservedConsumer:
             if groups.unknown and subject.name not in groups.by_name:
                 return self._unanswered(subject)
             await asyncio.sleep(0)  # thousands of groups must not let other requests time out
@@ -221,7 +225,7 @@ class ConsumerCollector:
             return []
         deadline = cluster.deadline_in(STEP_S)
 
-        async def measure(subject: Subject) -> ObservedConsumer | None:
+        async def measure(subject: ConsumerIdentity) -> ObservedConsumer | None:
             request = DescribeSubscription(subject.topic, subject.name, (), RUNNING_LISTED_MAX)
             try:
                 state = await ask_coordinator(cluster, request, deadline)
@@ -233,10 +237,10 @@ class ConsumerCollector:
             oldest_ms = self.letter_counts.oldest_ms(subject.topic, subject.name) if dead else None
             return await readers.of_queue(subject, rows.get(subject), state, dead, oldest_ms)
 
-        subjects = [Subject("queue", queue.topic, queue.name) for queue in queues]
+        subjects = [ConsumerIdentity("queue", queue.topic, queue.name) for queue in queues]
         return [observed for observed in await map_concurrently(measure, subjects) if observed]
 
-    async def _dead(self, queue: Subject, topic: str) -> int | None:
+    async def _dead(self, queue: ConsumerIdentity, topic: str) -> int | None:
         if not topic:
             return 0
         if {topic, queue.topic} & {HIDDEN_TOPIC, *self._session.cluster.metadata.unreadable}:
@@ -255,7 +259,7 @@ class ConsumerCollector:
             )
         )
         subjects = {
-            Subject("schedule", topic, name): schedule
+            ConsumerIdentity("schedule", topic, name): schedule
             for topic, schedules in stored.items()
             for name, schedule in (schedules or {}).items()
             if schedule.state and topic in snapshot.infos
@@ -296,7 +300,7 @@ class ConsumerCollector:
         cluster = self._session.cluster
         now_ms = self._groups.ages.time_ms()
         feeds = [name for name, info in snapshot.infos.items() if info.settings.kind == "cdc"]
-        found = {feed: rows.get(Subject("connector", feed, "")) for feed in feeds}
+        found = {feed: rows.get(ConsumerIdentity("connector", feed, "")) for feed in feeds}
         if quiet := [feed for feed, row in found.items() if not (row and row.processes)]:
             topics = await self._controls.caught_up(cluster, cluster.deadline_in(STEP_S))
             statuses = newest_in(topics, STATUS)
@@ -314,7 +318,7 @@ class ConsumerCollector:
 
 
 # Adds to the times since the last report, the last progress and the last error.
-def _aged(row: Reported, ms: int) -> Reported:
+def _aged(row: ReportedConsumer, ms: int) -> ReportedConsumer:
     return structs.replace(
         row, silent_ms=row.silent_ms + ms, still_ms=row.still_ms + ms, fault_ms=row.fault_ms + ms
     )
@@ -331,7 +335,7 @@ def _with_outputs(
 ) -> ObservedConsumer:
     """Add the topics that its handlers have published to. A processor declares its own."""
     kind, _, name = subject = observed.subject
-    row = rows.get(Subject("group", "", name) if kind in IN_GROUP else subject)
+    row = rows.get(ConsumerIdentity("group", "", name) if kind in GROUP_BASED_KINDS else subject)
     if row is None or kind == "processor":
         return observed
     # Listed topics are those of applications, not internal ones.
@@ -341,14 +345,14 @@ def _with_outputs(
     )
 
 
-def _is_news(row: Reported) -> bool:
+def _is_news(row: ReportedConsumer) -> bool:
     """Whether a writer matters even if its topic or its stored state is gone."""
     return bool(row.processes or (row.report and row.report.state == "failed"))
 
 
 async def _pages(
     cluster: ClusterClient, partition: int, deadline: float
-) -> AsyncIterator[Reported]:
+) -> AsyncIterator[ReportedConsumer]:
     skip: int | None = 0
     while skip is not None:
         page = await ask_coordinator(cluster, ListReports(partition, skip), deadline)

@@ -1,6 +1,6 @@
 """Finds one consumer by its name, to explain its state or to remove it from the monitoring.
 
-A `Subject` identifies a consumer by kind, topic and name, also in the status reports that it sends.
+A `ConsumerIdentity` identifies a consumer by kind, topic and name, also in the status reports that it sends.
 The topic of a CDC connector is its feed.
 """
 
@@ -25,7 +25,7 @@ from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.monitoring.model import kind_of, name_of
 from aegis_cluster.monitoring.states import summary_of
-from aegis_cluster.wire.messages.reports import IN_GROUP, ForgetReports, Subject
+from aegis_cluster.wire.messages.reports import GROUP_BASED_KINDS, ConsumerIdentity, ForgetReports
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -138,9 +138,11 @@ async def with_monitoring_state(
     if explained.kind == "topic":
         return _with_readers(explained, found).as_json()
     if explained.kind == "group":
-        # `IN_GROUP` has the kinds of consumers that are named after their consumer group.
+        # `GROUP_BASED_KINDS` has the kinds of consumers that are named after their consumer group.
         matching = (
-            summary for of, summary in found.items() if of.kind in IN_GROUP and of.name == name
+            summary
+            for of, summary in found.items()
+            if of.kind in GROUP_BASED_KINDS and of.name == name
         )
     else:
         matching = (
@@ -151,7 +153,9 @@ async def with_monitoring_state(
     return _with_state(explained, next(matching, None), list(found.values()))
 
 
-def _with_readers(explained: Explanation, found: Mapping[Subject, ConsumerSummary]) -> Explanation:
+def _with_readers(
+    explained: Explanation, found: Mapping[ConsumerIdentity, ConsumerSummary]
+) -> Explanation:
     """Add the readers that are no plain group or queue, each in the place of its group."""
     topic = explained.name
     matching = {
@@ -210,5 +214,5 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consum
 async def forget_schedule(engine: StreamingEngine, topic: str, name: str) -> None:
     """Remove the reports of a deleted schedule, which users who cannot read its store would see."""
     with suppress(AegisError):
-        request = ForgetReports(Subject("schedule", topic, name))
+        request = ForgetReports(ConsumerIdentity("schedule", topic, name))
         await ask_coordinator(engine.cluster, request, engine.deadline(gather.ANSWER_S))

@@ -1,6 +1,6 @@
 """The observed state of a consumer, and the summary that every interface shows.
 
-A `Subject` identifies a consumer by kind, topic and name, and `Reported` has the last status report
+A `ConsumerIdentity` identifies a consumer by kind, topic and name, and `ReportedConsumer` has the last status report
 that it has sent. A mirror applies captured changes to another database. A parked task has failed
 and is kept for a replay.
 """
@@ -17,7 +17,7 @@ from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.report_rights import may, visible_part
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.messages.reports import Reported, Subject
+    from aegis_cluster.wire.messages.reports import ConsumerIdentity, ReportedConsumer
     from aegis_cluster.wire.report_rights import Permits
 
 KINDS: Final = (
@@ -74,8 +74,8 @@ class ObservedConsumer:
     is_paused: it is a queue that delivers nothing.
     """
 
-    subject: Subject
-    reported: Reported | None = None
+    subject: ConsumerIdentity
+    reported: ReportedConsumer | None = None
     members: int | None = None
     behind: tuple[PartitionBacklog, ...] = ()
     reads: tuple[str, ...] = ()
@@ -159,7 +159,7 @@ class ConsumerSummary(Struct, frozen=True):
         return f"{self.kind} {self.name}"
 
 
-def name_of(subject: Subject) -> str:
+def name_of(subject: ConsumerIdentity) -> str:
     """The name by which people know a consumer, within its kind."""
     kind, topic, name = subject
     if kind in ("outbox", "debezium"):

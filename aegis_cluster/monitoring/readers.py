@@ -1,6 +1,6 @@
 """Measures the lag of consumer groups, of queues, and of readers that store their own offsets.
 
-A `Subject` identifies a consumer, and `Reported` has its last status report. `PartitionBacklog` is its lag in
+A `ConsumerIdentity` identifies a consumer, and `ReportedConsumer` has its last status report. `PartitionBacklog` is its lag in
 one partition: `still_s` is the time without progress, and `is_overtaken` means that retention has
 deleted its position. A queue's `ahead` counts the tasks that are done beyond its position, and a
 parked task has failed and is kept for a replay.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.monitoring.ages import Ages
     from aegis_cluster.monitoring.groups import GroupMetrics
     from aegis_cluster.monitoring.stalls import StallTracker
-    from aegis_cluster.wire.messages.reports import Reported, Subject
+    from aegis_cluster.wire.messages.reports import ConsumerIdentity, ReportedConsumer
     from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
 
 
@@ -65,7 +65,7 @@ class LagMeter:
     # ---- groups
 
     async def of_group(
-        self, subject: Subject, row: Reported | None, group: GroupMetrics | None
+        self, subject: ConsumerIdentity, row: ReportedConsumer | None, group: GroupMetrics | None
     ) -> ObservedConsumer:
         """Measure a group, or a consumer that uses one, such as a stream processor.
 
@@ -126,7 +126,7 @@ class LagMeter:
 
     # ---- projections, and mirrors of a database
 
-    async def of_offsets(self, row: Reported) -> ObservedConsumer:
+    async def of_offsets(self, row: ReportedConsumer) -> ObservedConsumer:
         """A reader that stores its offsets in its target, and so has to report them."""
         topic = row.subject.topic
         report = row.report
@@ -149,7 +149,7 @@ class LagMeter:
         unknown = PartitionBacklog(topic, 0, None, None, 0, obstacle)
         return ObservedConsumer(row.subject, row, behind=tuple(behind or [unknown]), reads=(topic,))
 
-    def _is_beyond(self, row: Reported, offsets: Mapping[int, int]) -> bool:
+    def _is_beyond(self, row: ReportedConsumer, offsets: Mapping[int, int]) -> bool:
         """A position that has just moved may be newer than the snapshot."""
         ends = enumerate(self._snapshot.bounds[row.subject.topic])
         is_beyond = any(bounds and offsets.get(n, 0) > bounds.end for n, bounds in ends)
@@ -159,8 +159,8 @@ class LagMeter:
 
     async def of_queue(
         self,
-        subject: Subject,
-        row: Reported | None,
+        subject: ConsumerIdentity,
+        row: ReportedConsumer | None,
         state: SubscriptionState,
         dead: int | None,
         oldest_letter_ms: int | None = None,

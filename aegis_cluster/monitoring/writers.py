@@ -1,7 +1,7 @@
 """Measures the lag of the sources of records: schedules and CDC connectors.
 
-A tick is one due run of a schedule, and a feed is a connector's topic. A `Subject` identifies the
-source, `Reported` has its last status report, and `PartitionBacklog` is its lag in records and seconds.
+A tick is one due run of a schedule, and a feed is a connector's topic. A `ConsumerIdentity` identifies the
+source, `ReportedConsumer` has its last status report, and `PartitionBacklog` is its lag in records and seconds.
 """
 
 from __future__ import annotations
@@ -13,7 +13,12 @@ from aegis_cluster.cdc.control_topic import sent_at
 from aegis_cluster.client.reporter import fault_of
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 from aegis_cluster.monitoring.model import ObservedConsumer, PartitionBacklog
-from aegis_cluster.wire.messages.reports import Fault, Report, Reported, Subject
+from aegis_cluster.wire.messages.reports import (
+    ConsumerIdentity,
+    Report,
+    ReportedConsumer,
+    ReportedError,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.background.scheduling.store import StoredSchedule
@@ -25,7 +30,10 @@ TICKS_MAX: Final = 1_000
 
 
 def of_schedule(
-    subject: Subject, row: Reported | None, stored: StoredSchedule | None, now_ms: int
+    subject: ConsumerIdentity,
+    row: ReportedConsumer | None,
+    stored: StoredSchedule | None,
+    now_ms: int,
 ) -> ObservedConsumer:
     """Measure a schedule, whose lag is the ticks that are due.
 
@@ -48,7 +56,7 @@ def of_schedule(
     )
 
 
-def of_connector(row: Reported) -> ObservedConsumer:
+def of_connector(row: ReportedConsumer) -> ObservedConsumer:
     """How many changes wait in its database is known only if there are none."""
     report = row.report
     feed = row.subject.topic
@@ -66,14 +74,14 @@ def of_connector(row: Reported) -> ObservedConsumer:
     )
 
 
-def as_reported(feed: str, message: Any, now_ms: int) -> Reported:
+def as_reported(feed: str, message: Any, now_ms: int) -> ReportedConsumer:
     """Translate the status of a connector that does not report, as those of release 0.4."""
     status = message.payload
     silent_ms = max(0, now_ms - round(1000 * sent_at(message)))
     role = status.get("role")
     error = status.get("error")
     is_alive = role != "stopped" and silent_ms <= 1000 * CONNECTOR_SILENT_S
-    fault = Fault("Error", fault_of(str(error)).text, not is_alive) if error else None
+    fault = ReportedError("Error", fault_of(str(error)).text, not is_alive) if error else None
     report = Report("failed" if fault else "stopped", client=str(status.get("holder", ""))[:255])
     if is_alive and role == "running":
         # The database's time of the newest captured change.
@@ -85,5 +93,5 @@ def as_reported(feed: str, message: Any, now_ms: int) -> Reported:
             report.lag_ms = max(1, now_ms - last_ms)
     elif is_alive:
         report.state, report.problem = ("waiting", fault.text) if fault else ("starting", "")
-    subject = Subject("connector", feed, "")
-    return Reported(subject, report, int(is_alive), silent_ms, 0, fault, silent_ms)
+    subject = ConsumerIdentity("connector", feed, "")
+    return ReportedConsumer(subject, report, int(is_alive), silent_ms, 0, fault, silent_ms)

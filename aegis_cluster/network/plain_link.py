@@ -30,7 +30,7 @@ from aegis_cluster.network.zmtp import DEALER, PING, ROUTER, Zmtp, encode
 from aegis_cluster.security.handshakes import FAILED_NO_DETAIL, FAILED_PROTOCOL, UNREACHABLE
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 REFUSED: Final = FAILED_PROTOCOL
 ENDED: Final = FAILED_NO_DETAIL
@@ -121,7 +121,7 @@ class PlainConnection:
         )
         self._dials = self._is_connecting = dials
         self._greet_until = now + HANDSHAKE_MS / 1_000
-        self._queue: deque[Part] = deque()
+        self._queue: deque[WireBuffer] = deque()
         self._sending = threading.Lock()
         """Held while anything is sent, because of `ping_aside`."""
         self._news: list[int] = []
@@ -162,7 +162,7 @@ class PlainConnection:
 
     # ---- messages
 
-    def read(self) -> list[list[Part]]:
+    def read(self) -> list[list[WireBuffer]]:
         """Return the messages that are whole now. A busy connection may have more to read."""
         zmtp = self._zmtp
         data = b"" if self._has_ended else self._receive(READ_BYTES)
@@ -228,14 +228,14 @@ class PlainConnection:
             self.due = 0.0
             self._notify(CONNECTED)
 
-    def send(self, message: Sequence[Part]) -> bool:
+    def send(self, message: Sequence[WireBuffer]) -> bool:
         """Send a message. Returns False if there is no connection, or if too much waits."""
         if not self.is_up or len(self._queue) >= QUEUE_FRAMES_MAX:
             return False
         frames, size = encode(message)
         return self._write(frames, size)
 
-    def _write(self, frames: list[Part], size: int) -> bool:
+    def _write(self, frames: list[WireBuffer], size: int) -> bool:
         self._has_sent = True
         sent = 0
         if size < JOINED_BYTES:
@@ -258,7 +258,7 @@ class PlainConnection:
         self._sent(sent)
         return True
 
-    def _send_now(self, frames: list[Part]) -> int:
+    def _send_now(self, frames: list[WireBuffer]) -> int:
         """Return how many bytes the kernel has taken."""
         try:
             if len(frames) == 1:

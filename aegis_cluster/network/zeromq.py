@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from aegis_cluster.security.keys import NodeKeys
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 FRAME_MS: Final = 60_000 if tcp_info.IS_KNOWN else 1_200
 """libzmq's heartbeat timeout, which limits the time to receive one frame; see
@@ -127,7 +127,7 @@ def cannot_bind(endpoint: str, why: str) -> ConfigError:
 
 
 def send_parts(
-    socket: zmq.Socket[bytes], parts: Sequence[Part | zmq.Frame], *, copy: bool = True
+    socket: zmq.Socket[bytes], parts: Sequence[WireBuffer | zmq.Frame], *, copy: bool = True
 ) -> None:
     """Send a message without waiting. Raises `zmq.Again`, `zmq.ZMQError`.
 

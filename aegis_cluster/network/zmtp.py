@@ -19,7 +19,7 @@ from aegis_cluster.limits import KIB, READ_AHEAD_BYTES_MAX
 from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 DEALER: Final = b"DEALER"
 ROUTER: Final = b"ROUTER"
@@ -60,9 +60,9 @@ _TTL_BYTES: Final = 2
 _CONTEXT_BYTES_MAX: Final = 16
 
 
-def encode(message: Sequence[Part]) -> tuple[list[Part], int]:
+def encode(message: Sequence[WireBuffer]) -> tuple[list[WireBuffer], int]:
     """Return the frames of a message, each as a header and its part, and their size in bytes."""
-    frames: list[Part] = []
+    frames: list[WireBuffer] = []
     size = 0
     left = len(message)
     for part in message:
@@ -124,7 +124,7 @@ class Zmtp:
         self._is_greeted = False
         self._rest = b""
         """The last received bytes, if they are no whole frame."""
-        self._parts: list[Part] = []
+        self._parts: list[WireBuffer] = []
         self._parts_counted = 0
         self._parts_held = 0
         self._chunks: list[bytes] = []
@@ -136,9 +136,9 @@ class Zmtp:
         self._large_bytes = 0
         self._large_flags = 0
 
-    def receive(self, data: bytes) -> list[list[Part]]:
+    def receive(self, data: bytes) -> list[list[WireBuffer]]:
         """Take the next bytes, and return the messages that are whole now."""
-        messages: list[list[Part]] = []
+        messages: list[list[WireBuffer]] = []
         if self.failure is not None:
             return messages
         if self.missing:
@@ -202,7 +202,7 @@ class Zmtp:
         else:
             self._chunks = [first]
 
-    def _fill(self, data: bytes, messages: list[list[Part]]) -> bytes:
+    def _fill(self, data: bytes, messages: list[list[WireBuffer]]) -> bytes:
         """Add bytes to a large part. Returns those that come after it."""
         chunk = data[: self.missing]
         if self.large is not None:
@@ -215,10 +215,10 @@ class Zmtp:
         messages += self.filled(len(chunk))
         return data[len(chunk) :]
 
-    def filled(self, size: int) -> list[list[Part]]:
+    def filled(self, size: int) -> list[list[WireBuffer]]:
         """Note further bytes of a large part, and return its message if that is whole now."""
         self.missing -= size
-        messages: list[list[Part]] = []
+        messages: list[list[WireBuffer]] = []
         if not self.missing:
             large = self.large
             self._parts.append(b"".join(self._chunks) if large is None else large.toreadonly())

@@ -27,7 +27,7 @@ from aegis_cluster.query.remarks import NulledValues
 from aegis_cluster.query.rows import BinaryColumn
 from aegis_cluster.query.wanted import WantedColumns
 from aegis_cluster.schemas.declared import merged, nested_type, of_column
-from aegis_cluster.wire.types import PLACEHOLDER
+from aegis_cluster.wire.types import UNCHANGED_PLACEHOLDER
 
 if TYPE_CHECKING:
     from aegis_cluster.query.records import PartitionRecords
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import DeclaredTypes
     from aegis_cluster.schemas.feed_notes import FeedNotes
 
-_UNCHANGED: Final = msgspec.json.encode(PLACEHOLDER)
+_UNCHANGED: Final = msgspec.json.encode(UNCHANGED_PLACEHOLDER)
 _PAGE_ROWS: Final = 10_000
 _ALL_TABLES: Final = "*"
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.query.scalars import Scalar
 from aegis_cluster.query.shapes import MIXED_TYPE
-from aegis_cluster.wire.types import PLACEHOLDER
+from aegis_cluster.wire.types import UNCHANGED_PLACEHOLDER
 
 if TYPE_CHECKING:
     from aegis_cluster.query.shapes import InferredType, Path
@@ -38,7 +38,10 @@ class NulledValues:
 
     def lost(self, field: str, value: Any) -> None:
         unsent = "The database has not sent a large value that was unchanged."
-        self._add(field, unsent if value == PLACEHOLDER else f"{value!r:.60} is not of its type.")
+        self._add(
+            field,
+            unsent if value == UNCHANGED_PLACEHOLDER else f"{value!r:.60} is not of its type.",
+        )
 
     def include(self, other: NulledValues) -> None:
         """Another pass may have met the same messages, so the higher counts stay."""

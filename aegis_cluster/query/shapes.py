@@ -7,7 +7,7 @@ of all fields; or `MIXED_TYPE`, which is text: strings as they are, and other va
 The rule it protects: a value is never forced into a shape. Either it fits, or the shape widens.
 
 `DeclaredTypes` types come from a schema or, if forced, from the user, and nest as shapes do.
-`PLACEHOLDER` stands for a TOAST value that a captured change lacks.
+`UNCHANGED_PLACEHOLDER` stands for a TOAST value that a captured change lacks.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from aegis_cluster.query.scalars import CONVERSION_ERRORS, EXACT, WHOLE, Scalar,
 from aegis_cluster.schemas.declared import DEPTH_MAX, nested_type
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.exact_json import Number
-from aegis_cluster.wire.types import PLACEHOLDER
+from aegis_cluster.wire.types import UNCHANGED_PLACEHOLDER
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import DeclaredTypes
@@ -49,7 +49,7 @@ def widened(
 ) -> InferredType:
     """The narrowest shape for this value and all of that shape, which it may change."""
     kind = float if type(value) is Number else type(value)
-    if value is None or shape is MIXED_TYPE or (declared and value == PLACEHOLDER):
+    if value is None or shape is MIXED_TYPE or (declared and value == UNCHANGED_PLACEHOLDER):
         return shape
     if shape is None and declared:
         shape = _first(declared, kind)
@@ -180,7 +180,7 @@ def to_arrow_value(
         return None
     if shape is MIXED_TYPE or kind is shape is str or shape == value == {}:
         return _text(value)
-    if kind is str and value == PLACEHOLDER:
+    if kind is str and value == UNCHANGED_PLACEHOLDER:
         return lost(value)
     if type(shape) is Scalar:
         try:

@@ -1,6 +1,6 @@
 """Asks the monitoring what still runs a feature, or depends on its topics.
 
-A `Subject` identifies a consumer by kind, topic and name, and a report is the status that its
+A `ConsumerIdentity` identifies a consumer by kind, topic and name, and a report is the status that its
 process sends to the monitoring. A mirror applies a CDC topic to a database.
 """
 
@@ -26,13 +26,13 @@ from aegis_cluster.wire.messages.reports import ForgetReports
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.monitoring.model import ConsumerSummary, ObservedConsumer
-    from aegis_cluster.wire.messages.reports import Subject
+    from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 
 class KnownConsumer(NamedTuple):
     """One consumer of the monitoring."""
 
-    subject: Subject
+    subject: ConsumerIdentity
     summary: ConsumerSummary
     has_position: bool
     has_report: bool
@@ -45,7 +45,7 @@ class ConsumerIndex:
     def __init__(self, engine: StreamingEngine, known: list[KnownConsumer]) -> None:
         self._engine = engine
         self._known = known
-        self._claimed: set[Subject] = set()
+        self._claimed: set[ConsumerIdentity] = set()
 
     @classmethod
     async def of(cls, engine: StreamingEngine) -> ConsumerIndex:
@@ -86,7 +86,7 @@ class ConsumerIndex:
                     f" `{_removing(subject, summary)}`."
                 )
 
-    async def _forget(self, subject: Subject) -> None:
+    async def _forget(self, subject: ConsumerIdentity) -> None:
         engine = self._engine
         with suppress(UnsupportedVersion):  # a node of release 0.4 has no reports
             await ask_coordinator(engine.cluster, ForgetReports(subject), engine.deadline(None))
@@ -110,7 +110,7 @@ def _has_position(engine: StreamingEngine, row: ObservedConsumer) -> bool:
     return row.is_stored or bool(report and report.offsets is not None)
 
 
-def _removing(subject: Subject, summary: ConsumerSummary) -> str:
+def _removing(subject: ConsumerIdentity, summary: ConsumerSummary) -> str:
     if subject.kind == "processor":
         return shlex.join(["aegis", "stream", "remove", subject.name])
     if subject.kind == "mirror" and summary.sinks:

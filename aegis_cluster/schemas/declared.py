@@ -19,7 +19,7 @@ from aegis_cluster.schemas import times
 from aegis_cluster.schemas.catalog import POSTGRES, Column
 from aegis_cluster.wire.declared import of_change, of_type
 from aegis_cluster.wire.exact_json import decimal_of
-from aegis_cluster.wire.types import PLACEHOLDER, TYPES
+from aegis_cluster.wire.types import TYPES, UNCHANGED_PLACEHOLDER
 
 DeclaredTypes: TypeAlias = Any
 """The `Types` of `wire.types`, with more names: "boolean", "integer", "float", "string",
@@ -110,8 +110,10 @@ def of_envelope(envelope: Any) -> DeclaredTypes:
             if kind.startswith("interval"):
                 row[name] = ["duration"] if kind.endswith("[]") else "duration"
         for name, value in (envelope["after"] or envelope["before"]).items():
-            # `PLACEHOLDER` stands for a TOAST value that PostgreSQL has not sent.
-            if isinstance(value, str) and value != PLACEHOLDER:  # another table may have a number
+            # `UNCHANGED_PLACEHOLDER` stands for a TOAST value that PostgreSQL has not sent.
+            if (
+                isinstance(value, str) and value != UNCHANGED_PLACEHOLDER
+            ):  # another table may have a number
                 row.setdefault(name, "string")
     return {"before": row, "after": row} if row else None
 

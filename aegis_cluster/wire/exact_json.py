@@ -117,7 +117,7 @@ READ_STORED: Final[ContextVar[Callable[[bytes], Any]]] = ContextVar(
 
 
 @contextmanager
-def keeping_digits() -> Iterator[None]:
+def exact_numbers() -> Iterator[None]:
     """Payloads and events are read with `Number` and `DeclaredValue` in this block, and by its
     tasks."""
     token = READ_STORED.set(read)

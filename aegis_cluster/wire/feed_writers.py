@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.feeds import FeedPosition
 
 
-class Restored(NamedTuple):
+class RestoredPosition(NamedTuple):
     """The position and the next offset that a partition of a feed had in the backup."""
 
     position: tuple[int, int]
@@ -26,10 +26,10 @@ class Restored(NamedTuple):
         return f"{name}@{self.position[0]}.{self.position[1]}.{self.end_offset}"
 
 
-def restored_of(writer: str) -> Restored | None:
+def restored_of(writer: str) -> RestoredPosition | None:
     """Return what a writer's name says; None if the feed was never restored."""
     match = re.search(r"@(\d+)\.(\d+)\.(\d+)$", writer)
-    return Restored((int(match[1]), int(match[2])), int(match[3])) if match else None
+    return RestoredPosition((int(match[1]), int(match[2])), int(match[3])) if match else None
 
 
 def is_as_restored(partition: FeedPosition) -> bool:

@@ -61,7 +61,7 @@ _HELLO_FIELDS_OLD: Final = 7
 """The number of fields in release 0.1."""
 
 
-def naming(hello: Hello, caller: Caller | None) -> list[Any]:
+def hello_fields(hello: Hello, caller: Caller | None) -> list[Any]:
     """Return the fields of a HELLO request.
 
     caller: the user for whom a gateway acts.
@@ -69,7 +69,7 @@ def naming(hello: Hello, caller: Caller | None) -> list[Any]:
     return hello.to_fields() + ([] if caller is None else [[caller.user, caller.host]])
 
 
-def named_in(fields: Sequence[Any]) -> Caller | None:
+def user_in_hello(fields: Sequence[Any]) -> Caller | None:
     """Return the user that a HELLO request names, if any. Raises `PeerViolation`."""
     if len(fields) <= _HELLO_FIELDS or fields[_HELLO_FIELDS] is None:
         return None
@@ -77,7 +77,7 @@ def named_in(fields: Sequence[Any]) -> Caller | None:
     return Caller(user, plain_host(host))
 
 
-def marks_in(fields: Sequence[Any]) -> Any:
+def disk_marks_in(fields: Sequence[Any]) -> Any:
     """Return the disk marks at the end of a node's HELLO, or of the reply.
 
     These are counters that the receiver has announced earlier, by which it detects that its disk is

@@ -446,7 +446,7 @@ def decode_key(key: bytes | None, headers: Sequence[Header]) -> str | bytes | No
         return key
 
 
-def true_headers(value: bytes | None, headers: list[Header]) -> list[Header]:
+def without_wrong_headers(value: bytes | None, headers: list[Header]) -> list[Header]:
     """Return the headers without those of ours that are wrong about their record.
 
     Kafka's frameworks pass headers on while they change the payload.

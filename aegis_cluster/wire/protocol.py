@@ -42,7 +42,7 @@ _FIXED_FIELDS: Final = 4
 invariant(limits.TOPIC_PARTITIONS_MAX <= ARRAY_ITEMS_MAX, "a topic's partitions fit one list")
 invariant(REQUEST_CONTROL_BYTES_MAX <= limits.CONTROL_PART_BYTES_MAX, "a request fits a part")
 
-Part: TypeAlias = bytes | memoryview
+WireBuffer: TypeAlias = bytes | memoryview
 """A raw part: bytes, or a buffer that ZeroMQ received, without a copy."""
 
 
@@ -250,7 +250,7 @@ class Request(Value):
     ms_left: int
     """Milliseconds until the sender gives up. Requests that have expired are not carried out."""
     fields: list[Any]
-    parts: list[Part]
+    parts: list[WireBuffer]
 
 
 class Reply(Value):
@@ -261,18 +261,18 @@ class Reply(Value):
     correlation: int
     code: int
     fields: list[Any]
-    parts: list[Part]
+    parts: list[WireBuffer]
 
 
 def encode_request(
     api: int,
     fields: Iterable[Any] = (),
-    parts: Sequence[Part] = (),
+    parts: Sequence[WireBuffer] = (),
     *,
     correlation: int,
     ms_left: int,
     version: int = API_VERSION,
-) -> list[Part]:
+) -> list[WireBuffer]:
     """Encode a request as the parts of one ZeroMQ message."""
     return [_encode([int(api), version, correlation, ms_left, *fields]), *parts]
 
@@ -280,28 +280,28 @@ def encode_request(
 def encode_reply(
     api: int,
     fields: Iterable[Any] = (),
-    parts: Sequence[Part] = (),
+    parts: Sequence[WireBuffer] = (),
     *,
     correlation: int,
     code: int = 0,
     version: int = API_VERSION,
-) -> list[Part]:
+) -> list[WireBuffer]:
     """Encode a reply as the parts of one ZeroMQ message."""
     return [_encode([int(api), version, correlation, int(code), *fields]), *parts]
 
 
-def encode_probe() -> list[Part]:
+def encode_probe() -> list[WireBuffer]:
     """Encode a reply that clients and peers ignore, to test whether a connection exists."""
     return encode_reply(Api.STATUS, correlation=2**62)
 
 
-def decode_request(message: Sequence[Part]) -> Request:
+def decode_request(message: Sequence[WireBuffer]) -> Request:
     """Decode a request. Raises `PeerViolation`."""
     fields = _decode_message(message, REQUEST_CONTROL_BYTES_MAX)
     return Request(fields[0], fields[1], fields[2], fields[3], fields[4:], list(message[1:]))
 
 
-def decode_reply(message: Sequence[Part]) -> Reply:
+def decode_reply(message: Sequence[WireBuffer]) -> Reply:
     """Decode a reply. Raises `PeerViolation`."""
     fields = _decode_message(message, limits.REPLY_FIELDS_BYTES_MAX)
     return Reply(fields[0], fields[1], fields[2], fields[3], fields[4:], list(message[1:]))
@@ -330,7 +330,7 @@ def check_version(request: Request) -> Api:
     return _APIS[request.api]
 
 
-def _decode_message(message: Sequence[Part], control_bytes_max: int) -> list[Any]:
+def _decode_message(message: Sequence[WireBuffer], control_bytes_max: int) -> list[Any]:
     if not 1 <= len(message) <= limits.REQUEST_PARTS_MAX + 1:
         raise PeerViolation(
             f"A message has {len(message)} parts; {limits.REQUEST_PARTS_MAX + 1} are possible.",
@@ -385,7 +385,7 @@ def _subclass(value: Any) -> msgspec.Raw:
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_subclass).encode
 
 
-def decode_fields(part: Part, bytes_max: int = limits.CONTROL_PART_BYTES_MAX) -> list[Any]:
+def decode_fields(part: WireBuffer, bytes_max: int = limits.CONTROL_PART_BYTES_MAX) -> list[Any]:
     """Decode the list in one msgpack part, within limits. Raises `PeerViolation`."""
     if len(part) > bytes_max:
         raise PeerViolation(
@@ -458,7 +458,7 @@ _FIELD_INDEX: Final = re.compile(r"(?<=`)\$\[(\d+)\]")
 """Matches the position of a list item in msgspec's errors, which we replace by the field's name."""
 
 
-def take_part(parts: Sequence[Part], index: int, name: str) -> Part:
+def buffer_at(parts: Sequence[WireBuffer], index: int, name: str) -> WireBuffer:
     """The raw part at `index`. Raises `PeerViolation` if it is missing."""
     if 0 <= index < len(parts):
         return parts[index]

@@ -15,27 +15,27 @@ from msgspec.structs import replace
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.security.acl.model import Kind, Operation
-from aegis_cluster.wire.messages.reports import IN_GROUP
+from aegis_cluster.wire.messages.reports import GROUP_BASED_KINDS
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.messages.reports import Reported, Subject
+    from aegis_cluster.wire.messages.reports import ConsumerIdentity, ReportedConsumer
 
     Permits = Callable[[Operation, Kind, str], bool]
 
 REDACTED: Final = "The details need the permission read on its topics."
 
 
-def may(operation: Operation, subject: Subject, permits: Permits) -> bool:
+def may(operation: Operation, subject: ConsumerIdentity, permits: Permits) -> bool:
     """Whether a user has a permission on everything that a consumer's name mentions."""
     kind, topic, name = subject
-    if kind in IN_GROUP:
+    if kind in GROUP_BASED_KINDS:
         is_own = permits(operation, Kind.GROUP, name)
         return is_own and (not topic or permits(operation, Kind.TOPIC, topic))
     is_own = kind != "queue" or permits(operation, Kind.QUEUE, name)
     return is_own and permits(operation, Kind.TOPIC, topic)
 
 
-def visible_part(row: Reported, permits: Permits) -> Reported | None:
+def visible_part(row: ReportedConsumer, permits: Permits) -> ReportedConsumer | None:
     if not may(Operation.DESCRIBE, row.subject, permits):
         return None
 

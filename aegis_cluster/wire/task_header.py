@@ -1,7 +1,7 @@
 """The header that makes a message a task, and the *label* by which a queue schedules it.
 
 The header begins with a label's options, which are all that a queue needs before the delivery. The
-`Terms` follow only if there are any, so the headers of most tasks are equal, and quick to read.
+`ExecutionOptions` follow only if there are any, so the headers of most tasks are equal, and quick to read.
 
     label: 32 bits for the hash of the key, 2 for the priority, 16 for `max_deliveries`
 """
@@ -31,7 +31,7 @@ _OPTIONS: Final = struct.Struct("<I")
 _Ms = Annotated[int, msgspec.Meta(ge=0, le=2**47)]
 
 
-class Terms(msgspec.Struct, frozen=True, array_like=True):
+class ExecutionOptions(msgspec.Struct, frozen=True, array_like=True):
     """The options that a task sets for its worker.
 
     name: the end of its ID; "" if that is its position.
@@ -44,8 +44,8 @@ class Terms(msgspec.Struct, frozen=True, array_like=True):
     retry_delay_ms: _Ms | None = None
 
 
-_NO_TERMS: Final = Terms()
-_TERMS: Final = msgspec.msgpack.Decoder(Terms)
+_NO_TERMS: Final = ExecutionOptions()
+_TERMS: Final = msgspec.msgpack.Decoder(ExecutionOptions)
 
 
 class TaskHeader(NamedTuple):
@@ -56,7 +56,7 @@ class TaskHeader(NamedTuple):
 
     priority: int = NORMAL
     max_deliveries: int = 0
-    terms: Terms = _NO_TERMS
+    terms: ExecutionOptions = _NO_TERMS
 
     @property
     def options(self) -> int:

@@ -33,7 +33,7 @@ their index; None: nowhere."""
 Key: TypeAlias = str | bytes | UUID | Decimal | date | time | timedelta | None
 """The types that can be published as a key. Readers get text for all but bytes."""
 
-PLACEHOLDER: Final = "__debezium_unavailable_value"
+UNCHANGED_PLACEHOLDER: Final = "__debezium_unavailable_value"
 
 
 class Unchanged:
@@ -129,7 +129,7 @@ def _bytes(text: str) -> bytes:
 
 
 def _unchanged(text: str) -> Unchanged:
-    if text != PLACEHOLDER:
+    if text != UNCHANGED_PLACEHOLDER:
         raise ValueError(f"{text!r:.60} is a value")
     return UNCHANGED
 
@@ -142,7 +142,7 @@ _TABLE: Final = (
     ValueType("time", time, _iso, time_of_day, "time"),
     ValueType("duration", timedelta, _duration_text, _duration, "duration"),
     ValueType("bytes", bytes, _base64, _bytes, "base64url"),
-    ValueType("unchanged", Unchanged, lambda _: PLACEHOLDER, _unchanged),
+    ValueType("unchanged", Unchanged, lambda _: UNCHANGED_PLACEHOLDER, _unchanged),
     # Only declared: a feed's column that always has an offset, and bytes as Pydantic writes them.
     ValueType("timestamptz", datetime, _iso, datetime.fromisoformat),
     ValueType("utf8", bytes, bytes.decode, str.encode, "binary"),

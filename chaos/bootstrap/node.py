@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.node.directory.identity import Identity
     from aegis_cluster.testing.simulator.program import Program
     from aegis_cluster.testing.simulator.programs import Programs
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 
 class FormingProcess(SimulatedProcess):
@@ -49,7 +49,7 @@ class FormingProcess(SimulatedProcess):
         for call, arguments in inbox:
             call(*arguments)
 
-    def _request(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None:
+    def _request(self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]) -> None:
         empty_node = self.node.empty_node
         if empty_node is None:
             super()._request(listener, origin, message)

@@ -118,7 +118,9 @@ def _sealed(batch: bytes) -> bytes:
 
 
 def _packed_change(rng: random.Random) -> bytes:
-    return compress(CODEC_OF_NAME[hosted.PACKING], msgpack.packb([value(rng), [], ["gone"]]))
+    return compress(
+        CODEC_OF_NAME[hosted.MEMBERS_COMPRESSION], msgpack.packb([value(rng), [], ["gone"]])
+    )
 
 
 def _commands(union: Any) -> Callable[[random.Random], bytes]:

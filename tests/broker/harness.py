@@ -40,8 +40,8 @@ from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
     Api,
-    Part,
     Reply,
+    WireBuffer,
     decode_reply,
     encode_request,
 )
@@ -62,11 +62,11 @@ class Asked:
 
     def __init__(self, *fields: Any) -> None:
         self.fields = list(fields)
-        self.parts: list[Part] = []
+        self.parts: list[WireBuffer] = []
         self.client = ClientState(Listener.PEERS, b"a peer")
-        self.answers: list[tuple[list[Any], list[Part]]] = []
+        self.answers: list[tuple[list[Any], list[WireBuffer]]] = []
 
-    def reply(self, fields: Sequence[Any], parts: Sequence[Part] = ()) -> None:
+    def reply(self, fields: Sequence[Any], parts: Sequence[WireBuffer] = ()) -> None:
         self.answers.append((list(fields), list(parts)))
 
     def refuse(self, error: AegisError) -> None:
@@ -94,7 +94,7 @@ def batch(*values: bytes, producer: tuple[int, int, int] | None = None) -> bytes
     return encode_batch(rows, producer_id=number, producer_epoch=epoch, base_sequence=sequence)
 
 
-def records_of(frames: Part) -> list[Record]:
+def records_of(frames: WireBuffer) -> list[Record]:
     """Return the records in the data frames of a fetch reply."""
     data = bytes(frames)
     return [
@@ -124,14 +124,14 @@ class Transport:
     def close_peer(self, key: PeerKey) -> None:
         self.open.pop(key, None)
 
-    def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool:
+    def send_peer(self, key: PeerKey, message: Sequence[WireBuffer]) -> bool:
         number = self.open.get(key)
         if not number:
             return False
         self.cluster.post_request(self.host, key, number, [bytes(part) for part in message])
         return True
 
-    def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool:
+    def reply(self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]) -> bool:
         parts = [bytes(part) for part in message]
         if listener is Listener.PEERS:
             self.cluster.post_reply(self.host, origin, parts)
@@ -587,7 +587,7 @@ class Client:
         self,
         api: int,
         fields: Sequence[Any] = (),
-        parts: Sequence[Part] = (),
+        parts: Sequence[WireBuffer] = (),
         *,
         ms_left: int = 5_000,
         version: int = 1,
@@ -600,7 +600,7 @@ class Client:
         self.raw(message)
         return self._correlation
 
-    def raw(self, message: Sequence[Part]) -> None:
+    def raw(self, message: Sequence[WireBuffer]) -> None:
         self.host.alive.client_api.handle(self.listener, self.origin, message)
 
     @property
@@ -618,7 +618,7 @@ class Client:
         self,
         api: int,
         fields: Sequence[Any] = (),
-        parts: Sequence[Part] = (),
+        parts: Sequence[WireBuffer] = (),
         *,
         ms_left: int = 5_000,
         version: int = 1,
@@ -631,7 +631,7 @@ class Client:
         return reply
 
     def refusal(
-        self, api: int, fields: Sequence[Any] = (), parts: Sequence[Part] = (), **more: int
+        self, api: int, fields: Sequence[Any] = (), parts: Sequence[WireBuffer] = (), **more: int
     ) -> AegisError:
         """Send a request and return the error in the reply."""
         reply = self.ask(api, fields, parts, **more)
@@ -640,7 +640,7 @@ class Client:
 
     # ---- data
 
-    def produce(self, log_id: int, data: Part) -> int:
+    def produce(self, log_id: int, data: WireBuffer) -> int:
         return self.send(Api.PRODUCE, [[[log_id, "t", 0]]], [data])
 
     def outcome(self, number: int) -> tuple[int, int] | AegisError | None:
@@ -653,7 +653,7 @@ class Client:
             return result[1], result[2]
         return error_from_reply(result[0], result[1:])
 
-    def stored(self, log_id: int, data: Part) -> int:
+    def stored(self, log_id: int, data: WireBuffer) -> int:
         """Produce a batch, wait, and return its offset."""
         number = self.produce(log_id, data)
         self.cluster.until(lambda: self.reply(number) is not None, "an acknowledgement")

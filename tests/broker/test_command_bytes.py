@@ -34,7 +34,7 @@ from aegis_cluster.broker.transactions.commands import (
 )
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
-from aegis_cluster.wire.messages.subscriptions import Letter
+from aegis_cluster.wire.messages.subscriptions import DeadLetterEntry
 
 ONE = (ProducerId(70_000), 3)
 KEY = Key("orders", "billing")
@@ -73,7 +73,7 @@ SUBSCRIPTIONS = {
     f"9901a6736574746c65{KEY_HEX}a173019193cd012c01029194cd012c0209019193cd012c05a37768799193cd012c"
     "0708": Settle(KEY, "s", 1, *SETTLED),
     f"9601a462757279{KEY_HEX}05039193cd012c0102": SettleOnCommit(
-        KEY, ProducerId(5), 3, (Letter(LOG, 1, 2),)
+        KEY, ProducerId(5), 3, (DeadLetterEntry(LOG, 1, 2),)
     ),
     f"9501a67265706c6179{KEY_HEX}099192cd012c05": Replay(KEY, 9, ((LOG, 5),)),
 }

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.wire.protocol import Part, Reply
+    from aegis_cluster.wire.protocol import Reply, WireBuffer
 
 
 @dataclass
@@ -37,7 +37,7 @@ class Write:
     api: Api
     fields: Sequence[Any]
     is_there: Callable[[Partition], bool]
-    parts: Sequence[Part] = ()
+    parts: Sequence[WireBuffer] = ()
     has_results: bool = False
     """The reply has a separate result for each requested item."""
 

@@ -9,7 +9,7 @@ from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import NodeId, ShardId
 from aegis_cluster.wire.codes import error_to_reply
-from aegis_cluster.wire.protocol import Api, Part, encode_reply
+from aegis_cluster.wire.protocol import Api, WireBuffer, encode_reply
 from tests.broker.harness import hello
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class RecordingLink:
 
     def open_peer(self, _key: PeerKey, _endpoint: str) -> None: ...
 
-    def send_peer(self, _key: PeerKey, _message: Sequence[Part]) -> bool:
+    def send_peer(self, _key: PeerKey, _message: Sequence[WireBuffer]) -> bool:
         self.sent += 1
         return True
 

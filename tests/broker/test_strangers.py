@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from hypothesis.strategies import SearchStrategy
 
-    from aegis_cluster.wire.protocol import Part, Reply
+    from aegis_cluster.wire.protocol import Reply, WireBuffer
 
 SERVER_APIS = [api for api in Api if api is not Api.STEP_DOWN]
 
@@ -299,7 +299,7 @@ class Peer(Client):
     def __init__(self, cluster: Cluster, node: int = 1) -> None:
         super().__init__(cluster, cluster.host(node), Listener.PEERS, greet=False)
 
-    def raw(self, message: Sequence[Part]) -> None:
+    def raw(self, message: Sequence[WireBuffer]) -> None:
         self.host.alive.peer_api.handle(self.origin, message)
 
     def greet(self, **who: Any) -> Reply:

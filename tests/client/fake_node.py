@@ -31,8 +31,8 @@ from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
     Api,
-    Part,
     Request,
+    WireBuffer,
     decode_request,
     encode_reply,
 )
@@ -100,7 +100,7 @@ class FakeNode:
         await self._listeners.close()
         await asyncio.gather(*self._waiting, return_exceptions=True)
 
-    def _take(self, message: Sequence[Part], send: Send) -> None:
+    def _take(self, message: Sequence[WireBuffer], send: Send) -> None:
         request = decode_request(message)
         self.requests.append(request)
         task = asyncio.create_task(self._answer(request, send))
@@ -171,12 +171,12 @@ class FakeNode:
         frames = self.frames.get(log_id)
         return _offsets(frames[-1])[1] if frames else 0
 
-    async def fetch(self, request: Request) -> tuple[list[Any], list[Part]]:
+    async def fetch(self, request: Request) -> tuple[list[Any], list[WireBuffer]]:
         """Wait for new messages, as a leader does, but for 20 ms at most."""
         wait_ms, items = request.fields[:2]
         if not any(offset < self.end(log_id) for log_id, offset, *_ in items):
             await asyncio.sleep(min(wait_ms, 20) / 1000)
-        parts: list[Part] = []
+        parts: list[WireBuffer] = []
         for log_id, offset, *_ in items:
             frames = self.frames.get(log_id, [])
             parts.append(b"".join(frame for frame in frames if _offsets(frame)[1] > offset))

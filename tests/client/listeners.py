@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import Listener
     from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
     from aegis_cluster.testing.simulator.network import Network
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
-    Send = Callable[[list[Part]], Awaitable[None]]
-    OnRequest = Callable[[Sequence[Part], Send], None]
+    Send = Callable[[list[WireBuffer]], Awaitable[None]]
+    OnRequest = Callable[[Sequence[WireBuffer], Send], None]
 
 _NUMBERS: WeakKeyDictionary[Network, Iterator[int]] = WeakKeyDictionary()
 
@@ -40,8 +40,8 @@ class SimulatedListeners:
         self.base_port = Machine.address_of(self._port.machine).base_port
         self._network.add(self._port, self)
 
-    def requested(self, _: Listener, origin: bytes, message: Sequence[Part]) -> None:
-        async def send(reply: list[Part]) -> None:
+    def requested(self, _: Listener, origin: bytes, message: Sequence[WireBuffer]) -> None:
+        async def send(reply: list[WireBuffer]) -> None:
             self._network.reply(origin, self.boot, reply)
 
         def take() -> None:

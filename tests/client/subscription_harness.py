@@ -23,8 +23,8 @@ from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import SettleDecision
 from aegis_cluster.errors import AegisError, OutcomeUnknown, RequestTimeout
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.subscriptions import Opened
-from aegis_cluster.wire.messages.subscriptions import Rules as ClientRules
+from aegis_cluster.wire.messages.subscriptions import OpenReply
+from aegis_cluster.wire.messages.subscriptions import QueueSettings as ClientRules
 from aegis_cluster.wire.protocol import decode_fields, encode_fields
 from aegis_cluster.wire.records import Record
 from tests.broker.subscriptions.model import KEY, LOG, TOKEN, Model
@@ -105,7 +105,7 @@ class Consumer:
         calls = _Calls(world, self)
         self.session = SubscriptionSession(
             calls,
-            Opened(TOKEN, ClientRules(*world.model.rules)),
+            OpenReply(TOKEN, ClientRules(*world.model.rules)),
             max_in_flight=at_most,
             skip_lost=False,
             make=lambda _, lock, __: Given(self.session, lock),

@@ -14,7 +14,7 @@ from aegis_cluster.errors import ProducerFenced, RequestTimeout
 from aegis_cluster.event import transactions as module
 from aegis_cluster.event.append_group import AppendGroup
 from aegis_cluster.event.transactions import EventTransactions
-from aegis_cluster.wire.messages.transactions import EndResult, Identity
+from aegis_cluster.wire.messages.transactions import EndResult, ProducerIdAndEpoch
 from tests.places import run_simulated
 
 
@@ -56,11 +56,11 @@ def test_a_writer_that_was_fenced_is_not_used_again(monkeypatch: pytest.MonkeyPa
     """No other client has its name, so an earlier request of its own must have fenced it."""
     names: list[str] = []
 
-    async def begin_producer(_: Any, name: str, **__: Any) -> Identity:
+    async def begin_producer(_: Any, name: str, **__: Any) -> ProducerIdAndEpoch:
         names.append(name)
         if name == names[0]:
             raise ProducerFenced("Another producer has the transactional id.")
-        return Identity(1, 0)
+        return ProducerIdAndEpoch(1, 0)
 
     async def join(*_: Any) -> None: ...
 
@@ -85,9 +85,9 @@ def test_a_cancelled_append_does_not_wait_for_a_silent_coordinator(
     names: list[str] = []
     joining, ended = asyncio.Event(), asyncio.Event()
 
-    async def begin_producer(_: Any, name: str, **__: Any) -> Identity:
+    async def begin_producer(_: Any, name: str, **__: Any) -> ProducerIdAndEpoch:
         names.append(name)
-        return Identity(1, 0)
+        return ProducerIdAndEpoch(1, 0)
 
     async def join(*_: Any) -> None:
         if not joining.is_set():

@@ -13,7 +13,7 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.client.connection.coordinators import commit_positions, delete_group
 from aegis_cluster.client.publish import transaction_calls
-from aegis_cluster.client.publish.transaction_calls import Identity
+from aegis_cluster.client.publish.transaction_calls import ProducerIdAndEpoch
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.errors import (
     AegisError,
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Request
 
 LOST, BUSY = OutcomeUnknown("Leadership was lost."), NotReady("It has just started.")
-WHO: Final = Identity(7, 1)  # type: ignore[arg-type]
+WHO: Final = ProducerIdAndEpoch(7, 1)  # type: ignore[arg-type]
 FAR: Final = 60.0
 
 

@@ -114,7 +114,9 @@ def reply_to(request, table, *, is_old=False):
     asked = wire.AskMetadata(*list(request)[:3]) if is_old else request
     listed, names = to_list(table, asked)
     there = [table.topics[name] for name in names if name in table.topics]
-    led = [wire.LedTopic(topic_to_fields(info), [1] * len(info.partitions)) for info in there]
+    led = [
+        wire.TopicWithLeaders(topic_to_fields(info), [1] * len(info.partitions)) for info in there
+    ]
     reply = wire.Metadata("c", table.index, 1, [], led)
     if listed is not wire.Listed.ASKED:
         reply.listed, reply.deleted = listed, [name for name in names if name not in table.topics]

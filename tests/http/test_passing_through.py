@@ -63,7 +63,7 @@ def test_events_go_from_http_to_commands_and_back():
         )
         page = await client(f"GET {STREAMS}/a")
         assert page.text.count(DIGITS.decode()) == 2
-        with exact_json.keeping_digits():
+        with exact_json.exact_numbers():
             printed = exact_json.write([event_to_json(event) for event in await store.load("a")])
         for name, body in (("page", page.text.encode()), ("printed", printed)):
             copy = EventStore(site.engine, name, partitions=1)

@@ -23,7 +23,7 @@ from aegis_cluster.monitoring.states import summary_of
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.wire.messages.groups import DescribeGroups
-from aegis_cluster.wire.messages.reports import SendReport, Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity, SendReport
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -126,7 +126,7 @@ def test_a_spent_budget_blames_no_coordinator_and_later_lists_catch_up(world, mo
 def test_timers_look_at_no_unused_group_until_it_expires(world, monkeypatch):
     async def report(engine):
         for name in NAMES:
-            request = SendReport(Subject("group", "", name), None, None, ("orders",))
+            request = SendReport(ConsumerIdentity("group", "", name), None, None, ("orders",))
             await ask_coordinator(engine.cluster, request, engine.deadline(None))
 
     def pass_hours(hours):

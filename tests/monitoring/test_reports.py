@@ -13,9 +13,9 @@ from aegis_cluster.broker.groups.reports import STORE_MS, Reports
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.client.reporter import fault_of
 from aegis_cluster.errors import Refused
-from aegis_cluster.wire.messages.reports import Fault, Report, Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report, ReportedError
 
-SUBJECT = Subject("projection", "events", "balances")
+SUBJECT = ConsumerIdentity("projection", "events", "balances")
 
 
 @pytest.mark.parametrize(
@@ -53,12 +53,12 @@ def test_any_error_can_be_sent():
 
     for error in (Mute(), ValueError("\ud800\n" * 10**5), type("E" * 500, (Exception,), {})()):
         fault = fault_of(error)
-        assert msgspec.msgpack.decode(msgspec.msgpack.encode(fault), type=Fault) == fault
+        assert msgspec.msgpack.decode(msgspec.msgpack.encode(fault), type=ReportedError) == fault
 
 
 REPORT = Report("waiting", "why", "host:1", ("a",), ("b",), "s", ("t",), ((0, 7),), 3, lag_ms=4)
 STORED = [
-    StoreReport(SUBJECT, REPORT, Fault("KeyError", "x"), (1, 2, 3), ("c",)),
+    StoreReport(SUBJECT, REPORT, ReportedError("KeyError", "x"), (1, 2, 3), ("c",)),
     DropReport(SUBJECT),
 ]
 
@@ -83,7 +83,7 @@ def test_the_worst_living_process_stands_for_all():
     known = Reports({}, Time(), clients_are_gone=False)
     known.hear("a", SUBJECT, Report(client="a", offsets=((0, 9),)), None)
     known.hear("b", SUBJECT, Report(client="b", offsets=((0, 4),)), None)
-    known.hear("c", SUBJECT, Report("failed"), Fault("KeyError", ""))
+    known.hear("c", SUBJECT, Report("failed"), ReportedError("KeyError", ""))
     row = known.row(SUBJECT)
     assert (row.report.client, row.processes, row.fault.type) == ("b", 2, "KeyError")
     known.client_gone("b")
@@ -95,7 +95,9 @@ def test_the_log_gets_few_summaries_and_its_snapshot_has_the_last():
     known = Reports({}, time, clients_are_gone=False)
     for second in range(61):
         time.ms += 1_000
-        known.hear("a", SUBJECT, Report(offsets=((0, second),)), Fault("KeyError", str(second)))
+        known.hear(
+            "a", SUBJECT, Report(offsets=((0, second),)), ReportedError("KeyError", str(second))
+        )
         if kept := known.to_store(SUBJECT):
             known.stored(kept)
             table.apply(CODEC.decode(CODEC.encode(kept)), 0)
@@ -139,11 +141,11 @@ def test_the_readers_of_one_topic_cannot_take_all_capacity(monkeypatch):
 def test_only_leftovers_expire():
     known, queue = (
         Reports({}, time := Time(), clients_are_gone=False),
-        Subject("queue", "events", "q"),
+        ConsumerIdentity("queue", "events", "q"),
     )
     known.hear("a", SUBJECT, Report("stopped"), None)
     known.hear("a", SUBJECT._replace(topic="deleted"), Report("stopped"), None)
-    known.hear("a", queue, None, Fault("KeyError", ""))
+    known.hear("a", queue, None, ReportedError("KeyError", ""))
     time.ms += reports.LEFTOVER_MS + 1
     known.forget_leftovers("events".__eq__)
     assert list(known) == [SUBJECT]

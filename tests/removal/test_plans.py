@@ -11,7 +11,7 @@ import pytest
 from aegis_cluster.removal import schedules
 from aegis_cluster.removal.consumers import ConsumerIndex, KnownConsumer
 from aegis_cluster.removal.plan import Artifact, Removal
-from aegis_cluster.wire.messages.reports import Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 
 def index_of(subject, *, is_running, has_position=False):
@@ -22,7 +22,7 @@ def index_of(subject, *, is_running, has_position=False):
 @pytest.mark.parametrize("is_running", [False, True])
 @pytest.mark.parametrize("has_position", [False, True])
 def test_a_reader_that_runs_or_has_a_position_is_an_obstacle(has_position, is_running):
-    subject = Subject("processor", "", "totals")
+    subject = ConsumerIdentity("processor", "", "totals")
     consumers = index_of(subject, is_running=is_running, has_position=has_position)
     removal = Removal("the feed")
     consumers.refuse_readers(removal, ["others"])
@@ -37,7 +37,7 @@ def test_the_topic_of_schedules_stays_while_another_schedule_runs(monkeypatch, i
     store.describe.return_value = [SimpleNamespace(name="removed")]
     monkeypatch.setattr(schedules, "ScheduleStore", lambda *_: store)
     monkeypatch.setattr(schedules, "scheduled_topics", AsyncMock(return_value=["jobs"]))
-    consumers = index_of(Subject("schedule", "jobs", "other"), is_running=is_running)
+    consumers = index_of(ConsumerIdentity("schedule", "jobs", "other"), is_running=is_running)
     removal = Removal("the schedule")
     asyncio.run(schedules.plan_schedule(removal, None, consumers, "jobs", "removed"))
     assert (Artifact("topic", "aegis.schedules.jobs") in removal.artifacts) != is_running

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from aegis_cluster.wire.payload import Payload
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 GOLDEN_GROUP = 42
 GOLDEN_KINDS = [
@@ -55,12 +55,12 @@ GOLDEN_KEYS: list[str | bytes | None] = [None, "", "order-123", "ключ", b"",
 GOLDEN_PARTITIONED = [b"", b"a", b"ab", b"abc", b"abcd", b"order-123", b"\xff" * 9, b"k" * 200]
 
 
-def parts_as_text(parts: Sequence[Part]) -> str:
+def parts_as_text(parts: Sequence[WireBuffer]) -> str:
     """Return the parts of a message in hex, one per line."""
     return "".join(f"{bytes(part).hex()}\n" for part in parts)
 
 
-def messages() -> dict[str, list[Part]]:
+def messages() -> dict[str, list[WireBuffer]]:
     """Return one message of every kind."""
     code, fields = error_to_reply(NotLeader("another node leads", leader=3, term=9))
     return {

@@ -10,16 +10,16 @@ from aegis_cluster.errors import NotLeader, PeerViolation
 from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.messages import events, feeds, groups, records, subscriptions, transactions
-from aegis_cluster.wire.messages.base import Message, OfPartition, Request, read, read_result
+from aegis_cluster.wire.messages.base import Message, PartitionItem, Request, read, read_result
 from aegis_cluster.wire.protocol import Acks, decode_fields, encode_fields
 
 LOG = LogId(7)
-RULES = subscriptions.Rules(30_000, 5, "dead", "pinned", False)
+RULES = subscriptions.QueueSettings(30_000, 5, "dead", "pinned", False)
 NO_LIMITS = [0, 0, "", "", 86_400_000]
 NO_CONTROLS = [False, False]
 SENT: list[tuple[Message, list[Any]]] = [
     (
-        groups.Beat("g", "m", "s", False, ("t",), 9_000, "c", 2, {"t": (0, 1)}, 3, 8),
+        groups.GroupHeartbeat("g", "m", "s", False, ("t",), 9_000, "c", 2, {"t": (0, 1)}, 3, 8),
         ["g", "m", "s", False, ["t"], 9_000, "c", 2, {"t": [0, 1]}, 3, 8],
     ),
     (
@@ -30,15 +30,17 @@ SENT: list[tuple[Message, list[Any]]] = [
         groups.CommitOffsets("g", "m", "s", 4, 5, (), 77, 1),
         ["g", "m", "s", 4, 5, [], 77, 1],
     ),
-    (groups.AskOffsets("g", (OfPartition("t", 0),), True), ["g", [["t", 0]], True]),
+    (groups.AskOffsets("g", (PartitionItem("t", 0),), True), ["g", [["t", 0]], True]),
     (
-        transactions.BeginProducer("x", 60_000, "c", "token", transactions.Identity(77, 1)),
+        transactions.BeginProducer(
+            "x", 60_000, "c", "token", transactions.ProducerIdAndEpoch(77, 1)
+        ),
         ["x", 60_000, "c", "token", [77, 1]],
     ),
     (transactions.EndTransaction("x", 77, 1, True), ["x", 77, 1, True]),
     (
         subscriptions.OpenSubscription(
-            "t", "s", "have", "token", RULES, (subscriptions.Start(LOG, 5),), True
+            "t", "s", "have", "token", RULES, (subscriptions.StartOffset(LOG, 5),), True
         ),
         [
             "t",
@@ -56,7 +58,7 @@ SENT: list[tuple[Message, list[Any]]] = [
     ),
     (
         subscriptions.SettleMessages(
-            "t", "s", "token", "c", 1, (subscriptions.Mark("ack", LOG, 5, 8, 1, 0, ""),)
+            "t", "s", "token", "c", 1, (subscriptions.SettleRange("ack", LOG, 5, 8, 1, 0, ""),)
         ),
         ["t", "s", "token", "c", 1, [["ack", 7, 5, 8, 1, 0, "", "", False, "", None, b""]]],
     ),
@@ -112,11 +114,11 @@ def test_fields_that_a_newer_release_adds_are_ignored() -> None:
 
 def test_fields_that_release_0_1_does_not_send_have_defaults() -> None:
     rules = [30_000, 5, "dead", "pinned", False]
-    polled = read(subscriptions.Polled, [[0], [[7, 1, 3, 2]], [[7, 4, 6]], "era", rules])
+    polled = read(subscriptions.PollReply, [[0], [[7, 1, 3, 2]], [[7, 4, 6]], "era", rules])
     assert polled.runs == (subscriptions.DeliveredRun(LOG, 1, 3, 2, deliveries=2),)
     assert polled.dead_letters == (subscriptions.DeadLetter(LOG, 4, 6, deliveries=6),)
     assert read(records.Fetch, [500, [[7, 5, 100]]]).items[0].fingerprint == 0
-    assert read(subscriptions.Settled, [[]]).crowded == ()
+    assert read(subscriptions.SettleReply, [[]]).crowded == ()
     assert read(groups.Assignment, [1, 2, {"t": [0]}]).logs == {}
     assert read(records.Metadata, ["c", 1, 1, [], []]).release == 1
     poll = read(subscriptions.PollSubscription, ["t", "s", "token", "c", "h", 1, 10, [], "era"])
@@ -144,9 +146,9 @@ def test_missing_or_invalid_fields_are_a_violation(fields: list[Any]) -> None:
 
 
 def test_a_word_with_a_line_break_after_it_is_a_violation() -> None:
-    assert read(subscriptions.Mark, ["ack", 1, 0, 1, 1, 0, ""]).kind == "ack"
+    assert read(subscriptions.SettleRange, ["ack", 1, 0, 1, 1, 0, ""]).kind == "ack"
     with pytest.raises(PeerViolation):
-        read(subscriptions.Mark, ["ack\n", 1, 0, 1, 1, 0, ""])
+        read(subscriptions.SettleRange, ["ack\n", 1, 0, 1, 1, 0, ""])
 
 
 def test_each_of_several_results_is_a_message_or_an_error() -> None:

@@ -348,7 +348,7 @@ def test_greetings_begin_with_the_only_version_that_clients_of_the_first_release
 
 
 def test_a_missing_message_part_is_a_violation() -> None:
-    assert protocol.take_part([b"x"], 0, "n") == b"x"
+    assert protocol.buffer_at([b"x"], 0, "n") == b"x"
     for parts, index in (([], 0), ([b""], -1)):
         with pytest.raises(PeerViolation):
-            protocol.take_part(parts, index, "n")
+            protocol.buffer_at(parts, index, "n")

@@ -2,7 +2,7 @@
 
 A *tick* is one time at which the job is due. During a deployment, two *versions* of the application
 may give it different timings; the one that was started later wins. A `Ticker` sends status reports
-for monitoring under its `Subject`, and is `BackgroundActivity` for which a test can wait.
+for monitoring under its `ConsumerIdentity`, and is `BackgroundActivity` for which a test can wait.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedVersion
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
-from aegis_cluster.wire.messages.reports import Report, Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report
 
 if TYPE_CHECKING:
     from datetime import tzinfo
@@ -233,7 +233,7 @@ class Ticker(BackgroundActivity):
     def __init__(self, schedule: Schedule, engine: StreamingEngine) -> None:
         self._schedule = schedule
         self._store = ScheduleStore(engine, schedule.topic)
-        self._subject = Subject("schedule", schedule.topic, schedule.name)
+        self._subject = ConsumerIdentity("schedule", schedule.topic, schedule.name)
         self._started_ms = 0
         self._written: ScheduleState | None = None
         self._is_warned = False

@@ -11,7 +11,7 @@ from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.event_frames import SETTINGS_PREFIX
 from aegis_cluster.wire.messages.acls import ChangeRules
 from aegis_cluster.wire.messages.audit import DETAIL_CHARS_MAX
-from aegis_cluster.wire.messages.delayed import CancelLater
+from aegis_cluster.wire.messages.delayed import CancelDelayed
 from aegis_cluster.wire.messages.events import AppendEvents
 from aegis_cluster.wire.messages.groups import CommitOffsets
 from aegis_cluster.wire.messages.quotas import ChangeQuotas
@@ -50,8 +50,8 @@ def changes_of(request: Request[Any], reply: list[Any]) -> list[AuditedChange]:
             for stream in append.streams
             if result[0] == 0 and stream.hides_events
         ]
-    # `CancelLater` cancels a delayed message; the reply says whether that was in time.
-    if getattr(request, "dry_run", False) or (isinstance(request, CancelLater) and not reply[0]):
+    # `CancelDelayed` cancels a delayed message; the reply says whether that was in time.
+    if getattr(request, "dry_run", False) or (isinstance(request, CancelDelayed) and not reply[0]):
         return []
     # `REQUEST_PERMISSIONS` has the permissions that each type of request needs.
     permission, name = next(
@@ -59,7 +59,7 @@ def changes_of(request: Request[Any], reply: list[Any]) -> list[AuditedChange]:
         for permission in REQUEST_PERMISSIONS[type(request)].needs
         for name in permission.names(request)
     )
-    operation = Operation.DELETE if isinstance(request, CancelLater) else permission.operation
+    operation = Operation.DELETE if isinstance(request, CancelDelayed) else permission.operation
     return [AuditedChange(operation, permission.kind, name, detail) for detail in _details(request)]
 
 
@@ -86,7 +86,7 @@ def _parts(request: Request[Any]) -> list[str]:
         ]
     elif isinstance(request, CommitOffsets):
         parts = [f"reset {row.topic}/{row.partition} to {row.offset}" for row in request.positions]
-    elif isinstance(request, CancelLater):
+    elif isinstance(request, CancelDelayed):
         parts = ["cancelled a delayed message"]  # without its id, so that repeats are summed
     elif isinstance(request, OpenSubscription):
         parts = [f"topic={request.topic}", f"{request.rules}"]

@@ -53,10 +53,10 @@ from aegis_cluster.security.acl.model import (
 from aegis_cluster.security.acl.rules import decide
 from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.wire.descriptions import settings_with
-from aegis_cluster.wire.messages.groups import Beat
+from aegis_cluster.wire.messages.groups import GroupHeartbeat
 from aegis_cluster.wire.messages.records import AlterTopic, Batch, CreateTopic
-from aegis_cluster.wire.messages.subscriptions import Opened, OpenSubscription
-from aegis_cluster.wire.protocol import convert, take_part
+from aegis_cluster.wire.messages.subscriptions import OpenReply, OpenSubscription
+from aegis_cluster.wire.protocol import buffer_at, convert
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.acl.reply_filters import ReplyFilter
@@ -329,7 +329,7 @@ class Authorization:
         for slot, item in enumerate(items):
             try:
                 if type(item) is Batch and item.log_id in self._delayed_logs:
-                    target, _ = read_batch(bytes(take_part(exchange.parts, slot, "batch")))
+                    target, _ = read_batch(bytes(buffer_at(exchange.parts, slot, "batch")))
                     self._require(exchange.client.caller, request.api.name, _WRITE, target)
                 else:
                     self._check(exchange.client, request, declared.each, item)
@@ -357,7 +357,7 @@ class Authorization:
         caller = exchange.client.caller
         is_enforced = self._env.table.acls.mode is Mode.ENFORCE
         # A group heartbeat carries its user, so that its patterns match only readable topics.
-        if isinstance(request, Beat):
+        if isinstance(request, GroupHeartbeat):
             request.topics = without_reader(request.topics)
             if is_enforced and any(map(is_pattern, request.topics)):
                 request.topics = with_reader(request.topics, caller)
@@ -384,7 +384,7 @@ class Authorization:
 
     def _report_dead_letter(self, caller: Caller, fields: list[Any]) -> list[Any]:
         """Report a missing ACL now that a worker would miss only after a job has failed."""
-        opened = convert(Opened, msgspec.to_builtins(fields, builtin_types=(bytes,)))
+        opened = convert(OpenReply, msgspec.to_builtins(fields, builtin_types=(bytes,)))
         if topic := opened.rules.dead_letter:
             need = Permission(Operation.WRITE, Kind.TOPIC, topic)
             self._authorizer.allows(caller, OpenSubscription.api.name, need)

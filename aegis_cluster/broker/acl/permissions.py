@@ -127,8 +127,8 @@ def _queue(
     return _on(operation, Kind.QUEUE, "name"), _topic(on_topic, "topic")
 
 
-# `Beat` is a group heartbeat. `without_reader` drops the entry of its topics that names the user.
-def _named_topics(request: groups.Beat) -> Iterable[str]:
+# `GroupHeartbeat` is a group heartbeat. `without_reader` drops the entry of its topics that names the user.
+def _named_topics(request: groups.GroupHeartbeat) -> Iterable[str]:
     return (topic for topic in without_reader(request.topics) if not is_pattern(topic))
 
 
@@ -175,14 +175,16 @@ def _consumer(
     def read(request: Any) -> list[str]:
         kind, topic, _ = request.subject
         return (
-            [] if kind in reports.WRITERS or (kind in reports.IN_GROUP and not topic) else [topic]
+            []
+            if kind in reports.WRITERS or (kind in reports.GROUP_BASED_KINDS and not topic)
+            else [topic]
         )
 
     def of(kinds: tuple[str, ...], field: str) -> Names:
         return lambda r: [getattr(r.subject, field)] if r.subject.kind in kinds else []
 
     return (
-        ResourcePermission(on_own, Kind.GROUP, of(reports.IN_GROUP, "name")),
+        ResourcePermission(on_own, Kind.GROUP, of(reports.GROUP_BASED_KINDS, "name")),
         ResourcePermission(on_own, Kind.QUEUE, of(("queue",), "name")),
         ResourcePermission(after_read_index, Kind.TOPIC, read),
         ResourcePermission(on_written, Kind.TOPIC, of(reports.WRITERS, "topic")),
@@ -202,7 +204,7 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     # ---- topics
     records.AskMetadata: RequestPermissions(repairs=True),  # its handler leaves out what is hidden
     # Creates an internal topic unless it exists.
-    records.HaveInternalTopic: RequestPermissions(),
+    records.EnsureInternalTopic: RequestPermissions(),
     records.CreateTopic: RequestPermissions(
         (
             _topic(Operation.CREATE, "name")._replace(
@@ -269,11 +271,11 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
         (ResourcePermission(WRITE, Kind.TOPIC, _logs_of_items),)
     ),
     # Its handler asks for `delete` if the message is another user's.
-    delayed.CancelLater: RequestPermissions((_topic(WRITE, "topic"),), is_audited=True),
-    delayed.ListLater: RequestPermissions((_topic(READ, "topic"),)),
-    delayed.CountLater: RequestPermissions(reply_filter=reply_filters.waiting),
+    delayed.CancelDelayed: RequestPermissions((_topic(WRITE, "topic"),), is_audited=True),
+    delayed.ListDelayed: RequestPermissions((_topic(READ, "topic"),)),
+    delayed.CountDelayed: RequestPermissions(reply_filter=reply_filters.waiting),
     # ---- groups and leases
-    groups.Beat: RequestPermissions(
+    groups.GroupHeartbeat: RequestPermissions(
         (_group(READ), ResourcePermission(READ, Kind.TOPIC, _named_topics)), waits=True
     ),
     groups.LeaveGroup: RequestPermissions((_group(READ),)),
@@ -298,7 +300,7 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     hosted.AskConfigs: RequestPermissions((_group(Operation.DESCRIBE_CONFIGS),)),
     hosted.ChangeConfigs: RequestPermissions((_group(Operation.ALTER_CONFIGS),), is_audited=True),
     hosted.AskMembers: _AS_CLUSTER,
-    hosted.KeepMembers: _AS_CLUSTER,
+    hosted.StoreMembers: _AS_CLUSTER,
     hosted.CommitHosted: _AS_CLUSTER,
     reports.SendReport: RequestPermissions(_consumer(READ, READ, WRITE)),
     reports.ForgetReports: RequestPermissions(_consumer(DELETE, ALTER, ALTER), is_audited=True),
@@ -369,7 +371,7 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     tasks.ListTasks: RequestPermissions((_topic(READ, "topic"),)),
     tasks.ListOutcomes: RequestPermissions((_topic(READ, "topic"),)),
     tasks.ListRemoved: RequestPermissions((_topic(READ, "topic"),)),
-    tasks.NoteProgress: _CONSUME,
+    tasks.ReportProgress: _CONSUME,
     # ---- transactions
     transactions.BeginProducer: RequestPermissions((_id(WRITE),)),
     transactions.JoinTransaction: RequestPermissions(
@@ -429,6 +431,6 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     quotas.AskQuotas: _SEE_QUOTAS,
     quotas.AskUsages: _SEE_QUOTAS,
     # Charges bytes to a quota.
-    quotas.BookBytes: RequestPermissions(for_gateways=True),
+    quotas.ReserveQuota: RequestPermissions(for_gateways=True),
     audit.RecordAudit: RequestPermissions(for_gateways=True),
 }

@@ -98,7 +98,7 @@ def reports(visibility: Visibility, reply: Reports) -> None:
 
 def dead_letter(
     visibility: Visibility,
-    reply: subscriptions.Opened | subscriptions.Polled | subscription_admin.SubscriptionState,
+    reply: subscriptions.OpenReply | subscriptions.PollReply | subscription_admin.SubscriptionState,
 ) -> None:
     # `rules` are the queue's options.
     if reply.rules.dead_letter and not visibility.topic(reply.rules.dead_letter):

@@ -23,7 +23,7 @@ from aegis_cluster.cluster.controller import removed_node_error
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, StorageFailed, WrongCluster
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.limits import KIB
-from aegis_cluster.wire.hello import Hello, agree, marks_in, named_in
+from aegis_cluster.wire.hello import Hello, agree, disk_marks_in, user_in_hello
 from aegis_cluster.wire.protocol import API_VERSION, Api, Request, check_version, decode_request
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.violations import ViolationLog
     from aegis_cluster.broker.quotas.delays import QuotaThrottle
     from aegis_cluster.security.acl.model import Caller
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 _HELLO: Final = Api.HELLO
 WAITING_BYTES: Final = 1 * KIB
@@ -61,8 +61,8 @@ class _Listeners(ABC):
         self._handlers = handlers
         self._violations = violations
 
-    # A `Part` is one binary frame of a multipart message.
-    def _take(self, client: Client, message: Sequence[Part]) -> None:
+    # A `WireBuffer` is one binary frame of a multipart message.
+    def _take(self, client: Client, message: Sequence[WireBuffer]) -> None:
         """Pass one message to its handler, or reply with an error."""
         try:
             request = decode_request(message)
@@ -74,7 +74,7 @@ class _Listeners(ABC):
             api = check_version(request)
             if api is _HELLO:
                 hello = Hello.from_fields(request.fields)
-                named = named_in(request.fields)
+                named = user_in_hello(request.fields)
                 self._greet(client, hello)
                 self._name(client, named)
                 context = self._env.context
@@ -135,7 +135,7 @@ class ClientListeners(_Listeners):
         env.registry.register(sizes={"connections": clients.count})
 
     def handle(
-        self, listener: Listener, origin: bytes, message: Sequence[Part], proof: str = ""
+        self, listener: Listener, origin: bytes, message: Sequence[WireBuffer], proof: str = ""
     ) -> None:
         """Handle one message of a client.
 
@@ -197,7 +197,7 @@ class PeerListener(_Listeners):
         if self._peers.get(client.origin) is client:
             del self._peers[client.origin]
 
-    def handle(self, origin: bytes, message: Sequence[Part]) -> None:
+    def handle(self, origin: bytes, message: Sequence[WireBuffer]) -> None:
         """Handle one message of a peer."""
         client = self._peers.get(origin)
         if client is None:
@@ -226,11 +226,11 @@ class PeerListener(_Listeners):
             self._peers.popitem(last=False)
 
     def _swap_marks(self, hello: Hello, fields: Sequence[Any]) -> list[Any]:
-        self._rollback_detector.check(hello.node, marks_in(fields))
+        self._rollback_detector.check(hello.node, disk_marks_in(fields))
         return [self._rollback_detector.show(hello.node, hello.shard)]
 
     def handle_locally(
-        self, api: Api, fields: list[Any], done: Done, parts: Sequence[Part]
+        self, api: Api, fields: list[Any], done: Done, parts: Sequence[WireBuffer]
     ) -> None:
         """Handle a call of this shard to itself; see `Environment.call`."""
         client = Client(Listener.PEERS, b"")

@@ -6,7 +6,7 @@ one of each source. Unlike a producer, a source is never forgotten.
 
 The rule it protects: an outbox batch is appended once, however often and late it is sent.
 
-A `Ship` request carries the batch, and a `DelayAnnotation` is the metadata stored in a frame (its annotation).
+A `ForwardBatch` request carries the batch, and a `DelayAnnotation` is the metadata stored in a frame (its annotation).
 
 A shard is one of a node's broker processes.
 """
@@ -24,7 +24,7 @@ from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
 from aegis_cluster.wire.batch import batch_header, with_append_time
 from aegis_cluster.wire.kafka_configs import stamps_append_time
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.delayed import Shipped
+from aegis_cluster.wire.messages.delayed import BatchForwarded
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
-    from aegis_cluster.wire.messages.delayed import Ship
+    from aegis_cluster.wire.messages.delayed import ForwardBatch
     from aegis_cluster.wire.protocol import Reply
 
 SHIP_TIMEOUT_MS: Final = 2_000
@@ -53,14 +53,14 @@ class ReceivedBatchIndexes(StateMachine):
         self._ahead: dict[LogId, tuple[tuple[int, int], LogIndex]] = {}
         """The outbox batches that this leader has appended, with the index of their frames."""
 
-    def index_of(self, ship: Ship) -> LogIndex | None:
+    def index_of(self, ship: ForwardBatch) -> LogIndex | None:
         """Return None for a new outbox batch, or else the index that has to be committed before it
         is certain that the log has it."""
         committed = (self._last.get(ship.source, (0, 0)), NO_INDEX)
         last, index = self._ahead.get(ship.source, committed)
         return None if (ship.term, ship.index) > last else index
 
-    def appended(self, ship: Ship, index: LogIndex) -> None:
+    def appended(self, ship: ForwardBatch, index: LogIndex) -> None:
         self._ahead[ship.source] = ((ship.term, ship.index), index)
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
@@ -94,7 +94,7 @@ class ReceivedBatchIndexes(StateMachine):
 def receive(
     partition: Partition,
     exchange: Exchange,
-    ship: Ship,
+    ship: ForwardBatch,
     append: Callable[[DelayAnnotation], tuple[LogIndex, int]],
 ) -> None:
     """Call `append` unless the log has the outbox batch, and answer once that is committed. It gets
@@ -130,13 +130,15 @@ class BatchForwarder:
         self._env = env
         self._leaders = LeaderCache(env)
 
-    def send(self, ship: Ship, batch: bytes, done: Callable[[AegisError | Shipped], None]) -> None:
+    def send(
+        self, ship: ForwardBatch, batch: bytes, done: Callable[[AegisError | BatchForwarded], None]
+    ) -> None:
         """Try once. `done` gets a reply if the batch is committed."""
 
         def answered(reply: Reply | AegisError) -> None:
             if isinstance(reply, AegisError):
                 self._leaders.failed(ship.log, reply)
-            done(reply if isinstance(reply, AegisError) else read(Shipped, reply.fields))
+            done(reply if isinstance(reply, AegisError) else read(BatchForwarded, reply.fields))
 
         key = self._leaders.of(ship.log)
         if key is None:

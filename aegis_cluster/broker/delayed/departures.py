@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.timetable import Timetable
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.messages.delayed import Shipped
+    from aegis_cluster.wire.messages.delayed import BatchForwarded
 
     Headers = Sequence[tuple[str, bytes | None]]
 
@@ -62,7 +62,7 @@ def batch_for(
     tasks: Iterable[DepartingTask],
     topic: TopicInfo,
     now: ClockReading,
-    arrival: tuple[LogId, Shipped] | None,
+    arrival: tuple[LogId, BatchForwarded] | None,
 ) -> bytes:
     """Return a batch with the departures of these tasks, which are kept as long as their names.
 

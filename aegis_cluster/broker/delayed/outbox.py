@@ -17,8 +17,8 @@ from msgspec import UNSET
 from aegis_cluster import versions
 from aegis_cluster.errors import AegisError, Refused
 from aegis_cluster.ids import DELAYED_TOPIC
-from aegis_cluster.wire.messages.delayed import Ship
-from aegis_cluster.wire.messages.records import HaveInternalTopic
+from aegis_cluster.wire.messages.delayed import ForwardBatch
+from aegis_cluster.wire.messages.records import EnsureInternalTopic
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
     from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.delayed import Shipped
+    from aegis_cluster.wire.messages.delayed import BatchForwarded
 
 EVERY_MS: Final = 100
 CREATE_MS: Final = 1_000
@@ -65,7 +65,9 @@ class OutboxSender:
             versions.DELAYED_MESSAGES, env.table.release
         ):
             self._create_ms = env.now_ms + CREATE_MS
-            env.call_controller(HaveInternalTopic(DELAYED_TOPIC), lambda _: None, wait_ms=CREATE_MS)
+            env.call_controller(
+                EnsureInternalTopic(DELAYED_TOPIC), lambda _: None, wait_ms=CREATE_MS
+            )
 
     def send(self, coordinator: SubscriptionCoordinator) -> None:
         """Send the oldest batch, and only then the next: their numbers have to arrive in order."""
@@ -77,7 +79,7 @@ class OutboxSender:
         # `target` is the topic of a batch of tasks; None for spilled messages.
         term, index, batch, target = outbox[0]
 
-        def done(reply: AegisError | Shipped) -> None:
+        def done(reply: AegisError | BatchForwarded) -> None:
             self._under_way.discard(source.log_id)
             if not isinstance(reply, AegisError) and coordinator.is_current:
                 with suppress(Refused):  # it is sent again, and recognised
@@ -87,7 +89,7 @@ class OutboxSender:
         count = len(later.partitions)
         number = partition_for(target[0].encode(), count) if target else source.name.partition
         log = later.partitions[number % count].log_id
-        # The receiver of a `Ship` request deduplicates by source, term and index.
+        # The receiver of a `ForwardBatch` request deduplicates by source, term and index.
         self._batch_forwarder.send(
-            Ship(log, source.log_id, term, index, target or UNSET), batch, done
+            ForwardBatch(log, source.log_id, term, index, target or UNSET), batch, done
         )

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.timetable import TargetTopic, Timetable
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.batch import Row
-    from aegis_cluster.wire.messages.delayed import CancelLater
+    from aegis_cluster.wire.messages.delayed import CancelDelayed
 
 BATCH_MESSAGES = 1_000
 BATCH_BYTES: Final = 256 * KIB
@@ -62,7 +62,7 @@ class RoundInputs(NamedTuple):
 
     now: ClockReading
     routes: Mapping[LogId, Route]
-    cancels: Sequence[CancelLater]
+    cancels: Sequence[CancelDelayed]
     arrived: Collection[LogId]
     held: Collection[LogId]
     horizon: int

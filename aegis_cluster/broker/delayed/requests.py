@@ -2,7 +2,7 @@
 
 Delayed messages wait in the internal topic `__later+`. Each replica has a `TimetableReplica` that indexes
 them by due time in a timetable (SQLite), on the monotonic clock `lived_ms`. The timetable also
-stores task rows: the states and results that coordinators have flushed. `Ship` delivers a batch
+stores task rows: the states and results that coordinators have flushed. `ForwardBatch` delivers a batch
 from one log to another exactly once, and a `DelayAnnotation` is the metadata of a log entry.
 
 A shard is one of a node's broker processes.
@@ -35,7 +35,7 @@ from aegis_cluster.limits import KIB
 from aegis_cluster.wire.batch import batch_header, decode_columns
 from aegis_cluster.wire.messages import delayed as messages
 from aegis_cluster.wire.messages import tasks
-from aegis_cluster.wire.protocol import take_part
+from aegis_cluster.wire.protocol import buffer_at
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -67,14 +67,14 @@ class DelayRequests(Coordinators[Scheduler]):
         """The logs that have no replica here, and no timetable any more."""
         env.registry.register(
             handlers={
-                messages.CancelLater: self.passes(Scheduler.cancel),
-                messages.ListLater: self._list,
-                messages.CountLater: self._count,
+                messages.CancelDelayed: self.passes(Scheduler.cancel),
+                messages.ListDelayed: self._list,
+                messages.CountDelayed: self._count,
                 tasks.ListOutcomes: self._list_outcomes,
                 tasks.ListRemoved: self._list_removed,
             },
             peer_handlers={
-                messages.Ship: self._receive,
+                messages.ForwardBatch: self._receive,
                 tasks.FlushRows: self._file,
                 tasks.FindRows: self._find,
             },
@@ -126,9 +126,9 @@ class DelayRequests(Coordinators[Scheduler]):
         scheduler.check_capacity()
         return scheduler.take(batch, header, checks.admit(self._env, partition, batch))
 
-    def _receive(self, exchange: Exchange, ship: messages.Ship) -> None:
+    def _receive(self, exchange: Exchange, ship: messages.ForwardBatch) -> None:
         partition = self._env.leader(ship.log)
-        batch = bytes(take_part(exchange.parts, 0, "batch"))
+        batch = bytes(buffer_at(exchange.parts, 0, "batch"))
 
         def append(note: DelayAnnotation) -> tuple[LogIndex, int]:
             if partition.name.topic == DELAYED_TOPIC:
@@ -154,7 +154,7 @@ class DelayRequests(Coordinators[Scheduler]):
     def _file(self, exchange: Exchange, request: tasks.FlushRows) -> None:
         partition = self._env.leader(request.log)
         scheduler = self.leading(partition)
-        batch = bytes(take_part(exchange.parts, 0, "batch"))
+        batch = bytes(buffer_at(exchange.parts, 0, "batch"))
         if self._env.store.space.is_full:  # the reserved space is for delivering and cancelling
             raise DiskFull(f"The disk of the node that leads {partition.name} is full.")
         scheduler.check_capacity()
@@ -197,14 +197,14 @@ class DelayRequests(Coordinators[Scheduler]):
 
         _answer(scheduler, exchange, find)
 
-    def _target_of(self, request: messages.AboutLater[Any]) -> LogId:
+    def _target_of(self, request: messages.DelayedRequest[Any]) -> LogId:
         if (topic := self._env.table.topics.get(request.topic)) is None:
             raise NotReady(f"This node does not know the topic {request.topic} (yet).")
         return topic.identity
 
     # ---- queries
 
-    def _list(self, exchange: Exchange, request: messages.ListLater) -> None:
+    def _list(self, exchange: Exchange, request: messages.ListDelayed) -> None:
         scheduler = self.of(request)
         topic = self._env.table.topics.get(request.topic)
         now = scheduler.clock.now()
@@ -222,7 +222,7 @@ class DelayRequests(Coordinators[Scheduler]):
 
         _answer(scheduler, exchange, page)
 
-    def _count(self, exchange: Exchange, request: messages.CountLater) -> None:
+    def _count(self, exchange: Exchange, request: messages.CountDelayed) -> None:
         scheduler = self.of(request)
         now_ms = scheduler.clock.now().lived_ms
         dropped = scheduler.state_machine.dropped

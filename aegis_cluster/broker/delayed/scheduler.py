@@ -39,7 +39,7 @@ from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.security.acl.model import Kind, Mode, Operation, Permission
 from aegis_cluster.security.acl.rules import AclDecision, decide
 from aegis_cluster.wire.batch import batch_header, encode_batch
-from aegis_cluster.wire.messages.delayed import Ship, Shipped
+from aegis_cluster.wire.messages.delayed import BatchForwarded, ForwardBatch
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.arrivals import BatchForwarder
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.frames import AppendPosition
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.wire.batch import BatchHeader
-    from aegis_cluster.wire.messages.delayed import CancelLater
+    from aegis_cluster.wire.messages.delayed import CancelDelayed
 
 UNREAD_MESSAGES_MAX: Final = 10_000
 """No more are taken while so many are not in the timetable, because due ones wait behind them."""
@@ -102,7 +102,7 @@ class Scheduler(Coordinator[Any]):
         self._gone: set[LogId] = set()
         self._unread: deque[tuple[LogIndex, int]] = deque()
         """The index and the number of messages of new frames."""
-        self._cancels: list[tuple[Exchange, CancelLater]] = []
+        self._cancels: list[tuple[Exchange, CancelDelayed]] = []
         self._under_way: set[LogId] = set()
         self._arrived: set[LogId] = set()
         self._is_in_round = False
@@ -131,7 +131,7 @@ class Scheduler(Coordinator[Any]):
         self._env.store.space.free_bytes -= len(batch)  # for its copy in the timetable
         return stamp
 
-    def cancel(self, exchange: Exchange, request: CancelLater) -> None:
+    def cancel(self, exchange: Exchange, request: CancelDelayed) -> None:
         def confirmed() -> None:  # a replaced leader would not know the newest messages
             self._cancels.append((exchange, request))
             self._begin_round()
@@ -141,13 +141,13 @@ class Scheduler(Coordinator[Any]):
         # `after_read_index` first confirms the leadership (Raft's read index).
         self.partition.after_read_index(confirmed, exchange.refuse)
 
-    def _may_delete(self, exchange: Exchange, request: CancelLater) -> AclDecision:
+    def _may_delete(self, exchange: Exchange, request: CancelDelayed) -> AclDecision:
         acls = self._env.table.acls
         if acls.mode is Mode.OFF:
             return AclDecision(True)
         return decide(acls.rules, exchange.client.caller, _need(request))
 
-    def _deny(self, exchange: Exchange, request: CancelLater, *, is_enforced: bool) -> None:
+    def _deny(self, exchange: Exchange, request: CancelDelayed, *, is_enforced: bool) -> None:
         authorizer = self._env.authorizer
         caller = exchange.client.caller
         authorizer.refuse(caller, request.api.name, _need(request))
@@ -327,10 +327,10 @@ class Scheduler(Coordinator[Any]):
         log_id = first.log
         assert log_id is not None
 
-        def done(reply: AegisError | Shipped) -> None:
+        def done(reply: AegisError | BatchForwarded) -> None:
             self._under_way.discard(log_id)
             error = reply if isinstance(reply, AegisError) else None
-            if isinstance(reply, Shipped) and reply.offset >= 0 and self.is_current:
+            if isinstance(reply, BatchForwarded) and reply.offset >= 0 and self.is_current:
                 try:
                     self._note_departures(first.target, due_batch.tasks, (log_id, reply))
                 except AegisError as refusal:
@@ -351,11 +351,14 @@ class Scheduler(Coordinator[Any]):
         if log_id in self._failing:
             self._failing[log_id].again_ms = NEVER
         # The receiver of this request deduplicates by source, term and index.
-        ship = Ship(log_id, self.partition.log_id, first.term, first.frame)
+        ship = ForwardBatch(log_id, self.partition.log_id, first.term, first.frame)
         self._batch_forwarder.send(ship, due_batch.batch, done)
 
     def _note_departures(
-        self, target: LogId, tasks: Sequence[DepartingTask], arrival: tuple[LogId, Shipped] | None
+        self,
+        target: LogId,
+        tasks: Sequence[DepartingTask],
+        arrival: tuple[LogId, BatchForwarded] | None,
     ) -> None:
         """Record where the messages of tasks with ids were delivered, or that they were cancelled.
         A full disk accepts these departures, since they take less space than the messages that they
@@ -367,7 +370,7 @@ class Scheduler(Coordinator[Any]):
             self.partition.append(batch, batch_header(batch), note.encode(), frees_space=True)
 
 
-def _need(request: CancelLater) -> Permission:
+def _need(request: CancelDelayed) -> Permission:
     return Permission(Operation.DELETE, Kind.TOPIC, request.topic)
 
 

@@ -79,7 +79,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.wire.batch import BatchHeader
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 _NUMBERS: Final = frozenset({BEFORE, MAX_COUNT, MAX_AGE_MS})
 _LIMITS: Final = frozenset({MAX_COUNT, MAX_AGE_MS})
@@ -229,8 +229,8 @@ class EventRequests:
             except AegisError as error:
                 call.refuse(slot, error)
 
-    # A `Part` is one buffer of a multipart network message.
-    def _admit_append(self, call: ProduceCall, slot: int, item: Append, part: Part) -> None:
+    # A `WireBuffer` is one buffer of a multipart network message.
+    def _admit_append(self, call: ProduceCall, slot: int, item: Append, part: WireBuffer) -> None:
         partition, largest = self._partition(item.log)
         batch = bytes(part)
         header = check_batch(batch, largest)

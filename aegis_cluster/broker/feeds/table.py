@@ -23,7 +23,7 @@ import msgspec
 from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 from aegis_cluster.errors import CorruptLog, FeedFenced, StalePosition, invariant
 from aegis_cluster.ids import LogIndex
-from aegis_cluster.wire.feed_writers import Restored
+from aegis_cluster.wire.feed_writers import RestoredPosition
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state_machine import Restore
@@ -145,7 +145,7 @@ class FeedTable(StateMachine):
     def restored(self, restore: Restore) -> bytes | None:
         """Mark the feed as restored from a backup, so source and target databases may be ahead."""
         point = self.committed
-        writer = Restored(point.position, restore.offset).with_writer("")
+        writer = RestoredPosition(point.position, restore.offset).with_writer("")
         return None if point == FeedPoint() else point._replace(writer=writer).encode()
 
     def slices(self) -> Iterator[list[Any]]:

@@ -17,7 +17,7 @@ from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 from aegis_cluster.wire.messages.hosted import MembersChange
-from aegis_cluster.wire.messages.reports import Fault, Report, Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report, ReportedError
 
 PARTITIONS_SHARED: Final = 65_536
 
@@ -189,15 +189,15 @@ class StoreReport(Command, frozen=True, tag="keep_report"):
     times: of the report, of the last change of its offsets, and of the fault.
     """
 
-    subject: Subject
+    subject: ConsumerIdentity
     report: Report | None
-    fault: Fault | None
+    fault: ReportedError | None
     times: tuple[int, int, int]
     outputs: tuple[str, ...]
 
 
 class DropReport(Command, frozen=True, tag="drop_report"):
-    subject: Subject
+    subject: ConsumerIdentity
     frees_space = True
 
 

@@ -34,7 +34,7 @@ from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerVio
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset
 from aegis_cluster.limits import REBALANCE_TIMEOUT_MS
 from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
-from aegis_cluster.wire.messages.hosted import PACKING
+from aegis_cluster.wire.messages.hosted import MEMBERS_COMPRESSION
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import GroupMember
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogIndex
     from aegis_cluster.wire.messages import groups as messages
-    from aegis_cluster.wire.messages.hosted import CommitHosted, KeepMembers
+    from aegis_cluster.wire.messages.hosted import CommitHosted, StoreMembers
 
 EXPIRE_EVERY_MS: Final = 100
 WAIT_SHARE: Final = 3
@@ -83,7 +83,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
 
     # ---- requests
 
-    def beat(self, exchange: Exchange, beat: messages.Beat) -> None:
+    def beat(self, exchange: Exchange, beat: messages.GroupHeartbeat) -> None:
         """Handle a heartbeat. It is answered once the member's state has changed, or after half of
         its time.
 
@@ -202,7 +202,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
             self.write(reports)
         self.reply_on_commit(self.append(group, [DropGroup(group)]), exchange, [])
 
-    def keep_members(self, exchange: Exchange, request: KeepMembers, node: int) -> None:
+    def keep_members(self, exchange: Exchange, request: StoreMembers, node: int) -> None:
         """Store a gateway's change of members, or confirm that the gateway is still their host.
 
         node: this one. Refused with `MemberFenced`, `GroupNotEmpty`.
@@ -219,7 +219,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
             self.refuse(name, exchange, refusal)
             return
         if change is not None:
-            compression = PACKING if request.is_packed is True else "none"
+            compression = MEMBERS_COMPRESSION if request.is_packed is True else "none"
             self.append(name, [ChangeMembers(name, request.host, change)], compression)
         self._host_is_alive(name)
         if request.change is None:

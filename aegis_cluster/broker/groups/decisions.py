@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.groups.table import StoredGroup
     from aegis_cluster.ids import LogId, TopicPartition
     from aegis_cluster.security.acl.model import Caller
-    from aegis_cluster.wire.messages.groups import Beat, CommitOffsets
+    from aegis_cluster.wire.messages.groups import CommitOffsets, GroupHeartbeat
 
     MembershipCommand = PutMember | DropMember | SetTarget
 
@@ -133,7 +133,7 @@ class GroupDecision:
 
 def beat(
     group: StoredGroup,
-    beat: Beat,
+    beat: GroupHeartbeat,
     topics: Topics,
     is_alive: Callable[[GroupMember], bool],
     seen: Mapping[str, SeenState],
@@ -222,7 +222,7 @@ def fenced(group: str, name: str) -> MemberFenced:
 
 def _admit(
     decision: GroupDecision,
-    beat: Beat,
+    beat: GroupHeartbeat,
     known: GroupMember | None,
     is_alive: Callable[[GroupMember], bool],
 ) -> GroupMember:
@@ -256,7 +256,7 @@ def _admit(
     return known
 
 
-def _member_of(beat: Beat, *, version: int) -> GroupMember:
+def _member_of(beat: GroupHeartbeat, *, version: int) -> GroupMember:
     return GroupMember(
         name=beat.member,
         session=beat.session,

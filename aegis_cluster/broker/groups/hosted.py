@@ -1,6 +1,6 @@
 """The members of a Kafka consumer group, and the decisions on them as pure functions.
 
-The group is hosted by a gateway, the process that speaks Kafka's protocol. The `Heading` is the
+The group is hosted by a gateway, the process that speaks Kafka's protocol. The `GroupHeader` is the
 state of the group as a whole, such as its epoch.
 
 The idea: the coordinator knows nothing of the gateway's protocol. It stores what the gateway has
@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.errors import MemberFenced, Throttled
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.hosted import Heading, HostedMember, MembersChange
+from aegis_cluster.wire.messages.hosted import GroupHeader, HostedMember, MembersChange
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.messages.hosted import CommitHosted, KeepMembers
+    from aegis_cluster.wire.messages.hosted import CommitHosted, StoreMembers
 
 
 class HostedMembers(NamedTuple):
@@ -33,7 +33,7 @@ class HostedMembers(NamedTuple):
 
     host: str
     revision: int
-    heading: Heading
+    heading: GroupHeader
     members: Mapping[str, HostedMember]
 
     @property
@@ -65,14 +65,14 @@ class HostedMembers(NamedTuple):
         host, revision, heading, rows = fields
         members = [read(HostedMember, row) for row in rows]
         return cls(
-            host, revision, read(Heading, heading), {member.name: member for member in members}
+            host, revision, read(GroupHeader, heading), {member.name: member for member in members}
         )
 
 
-NONE_HOSTED: Final = HostedMembers("", 0, Heading(), {})
+NONE_HOSTED: Final = HostedMembers("", 0, GroupHeader(), {})
 
 
-def change_to_store(stored: HostedMembers, request: KeepMembers) -> MembersChange | None:
+def change_to_store(stored: HostedMembers, request: StoreMembers) -> MembersChange | None:
     """Return the request's change, or None if it has none or is a repeat.
 
     Raises `MemberFenced`, `Throttled`.

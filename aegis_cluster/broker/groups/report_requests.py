@@ -59,7 +59,9 @@ class ReportRequests:
         else:
             coordinator.reply_on_commit(index, exchange, [])
 
-    def _store(self, coordinator: GroupCoordinator, subject: messages.Subject) -> LogIndex | None:
+    def _store(
+        self, coordinator: GroupCoordinator, subject: messages.ConsumerIdentity
+    ) -> LogIndex | None:
         is_allowed = versions.supports_feature(versions.REPORTS, self._env.table.release)
         if is_allowed and (kept := coordinator.reports.to_store(subject)):
             with suppress(Refused):  # as on a full disk; a later check stores it
@@ -88,7 +90,7 @@ def _forget(
 
 
 def _page(coordinator: GroupCoordinator, request: messages.ListReports) -> messages.Reports:
-    rows: list[messages.Reported] = []
+    rows: list[messages.ReportedConsumer] = []
     size = 0
     for subject in sorted(coordinator.reports)[request.skip :]:
         if size > PAGE_BYTES:

@@ -6,8 +6,8 @@ consumer that never returns stays known, and the next coordinator knows for how 
 
 The rule it protects: a process counts as running only while it says so.
 
-A `Subject` identifies a consumer, and its anchor is the group or topic name that selects its
-coordinator. A `Fault` is its last error, and `outputs` are the topics that it writes.
+A `ConsumerIdentity` identifies a consumer, and its anchor is the group or topic name that selects its
+coordinator. A `ReportedError` is its last error, and `outputs` are the topics that it writes.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from aegis_cluster.limits import (
     REPORTS_OF_ANCHOR_MAX,
     REPORTS_OF_COORDINATOR_MAX,
 )
-from aegis_cluster.wire.messages.reports import ENDED, IN_GROUP, SILENT, Reported
+from aegis_cluster.wire.messages.reports import ENDED, GROUP_BASED_KINDS, SILENT, ReportedConsumer
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.log_time import LogClock
-    from aegis_cluster.wire.messages.reports import Fault, Report, Subject
+    from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report, ReportedError
 
 SILENT_MS: Final = round(1_000 * CONNECTOR_SILENT_S)
 STORE_MS: Final = 10_000
@@ -66,7 +66,7 @@ class _ReportingConsumer:
     """
 
     last: _Process | None = None
-    fault: Fault | None = None
+    fault: ReportedError | None = None
     fault_ms: int = 0
     stored: StoreReport | None = None
     stored_ms: int = 0
@@ -79,11 +79,15 @@ class Reports:
     """The consumers of one coordinator. Times are those of its log."""
 
     def __init__(
-        self, stored: Mapping[Subject, StoreReport], time: LogClock, *, clients_are_gone: bool
+        self,
+        stored: Mapping[ConsumerIdentity, StoreReport],
+        time: LogClock,
+        *,
+        clients_are_gone: bool,
     ) -> None:
         self._time = time
         self._began_ms = time.now()
-        self._consumers: dict[Subject, _ReportingConsumer] = {}
+        self._consumers: dict[ConsumerIdentity, _ReportingConsumer] = {}
         for subject, kept in stored.items():
             last = None if kept.report is None else _Process(kept.report, *kept.times[:2])
             self._consumers[subject] = _ReportingConsumer(
@@ -98,9 +102,9 @@ class Reports:
     def hear(
         self,
         origin: object,
-        subject: Subject,
+        subject: ConsumerIdentity,
         report: Report | None,
-        fault: Fault | None,
+        fault: ReportedError | None,
         outputs: Sequence[str] = (),
     ) -> None:
         """Note a report. Raises `Refused` if there is no capacity for another consumer."""
@@ -129,7 +133,7 @@ class Reports:
         if report.state not in ENDED:
             consumer.processes[origin] = consumer.last
 
-    def _check_capacity(self, subject: Subject) -> None:
+    def _check_capacity(self, subject: ConsumerIdentity) -> None:
         count = self._anchors[subject.anchor]
         if count >= REPORTS_OF_ANCHOR_MAX or len(self._consumers) >= REPORTS_OF_COORDINATOR_MAX:
             raise Refused(
@@ -141,7 +145,7 @@ class Reports:
         for subject in self._active:
             self._consumers[subject].processes.pop(origin, None)
 
-    def forget(self, subject: Subject) -> DropReport | None:
+    def forget(self, subject: ConsumerIdentity) -> DropReport | None:
         """Forget a consumer, and return what the log needs. Raises `Misuse` while it runs."""
         consumer = self._consumers.get(subject)
         if consumer is not None and self._alive(consumer):
@@ -154,7 +158,7 @@ class Reports:
         subjects = [
             subject
             for subject in self._consumers
-            if subject.kind in IN_GROUP and subject.name == group
+            if subject.kind in GROUP_BASED_KINDS and subject.name == group
         ]
         return [command for subject in subjects if (command := self._drop(subject))]
 
@@ -181,7 +185,7 @@ class Reports:
         ]
         return [command for subject in old if (command := self._drop(subject))]
 
-    def _drop(self, subject: Subject) -> DropReport | None:
+    def _drop(self, subject: ConsumerIdentity) -> DropReport | None:
         consumer = self._consumers.pop(subject, None)
         if consumer is None:
             return None
@@ -193,17 +197,17 @@ class Reports:
 
     # ---- for the log
 
-    def __iter__(self) -> Iterator[Subject]:
+    def __iter__(self) -> Iterator[ConsumerIdentity]:
         return iter(self._consumers)
 
     def __len__(self) -> int:
         return len(self._consumers)
 
-    def active(self) -> list[Subject]:
+    def active(self) -> list[ConsumerIdentity]:
         """Return the consumers whose summary may change without another report."""
         return list(self._active)
 
-    def to_store(self, subject: Subject) -> StoreReport | None:
+    def to_store(self, subject: ConsumerIdentity) -> StoreReport | None:
         """Return the summary that the log should get now, if any."""
         consumer = self._consumers[subject]
         report, heard_ms, moved_ms = self._shown(consumer) or (None, 0, 0)
@@ -230,16 +234,16 @@ class Reports:
 
     # ---- for lists
 
-    def row(self, subject: Subject) -> Reported:
+    def row(self, subject: ConsumerIdentity) -> ReportedConsumer:
         consumer = self._consumers[subject]
         age = self._time.age
         rest = consumer.fault, max(0, age(consumer.fault_ms)), consumer.outputs
         if (shown := self._shown(consumer)) is None:
-            return Reported(subject, None, 0, 0, 0, *rest)
+            return ReportedConsumer(subject, None, 0, 0, 0, *rest)
         count = len(self._alive(consumer)) or int(shown.report.state not in (*ENDED, SILENT))
         silent_ms = max(0, age(shown.heard_ms))
         still_ms = max(0, age(shown.moved_ms))
-        return Reported(subject, shown.report, count, silent_ms, still_ms, *rest)
+        return ReportedConsumer(subject, shown.report, count, silent_ms, still_ms, *rest)
 
     def _alive(self, consumer: _ReportingConsumer) -> list[_Process]:
         age = self._time.age

@@ -32,7 +32,7 @@ from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import hosted
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
-from aegis_cluster.wire.protocol import take_part
+from aegis_cluster.wire.protocol import buffer_at
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -59,7 +59,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         env.registry.register(
             handlers={
                 # A member's heartbeat.
-                messages.Beat: self.passes(GroupCoordinator.beat),
+                messages.GroupHeartbeat: self.passes(GroupCoordinator.beat),
                 messages.LeaveGroup: self.passes(GroupCoordinator.leave),
                 messages.CommitOffsets: self.passes(GroupCoordinator.commit),
                 messages.DeleteGroup: self.passes(GroupCoordinator.delete),
@@ -68,7 +68,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 messages.DescribeGroups: self._describe_many,
                 messages.ListGroups: self.answers(self._list),
                 hosted.AskMembers: self.answers(self._members),
-                hosted.KeepMembers: self._keep_members,
+                hosted.StoreMembers: self._keep_members,
                 hosted.AskConfigs: self.answers(_configs),
                 hosted.ChangeConfigs: self._configure,
                 hosted.CommitHosted: self.passes(GroupCoordinator.commit_hosted),
@@ -134,10 +134,10 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     # ---- hosted members
 
-    def _keep_members(self, exchange: Exchange, request: hosted.KeepMembers) -> None:
+    def _keep_members(self, exchange: Exchange, request: hosted.StoreMembers) -> None:
         coordinator = self.of(request)
         if request.is_packed is True:
-            request.change = hosted.MembersChange.unpacked(take_part(exchange.parts, 0, "change"))
+            request.change = hosted.MembersChange.unpacked(buffer_at(exchange.parts, 0, "change"))
         coordinator.keep_members(exchange, request, self._node)
 
     def _configure(self, exchange: Exchange, request: hosted.ChangeConfigs) -> None:

@@ -48,7 +48,7 @@ from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state_machine import Restore
-    from aegis_cluster.wire.messages.reports import Subject
+    from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 T = TypeVar("T")
 
@@ -179,7 +179,7 @@ class GroupTable:
         """The configs by the names of groups, which need not exist. A change replaces all of a
         group's."""
         # The last status report of each consumer, for monitoring.
-        self.reports: dict[Subject, StoreReport] = {}
+        self.reports: dict[ConsumerIdentity, StoreReport] = {}
 
     def get(self, name: str) -> StoredGroup:
         """Return the group without its offsets, or an empty one."""

@@ -20,7 +20,11 @@ from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, PeerViolation
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.subscription_admin import AgedLog, AskHolds, Holds
+from aegis_cluster.wire.messages.subscription_admin import (
+    AgedLog,
+    AskRetentionHolds,
+    RetentionHolds,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -87,9 +91,13 @@ class HoldChecker:
         asking = _Round(partitions, len(coordinators))
         self.is_asking = True
         for placed in coordinators:
-            self._call(asking, placed.log_id, AskHolds(placed.partition, logs), REDIRECTS_MAX)
+            self._call(
+                asking, placed.log_id, AskRetentionHolds(placed.partition, logs), REDIRECTS_MAX
+            )
 
-    def _call(self, asking: _Round, log_id: LogId, request: AskHolds, redirects: int) -> None:
+    def _call(
+        self, asking: _Round, log_id: LogId, request: AskRetentionHolds, redirects: int
+    ) -> None:
         answered = partial(self._answered, asking, log_id, request, redirects)
         if (leader := self._leaders.of(log_id)) is None:
             answered(NotReady("This node does not know the partition."))
@@ -100,7 +108,7 @@ class HoldChecker:
         self,
         asking: _Round,
         log_id: LogId,
-        request: AskHolds,
+        request: AskRetentionHolds,
         redirects: int,
         reply: Reply | AegisError,
     ) -> None:
@@ -112,7 +120,7 @@ class HoldChecker:
             asking.error = reply
         else:
             try:
-                for held, offset in read(Holds, reply.fields).lowest:
+                for held, offset in read(RetentionHolds, reply.fields).lowest:
                     asking.lowest[held] = min(offset, asking.lowest.get(held, offset))
             except PeerViolation as error:
                 asking.error = error

@@ -25,7 +25,7 @@ from aegis_cluster.errors import AegisError, PeerViolation
 from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, NodeId, ShardId
 from aegis_cluster.limits import NODE_ID_MAX
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.joining import Addresses, AskAddresses, Reached
+from aegis_cluster.wire.messages.joining import Addresses, AskAddresses, ReachableNode
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -170,7 +170,7 @@ class AddressKeeper:
         self._claim(NodeId(hello.node), NodeAddress(request.host, request.base_port))
         self._metadata.heard_of(request.index)
         reached = [
-            Reached(key.node, *address)
+            ReachableNode(key.node, *address)
             for key in env.links.connected_peers()
             if key.shard == 0 and (address := env.addresses.get(key.node)) is not None
         ]

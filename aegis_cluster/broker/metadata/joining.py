@@ -14,7 +14,7 @@ from aegis_cluster.cluster.metadata import NodeState, SetNodeState
 from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.ids import METADATA_LOG, LogIndex
 from aegis_cluster.wire.descriptions import node_from_fields
-from aegis_cluster.wire.messages.joining import Added, AddNode
+from aegis_cluster.wire.messages.joining import AddNode, NodeAdded
 from aegis_cluster.wire.messages.peers import RegisterNode
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ class JoinRequests:
             if isinstance(result, AegisError):
                 exchange.refuse(result)
             else:
-                exchange.reply(Added(index, info.node, is_new, internal_replicas))
+                exchange.reply(NodeAdded(index, info.node, is_new, internal_replicas))
 
         def registered(result: Command | AegisError | None, _: LogIndex) -> None:
             if isinstance(result, AegisError):

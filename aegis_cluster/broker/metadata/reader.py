@@ -22,7 +22,7 @@ from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.frame import FrameKind, check_frame, frame_payload, iter_frames
 from aegis_cluster.wire.messages.base import Results, read, read_result
 from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
-from aegis_cluster.wire.protocol import Reply, take_part
+from aegis_cluster.wire.protocol import Reply, buffer_at
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -77,7 +77,7 @@ class MetadataReader:
                 raise reply
             (result,) = read(Results, reply.fields).results
             high_watermark = read_result(FetchResult, result).high_watermark
-            moved = self._apply(bytes(take_part(reply.parts, 0, "frames")))
+            moved = self._apply(bytes(buffer_at(reply.parts, 0, "frames")))
         except OffsetOutOfRange as error:
             if self._offset < int(error.details.get("log_start", 0)):
                 self._fetch_table()

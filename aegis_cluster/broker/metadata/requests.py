@@ -94,12 +94,12 @@ class MetadataRequests:
                 messages.AlterTopic: self._alter_topic,
                 messages.DeleteTopic: self._delete_topic,
                 messages.ChangeTopics: self._change_topics,
-                messages.HaveInternalTopic: self._internal_topic,
+                messages.EnsureInternalTopic: self._internal_topic,
                 messages.Finalize: self._finalize,
             },
             peer_handlers={
                 messages.Fetch: self._fetch,
-                messages.HaveInternalTopic: self._internal_topic,
+                messages.EnsureInternalTopic: self._internal_topic,
                 peers.TakeProducerIds: self._grant_producer_ids,
             },
             tick=self.tick,
@@ -181,7 +181,7 @@ class MetadataRequests:
             caller, Api.METADATA.name, need, BACK_UP
         )
 
-    def _led(self, info: TopicInfo) -> messages.LedTopic:
+    def _led(self, info: TopicInfo) -> messages.TopicWithLeaders:
         leads = [self._leader_of(partition.log_id) for partition in info.partitions]
         leaders, terms = zip(*leads, strict=True)
         moves = self._env.table.moves
@@ -190,7 +190,7 @@ class MetadataRequests:
             for number, log_id, replicas in (info.partitions if moves else ())
             if log_id in moves
         )
-        return messages.LedTopic(topic_to_fields(info), list(leaders), terms, departing)
+        return messages.TopicWithLeaders(topic_to_fields(info), list(leaders), terms, departing)
 
     def _leader_of(self, log_id: LogId) -> tuple[int, int]:
         """Return the node that leads the log, and its term; zeros if this shard knows neither."""
@@ -286,7 +286,7 @@ class MetadataRequests:
             except AegisError as error:
                 inner.refuse(error)
 
-    def _internal_topic(self, exchange: Exchange, request: messages.HaveInternalTopic) -> None:
+    def _internal_topic(self, exchange: Exchange, request: messages.EnsureInternalTopic) -> None:
         name = request.name
         initial_size = len(self._env.context.initial_members)
         down = self._env.unreachable_or_full_nodes()

@@ -1,6 +1,6 @@
 """Reports a shard's partitions and free space to the controller, which plans replica moves.
 
-`Led` describes a partition that is led here. A `Tie` is a reason why a node cannot be drained or
+`LeaderReport` describes a partition that is led here. A `NodeDependency` is a reason why a node cannot be drained or
 removed yet.
 
 A shard is one of a node's broker processes.
@@ -15,7 +15,13 @@ from typing import TYPE_CHECKING
 from aegis_cluster.broker.reconcile.members import is_elsewhere, wanted_members
 from aegis_cluster.cluster.moves import listed, name_of
 from aegis_cluster.ids import METADATA_LOG, NodeId
-from aegis_cluster.wire.messages.moves import ROWS_MAX, AskHeld, Led, ShardHoldings, Tie
+from aegis_cluster.wire.messages.moves import (
+    ROWS_MAX,
+    AskReplicaReport,
+    LeaderReport,
+    NodeDependency,
+    ShardReplicaReport,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -31,9 +37,9 @@ class LeaderReporter:
     def __init__(self, env: Environment, leadership: Leadership) -> None:
         self._env = env
         self._leadership = leadership
-        env.registry.register(peer_handlers={AskHeld: self._answer})
+        env.registry.register(peer_handlers={AskReplicaReport: self._answer})
 
-    def _answer(self, exchange: Exchange, request: AskHeld) -> None:
+    def _answer(self, exchange: Exchange, request: AskReplicaReport) -> None:
         env = self._env
         partitions = self._env.partitions
         logs = partitions if request.logs is None else request.logs
@@ -46,19 +52,19 @@ class LeaderReporter:
             ties += self._leaderships()
         free_bytes = env.store.space.free_bytes - env.store.limits.reserve_bytes
         free_bytes = 0 if env.store.space.is_full else max(0, free_bytes)
-        exchange.reply(ShardHoldings(env.table.index, free_bytes, chunks, ties))
+        exchange.reply(ShardReplicaReport(env.table.index, free_bytes, chunks, ties))
 
-    def _led(self, partition: Partition) -> Led:
+    def _led(self, partition: Partition) -> LeaderReport:
         replica = partition.replica
         table = self._env.table
         size = partition.log.size
         if partition.log_id not in table.moves:
-            return Led(partition.log_id, size, self._settled(partition), 0, "")
+            return LeaderReport(partition.log_id, size, self._settled(partition), 0, "")
         voters = replica.membership.voters
         new = [member for member in wanted_members(partition, table) if member not in voters]
         left = sum(round(size * _share_left(partition, member)) for member in new)
         stuck = next(filter(None, (self._why_stuck(partition, member) for member in new)), "")
-        return Led(partition.log_id, size, self._settled(partition), left, stuck)
+        return LeaderReport(partition.log_id, size, self._settled(partition), left, stuck)
 
     def _settled(self, partition: Partition) -> list[Member]:
         """Return the voters, or none while they or the leader are about to change."""
@@ -83,7 +89,7 @@ class LeaderReporter:
             )
         return ""
 
-    def _members_among(self, nodes: set[NodeId]) -> Iterator[Tie]:
+    def _members_among(self, nodes: set[NodeId]) -> Iterator[NodeDependency]:
         """Yield for each of these nodes the logs in which it is a member, as far as is known here.
 
         Followers count, because a log may be between two leaders. Former members do not, for they
@@ -101,7 +107,7 @@ class LeaderReporter:
                     for node in nodes.intersection(member.node for member in members):
                         names[node].append(str(partition.name))
         for node, logs in sorted(names.items()):
-            yield Tie(node, f"{env.context.name} has it as a member of {listed(logs)}")
+            yield NodeDependency(node, f"{env.context.name} has it as a member of {listed(logs)}")
         metadata_replica = env.partitions.get(METADATA_LOG)
         if (
             metadata_replica is not None and metadata_replica.leads
@@ -110,11 +116,11 @@ class LeaderReporter:
             for learner in membership.learners:
                 if why := self._why_stuck(metadata_replica, learner):
                     for node in sorted(nodes.intersection(v.node for v in membership.voters)):
-                        yield Tie(
+                        yield NodeDependency(
                             node, f"{metadata_replica.name} needs a new voter first, and {why}"
                         )
 
-    def _leaderships(self) -> list[Tie]:
+    def _leaderships(self) -> list[NodeDependency]:
         env = self._env
         me = self._env.context.me
         led = [
@@ -129,8 +135,12 @@ class LeaderReporter:
         kept = [str(p.name) for p in led if not self._leadership.is_passing_on(p)]
         if kept and not env.table.may_lead(me.node):
             why = f"it leads {listed(kept)}, where no other replica is up, in sync and has room"
-            return [Tie(me.node, why)]
-        return [Tie(me.node, f"it leads {listed([str(p.name) for p in led])}")] if led else []
+            return [NodeDependency(me.node, why)]
+        return (
+            [NodeDependency(me.node, f"it leads {listed([str(p.name) for p in led])}")]
+            if led
+            else []
+        )
 
 
 def _share_left(partition: Partition, member: Member) -> float:

@@ -29,7 +29,7 @@ from aegis_cluster.wire.messages.moves import (
     MoveRow,
     Moves,
     NodeRow,
-    Planned,
+    PlannedMoves,
     Reassign,
     Reassigned,
     Rebalance,
@@ -183,7 +183,7 @@ class MoveRequests:
 
         self._collector.ask(None, _refusing(exchange, collected))
 
-    def _store(self, exchange: Exchange, decides: Sequence[Decide], reply: Planned) -> None:
+    def _store(self, exchange: Exchange, decides: Sequence[Decide], reply: PlannedMoves) -> None:
         """Commit one decision after the other. If that is cut short, the request is repeated."""
         if not decides:
             exchange.reply(reply)
@@ -301,14 +301,14 @@ def _refusing(exchange: Exchange, then: Callable[[Any], None]) -> Callable[[Any]
     return guarded
 
 
-def _planned(table: MetadataTable, plan: planner.MovePlan, notes: list[str]) -> Planned:
+def _planned(table: MetadataTable, plan: planner.MovePlan, notes: list[str]) -> PlannedMoves:
     rows = _blocked(table, plan)
     for step in plan.steps[:ROWS_MAX]:
         rows.append(row := _row(table, step.log_id, step.before, step.after))
         row.left = step.size * len(step.receivers)
         row.size = step.size
     left = sum(step.size * len(step.receivers) for step in plan.steps)
-    return Planned(0, rows[:ROWS_MAX], len(plan.steps) + len(plan.blocked), left, notes)
+    return PlannedMoves(0, rows[:ROWS_MAX], len(plan.steps) + len(plan.blocked), left, notes)
 
 
 def _blocked(table: MetadataTable, plan: planner.MovePlan) -> list[MoveRow]:

@@ -20,7 +20,7 @@ from aegis_cluster.cluster.planner import DiskUsage
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import LogId, LogIndex, NodeId, ShardId
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.moves import AskHeld, Led, ShardHoldings
+from aegis_cluster.wire.messages.moves import AskReplicaReport, LeaderReport, ShardReplicaReport
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -43,7 +43,7 @@ class ShardReports:
 
     empty: list[NodeId] = field(default_factory=list)
     # Each partition's size and progress, as its leader reports them.
-    led: dict[LogId, Led] = field(default_factory=dict)
+    led: dict[LogId, LeaderReport] = field(default_factory=dict)
     free_bytes: dict[NodeId, int] = field(default_factory=dict)
     indexes: dict[NodeId, LogIndex] = field(default_factory=dict)
     ties: dict[NodeId, list[str]] = field(default_factory=dict)
@@ -53,7 +53,7 @@ class ShardReports:
     def usage(self) -> DiskUsage:
         return DiskUsage({log_id: led.size for log_id, led in self.led.items()}, self.free_bytes)
 
-    def add(self, node: NodeId, held: ShardHoldings) -> None:
+    def add(self, node: NodeId, held: ShardReplicaReport) -> None:
         self.led |= {led.log: led for chunk in held.led for led in chunk}
         self.free_bytes[node] = min(held.free_bytes, self.free_bytes.get(node, held.free_bytes))
         self.indexes[node] = LogIndex(min(held.index, self.indexes.get(node, held.index)))
@@ -89,7 +89,7 @@ class ReportCollector:
             try:
                 if isinstance(reply, AegisError):
                     raise reply
-                reports.add(key.node, read(ShardHoldings, reply.fields))
+                reports.add(key.node, read(ShardReplicaReport, reply.fields))
                 self._silent_since_ms.pop(key, None)
             except AegisError:
                 silent.add(key.node)
@@ -104,6 +104,6 @@ class ReportCollector:
 
         if not keys:
             done(ShardReports(is_sure=False))
-        request = AskHeld(logs, empty, drained)
+        request = AskReplicaReport(logs, empty, drained)
         for key in keys:
             env.call(key, request, partial(answered, key), wait_ms=ANSWER_MS)

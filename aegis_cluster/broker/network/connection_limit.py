@@ -19,7 +19,7 @@ from aegis_cluster.wire.protocol import Api, encode_reply
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.descriptors import Descriptors
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 SURPLUS_MAX: Final = 16
 """The connections above the limit that are accepted at a time, where the shard accepts them."""
@@ -57,8 +57,8 @@ class ConnectionLimit:
             log.error("New clients are turned away. %s", self._why())
         return False
 
-    # A `Part` is one binary frame of a multipart message.
-    def refusal(self) -> list[Part]:
+    # A `WireBuffer` is one binary frame of a multipart message.
+    def refusal(self) -> list[WireBuffer]:
         """The answer to the greeting of a client that may not stay."""
         code, fields = error_to_reply(Unavailable(self._why()))
         return list(encode_reply(Api.HELLO, fields, correlation=0, code=code))

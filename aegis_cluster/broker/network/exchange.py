@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Client
     from aegis_cluster.broker.network.transport import Transport
     from aegis_cluster.errors import AegisError
-    from aegis_cluster.wire.protocol import Part
     from aegis_cluster.wire.protocol import Request as RawRequest
+    from aegis_cluster.wire.protocol import WireBuffer
 
     Handler = Callable[["Exchange"], None]
 
@@ -36,8 +36,8 @@ class Exchange:
         self.request = request
         self.client = client
         self._on_answer: tuple[Callable[[], object], ...] = ()
-        # A `Part` is one binary frame of a multipart message.
-        self.hold: Callable[[Exchange, list[Part]], None] | None = None
+        # A `WireBuffer` is one binary frame of a multipart message.
+        self.hold: Callable[[Exchange, list[WireBuffer]], None] | None = None
         """Sends a reply in the place of this object, when a quota allows it."""
         self.edit: Callable[[list[Any]], Iterable[Any]] | None = None
         """Gets the fields of a reply, and returns those to send."""
@@ -49,7 +49,7 @@ class Exchange:
         return self.request.fields
 
     @property
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[WireBuffer]:
         return self.request.parts
 
     @property
@@ -62,7 +62,7 @@ class Exchange:
         """The time after which to refuse, so that the client still waits and gets the reason."""
         return self.wait_ms * 3 // 4
 
-    def reply(self, fields: Iterable[Any], parts: Sequence[Part] = ()) -> None:
+    def reply(self, fields: Iterable[Any], parts: Sequence[WireBuffer] = ()) -> None:
         if self.edit is not None:
             fields = self.edit(list(fields))
         request = self.request
@@ -84,7 +84,7 @@ class Exchange:
         """Call this once, before the answer is sent."""
         self._on_answer += (callback,)
 
-    def _send(self, message: list[Part]) -> None:
+    def _send(self, message: list[WireBuffer]) -> None:
         if self.is_ended:
             return
         callbacks = self._on_answer
@@ -112,7 +112,7 @@ class OwnExchange(Exchange):
         super().__init__(request, client, transport)
         self._done = done
 
-    def reply(self, fields: Iterable[Any], parts: Sequence[Part] = ()) -> None:
+    def reply(self, fields: Iterable[Any], parts: Sequence[WireBuffer] = ()) -> None:
         if self.edit is not None:
             fields = self.edit(list(fields))
         self._done(Reply(self.request.api, 0, 0, 0, list(fields), list(parts)))

@@ -31,8 +31,8 @@ from aegis_cluster.limits import (
     REQUEST_PARTS_MAX,
 )
 from aegis_cluster.wire.codes import error_from_reply
-from aegis_cluster.wire.hello import Hello, agree, marks_in
-from aegis_cluster.wire.protocol import Api, Part, Reply, decode_reply, encode_request
+from aegis_cluster.wire.hello import Hello, agree, disk_marks_in
+from aegis_cluster.wire.protocol import Api, Reply, WireBuffer, decode_reply, encode_request
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import Transport
@@ -80,8 +80,8 @@ class PeerLink:
     hello: Hello | None = None
     """The last hello from the other end. While the link is down, it may be out of date."""
     raft: list[list[Any]] = field(default_factory=list)
-    # A `Part` is one buffer of a multipart network message.
-    parts: list[Part] = field(default_factory=list)
+    # A `WireBuffer` is one buffer of a multipart network message.
+    parts: list[WireBuffer] = field(default_factory=list)
     parts_bytes: int = 0
     calls: dict[int, PeerCall] = field(default_factory=dict)
     greet_again_ms: int = 0
@@ -224,7 +224,7 @@ class Links:
         self.disconnected(key)
         self.connected(key)
 
-    def received(self, key: PeerKey, message: Sequence[Part]) -> None:
+    def received(self, key: PeerKey, message: Sequence[WireBuffer]) -> None:
         """Handle a reply on one of our links. Raises `PeerViolation` for anything else."""
         link = self._links.get(key)
         if link is None:
@@ -294,7 +294,7 @@ class Links:
         *,
         now_ms: int,
         call: PeerCall,
-        parts: Sequence[Part] = (),
+        parts: Sequence[WireBuffer] = (),
     ) -> None:
         """Send a request. `call.done` gets the reply or the error."""
         link = self._links.get(key)
@@ -385,7 +385,7 @@ class Links:
                     f"At {link.endpoint}, where node {link.key.node} should be, node {hello.node}"
                     " answers."
                 )
-            self._on_marks(link.key, marks_in(reply.fields))
+            self._on_marks(link.key, disk_marks_in(reply.fields))
         except AegisError as error:
             self._on_refused(link.key, error)
             return

@@ -39,7 +39,7 @@ from aegis_cluster.network.zeromq import cannot_bind
 
 if TYPE_CHECKING:
     from aegis_cluster.security.handshakes import Handshakes
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 HANDSHAKES_MAX: Final = 1_000
 """Connections whose handshake is under way."""
@@ -82,8 +82,8 @@ class _SocketState:
         self.queue = queue
         self.who = who
         self.fd = link.fileno()
-        # A `Part` is one binary frame of a multipart message.
-        self.messages: deque[list[Part]] = deque()
+        # A `WireBuffer` is one binary frame of a multipart message.
+        self.messages: deque[list[WireBuffer]] = deque()
         self.is_queued = False
         self.is_blocked = False
         """Whether the kernel reports when more can be sent."""
@@ -330,13 +330,13 @@ class PlainSockets(Sockets):
 
     # ---- messages
 
-    def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool:
+    def send_peer(self, key: PeerKey, message: Sequence[WireBuffer]) -> bool:
         return self._send(self.links.lines.get(key), message)
 
-    def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool:
+    def reply(self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]) -> bool:
         return self._send(self._clients.lines.get((listener, origin)), message)
 
-    def _send(self, line: _SocketState | None, message: Sequence[Part]) -> bool:
+    def _send(self, line: _SocketState | None, message: Sequence[WireBuffer]) -> bool:
         if line is None:
             return False
         is_sent = line.link.send(message)
@@ -402,7 +402,7 @@ class PlainSockets(Sockets):
             line.is_queued = False
         return None
 
-    def _read(self, line: _SocketState) -> list[list[Part]]:
+    def _read(self, line: _SocketState) -> list[list[WireBuffer]]:
         link = line.link
         messages = link.read()
         if line.is_blocked is not link.wants_to_write:
@@ -432,18 +432,18 @@ class PlainSockets(Sockets):
             )
             self._drop(largest)
 
-    def receive(self, listener: Listener) -> tuple[bytes, list[Part]] | None:
+    def receive(self, listener: Listener) -> tuple[bytes, list[WireBuffer]] | None:
         line = self._first(self._queues[listener])
         return None if line is None else (line.key[1], self._take(line))
 
-    def peer_messages(self, limit: int) -> Iterator[tuple[PeerKey, list[Part]]]:
+    def peer_messages(self, limit: int) -> Iterator[tuple[PeerKey, list[WireBuffer]]]:
         for _ in range(limit * len(self._peers)):
             line = self._first(self.peer_queue)
             if line is None:
                 return
             yield line.key, self._take(line)
 
-    def _take(self, line: _SocketState) -> list[Part]:
+    def _take(self, line: _SocketState) -> list[WireBuffer]:
         """Remove the next message of the first connection, and let the others come next."""
         message = line.messages.popleft()
         line.queue.popleft()

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.security.key_owner import KeyFile
     from aegis_cluster.security.keys import KeyListContents, NodeKeys
     from aegis_cluster.storage.files.descriptors import Descriptors
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 PART_BYTES_MAX: Final = {
     Listener.PEERS: link_limits.PART_BYTES_MAX,
@@ -176,13 +176,13 @@ class Sockets(ABC):
 
     # ---- messages
 
-    # A `Part` is one binary frame of a multipart message.
+    # A `WireBuffer` is one binary frame of a multipart message.
     @abstractmethod
-    def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool:
+    def send_peer(self, key: PeerKey, message: Sequence[WireBuffer]) -> bool:
         """Send a message to a peer. Returns False if it never will be."""
 
     @abstractmethod
-    def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool:
+    def reply(self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]) -> bool:
         """Send a message to a client. Returns False if it never will be."""
 
     @abstractmethod
@@ -190,11 +190,11 @@ class Sockets(ABC):
         """Wait until a socket or a registered descriptor has something to read."""
 
     @abstractmethod
-    def receive(self, listener: Listener) -> tuple[bytes, list[Part]] | None:
+    def receive(self, listener: Listener) -> tuple[bytes, list[WireBuffer]] | None:
         """Return (origin, message), or None if there is none now."""
 
     @abstractmethod
-    def peer_messages(self, limit: int) -> Iterator[tuple[PeerKey, list[Part]]]:
+    def peer_messages(self, limit: int) -> Iterator[tuple[PeerKey, list[WireBuffer]]]:
         """Yield the replies on our own links, at most `limit` for each link."""
 
     @abstractmethod

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 if TYPE_CHECKING:
     from aegis_cluster.ids import NodeId, ShardId
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 T = TypeVar("T")
 
@@ -46,10 +46,10 @@ class Transport(Protocol):
 
     def close_peer(self, key: PeerKey) -> None: ...
 
-    # A `Part` is one binary frame of a multipart message.
-    def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool: ...
+    # A `WireBuffer` is one binary frame of a multipart message.
+    def send_peer(self, key: PeerKey, message: Sequence[WireBuffer]) -> bool: ...
 
-    def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool: ...
+    def reply(self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]) -> bool: ...
 
     def unsent(self, listener: Listener, origin: bytes) -> int:
         """Return the bytes of answers to one connection that are not sent yet."""

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.security.handshakes import Handshakes
     from aegis_cluster.security.keys import KeyListContents, NodeKeys
     from aegis_cluster.storage.files.descriptors import Descriptors
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 KEYS_READ_S: Final = 1.0
 """The interval at which the lists of accepted keys are read."""
@@ -180,8 +180,8 @@ class ZeroMQSockets(Sockets):
     def _has_news(self, link: LinkSocket) -> bool:
         return link.monitor in self._ready
 
-    # A `Part` is one binary frame of a multipart message.
-    def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool:
+    # A `WireBuffer` is one binary frame of a multipart message.
+    def send_peer(self, key: PeerKey, message: Sequence[WireBuffer]) -> bool:
         peer = self._peers.get(key)
         if peer is None or peer.socket is None:
             return False
@@ -189,7 +189,7 @@ class ZeroMQSockets(Sockets):
         self._readiness.used(socket)
         return _send(socket, message, key, self._requests)
 
-    def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool:
+    def reply(self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]) -> bool:
         socket = self._listeners[listener]
         if socket.closed:
             return False
@@ -284,7 +284,7 @@ class ZeroMQSockets(Sockets):
     def is_ready(self, fd: int) -> bool:
         return fd in self._ready
 
-    def receive(self, listener: Listener) -> tuple[bytes, list[Part]] | None:
+    def receive(self, listener: Listener) -> tuple[bytes, list[WireBuffer]] | None:
         socket = self._listeners[listener]
         watched = self._watched.get(listener)
         for _ in range(DROPPED_AT_ONCE):
@@ -334,7 +334,7 @@ class ZeroMQSockets(Sockets):
             sum(watched.read_ahead.count for watched in self._watched.values())
         )
 
-    def peer_messages(self, limit: int) -> Iterator[tuple[PeerKey, list[Part]]]:
+    def peer_messages(self, limit: int) -> Iterator[tuple[PeerKey, list[WireBuffer]]]:
         for key, peer in list(self._peers.items()):
             socket = None if peer.socket is None else peer.socket.socket
             for _ in range(limit):
@@ -355,11 +355,14 @@ class ZeroMQSockets(Sockets):
 
 
 def _send(
-    socket: zmq.Socket[bytes], message: Sequence[Part], key: Hashable, unsent: UnsentByteCounter
+    socket: zmq.Socket[bytes],
+    message: Sequence[WireBuffer],
+    key: Hashable,
+    unsent: UnsentByteCounter,
 ) -> bool:
     """Send a message without waiting. Returns false if the peer is gone or its queue is full."""
     size = sum(map(len, message))
-    parts: Sequence[Part | zmq.Frame] = message
+    parts: Sequence[WireBuffer | zmq.Frame] = message
     mark = None
     if unsent.wants_mark(key, size):
         # Track the last part that is not empty. When it is released, all earlier parts are sent.
@@ -386,5 +389,5 @@ def _proof_in(frame: zmq.Frame) -> str:
         return ""
 
 
-def _parts(frames: list[zmq.Frame]) -> list[Part]:
+def _parts(frames: list[zmq.Frame]) -> list[WireBuffer]:
     return [frame.bytes if len(frame) < COPY_BYTES else frame.buffer for frame in frames]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.errors import AegisError, PeerViolation
 from aegis_cluster.ids import METADATA_LOG, NodeId
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.quotas import BOOK_MS, BookBytes, Booked
+from aegis_cluster.wire.messages.quotas import RESERVATION_TIMEOUT_MS, QuotaReserved, ReserveQuota
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -33,9 +33,9 @@ class QuotaReservations:
 
     def book(self, budget: Budget, size: int, done: Done) -> None:
         """Charge bytes to a user's quota. `done` gets the delay (None on failure) and the time."""
-        self._ask(BookBytes(budget, size), self._env.now_ms + BOOK_MS, done)
+        self._ask(ReserveQuota(budget, size), self._env.now_ms + RESERVATION_TIMEOUT_MS, done)
 
-    def _ask(self, request: BookBytes, until_ms: int, done: Done) -> None:
+    def _ask(self, request: ReserveQuota, until_ms: int, done: Done) -> None:
         env = self._env
         key = env.controller or env.shard_of(self._node, METADATA_LOG)
 
@@ -65,6 +65,6 @@ class QuotaReservations:
 
 def _wait_ms(reply: Reply | AegisError) -> int | None:
     try:
-        return None if isinstance(reply, AegisError) else read(Booked, reply.fields).wait_ms
+        return None if isinstance(reply, AegisError) else read(QuotaReserved, reply.fields).wait_ms
     except PeerViolation:
         return None

@@ -30,10 +30,10 @@ from aegis_cluster.wire.messages.quotas import (
     NOTICE,
     NOTICE_EVERY_MS,
     Budget,
-    Delayed,
     Direction,
+    ThrottleNotice,
     budget_of,
-    still_holds,
+    is_budget_current,
 )
 from aegis_cluster.wire.protocol import Api, decode_reply, encode_reply
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.clients import Client, Clients
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 WRITES: Final = frozenset({Api.PRODUCE, Api.EVENT_APPEND, Api.FEED_APPEND, Api.TRANSACTION_END})
 READS: Final = frozenset({Api.FETCH, Api.EVENT_READ, Api.EVENT_READ_MANY, Api.EVENT_READ_PREFIX})
@@ -85,16 +85,16 @@ class QuotaThrottle:
             until_ms = self._env.now_ms + exchange.wait_ms // 2
         exchange.hold = partial(self._answer, budget, until_ms)
 
-    # A `Part` is one binary frame of a multipart message.
+    # A `WireBuffer` is one binary frame of a multipart message.
     def _answer(
-        self, budget: Budget, until_ms: float, exchange: Exchange, message: list[Part]
+        self, budget: Budget, until_ms: float, exchange: Exchange, message: list[WireBuffer]
     ) -> None:
         env = self._env
         client = exchange.client
         is_read = budget.direction is Direction.READ
         size = sum(map(len, message[1:] if is_read else exchange.parts))
         is_end = exchange.request.api == Api.TRANSACTION_END
-        is_free = not still_holds(env.table.quotas, budget)
+        is_free = not is_budget_current(env.table.quotas, budget)
         if not is_free and not is_end:
             is_free = not size or self.pacer.take(budget, size, env.now_ms)
         is_free = is_free or _stores_nothing(exchange.request.api, message)
@@ -128,7 +128,7 @@ class QuotaThrottle:
     def notify(self, client: Client, requests: list[int]) -> None:
         """Notify a client that the answers to these requests wait; none: its long polls do."""
         if accepts_delays(client):
-            fields = Delayed(requests[: limits.REQUEST_PARTS_MAX])
+            fields = ThrottleNotice(requests[: limits.REQUEST_PARTS_MAX])
             notice = encode_reply(Api.QUOTA_LIST, fields, correlation=NOTICE)
             self._env.transport.reply(client.listener, client.origin, notice)
 
@@ -144,7 +144,7 @@ class QuotaThrottle:
         table = self._env.table
         if table.quotas_index != self._index:
             self._index = table.quotas_index
-            self.pacer.keep_only(partial(still_holds, table.quotas))
+            self.pacer.keep_only(partial(is_budget_current, table.quotas))
 
 
 class _DelayedAnswers:
@@ -159,13 +159,13 @@ class _DelayedAnswers:
         self.notice_ms = 0
 
 
-def _stores_nothing(api: int, message: list[Part]) -> bool:
+def _stores_nothing(api: int, message: list[WireBuffer]) -> bool:
     """Whether all batches of a write are refused. Its client should find their leader at once."""
     has_results = api in (Api.PRODUCE, Api.EVENT_APPEND)
     return has_results and all(result[0] != 0 for result in decode_reply(message).fields[0])
 
 
-def _is_transactional(batch: Part) -> bool:
+def _is_transactional(batch: WireBuffer) -> bool:
     has_header = len(batch) >= BATCH_HEADER_BYTES
     return has_header and bool(batch_header(batch).attributes & TRANSACTIONAL_BIT)
 

@@ -18,14 +18,14 @@ from aegis_cluster.network.pacing import RateTracker
 from aegis_cluster.wire.messages.quotas import (
     AskQuotas,
     AskUsages,
-    BookBytes,
-    Booked,
     Budget,
     ChangeQuotas,
+    QuotaReserved,
     Quotas,
+    ReserveQuota,
     Usage,
     Usages,
-    still_holds,
+    is_budget_current,
 )
 from aegis_cluster.wire.protocol import NUMBER_MAX
 
@@ -51,9 +51,9 @@ class QuotaRequests:
                 ChangeQuotas: self._change,
                 AskQuotas: self._ask,
                 AskUsages: self._usages,
-                BookBytes: self._book,
+                ReserveQuota: self._book,
             },
-            peer_handlers={BookBytes: self._book},
+            peer_handlers={ReserveQuota: self._book},
             jobs=[(EXPIRE_MS, self._expire)],
         )
 
@@ -72,7 +72,9 @@ class QuotaRequests:
         exchange.reply(Quotas(table.quotas_index, None if is_known else [*table.quotas.values()]))
 
     def _expire(self) -> None:
-        self._tracker.keep_only(partial(still_holds, self._env.table.quotas), self._env.now_ms)
+        self._tracker.keep_only(
+            partial(is_budget_current, self._env.table.quotas), self._env.now_ms
+        )
 
     def _usages(self, exchange: Exchange, _: AskUsages) -> None:
         self._env.leader(METADATA_LOG)
@@ -83,7 +85,7 @@ class QuotaRequests:
         ]
         exchange.reply(Usages(sorted(usages, key=lambda usage: -usage.delayed_ms)[:QUOTAS_MAX]))
 
-    def _book(self, exchange: Exchange, request: BookBytes) -> None:
+    def _book(self, exchange: Exchange, request: ReserveQuota) -> None:
         self._env.leader(METADATA_LOG)
         wait_ms = self._tracker.book(request.budget, request.size, self._env.now_ms)
-        exchange.reply(Booked(min(wait_ms, NUMBER_MAX)))
+        exchange.reply(QuotaReserved(min(wait_ms, NUMBER_MAX)))

@@ -44,7 +44,7 @@ from aegis_cluster.storage.types import HardState
 from aegis_cluster.wire.frame import FrameKind, decode_header, iter_frames
 from aegis_cluster.wire.gap import check_received
 from aegis_cluster.wire.messages.peers import CopyLog
-from aegis_cluster.wire.protocol import Part, Reply, take_part
+from aegis_cluster.wire.protocol import Reply, WireBuffer, buffer_at
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -315,7 +315,7 @@ class Repairs:
         try:
             if isinstance(reply, AegisError):
                 raise reply
-            frames = _checked(partition, take_part(reply.parts, 0, "frames"))
+            frames = _checked(partition, buffer_at(reply.parts, 0, "frames"))
         except AegisError as error:
             log.info("Rebuilding %s starts over: %s", partition.name, error)
             repair.stage = Stage.ASK
@@ -391,8 +391,8 @@ class Repairs:
         )
 
 
-# A `Part` is one buffer of a multipart network message.
-def _checked(partition: Partition, data: Part) -> list[bytes]:
+# A `WireBuffer` is one buffer of a multipart network message.
+def _checked(partition: Partition, data: WireBuffer) -> list[bytes]:
     """Return the frames in `data`, after checking that each follows the previous one."""
     chain = partition.log.last_chain  # the log's running hash
     index = partition.log.last_index

@@ -49,7 +49,7 @@ from aegis_cluster.storage.files.snapshot import decode_slice, encode_slice
 from aegis_cluster.storage.types import LOG_BEGIN
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.peers import CopySnapshot, SnapshotChunk
-from aegis_cluster.wire.protocol import Reply, take_part
+from aegis_cluster.wire.protocol import Reply, buffer_at
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -241,7 +241,7 @@ class SnapshotCopy:
     def _take(self, reply: Reply) -> tuple[LogIndex, bool]:
         """Load the received chunk. Raises `Corruption`, `PeerViolation`."""
         answer = read(SnapshotChunk, reply.fields)
-        block = bytes(take_part(reply.parts, 0, "chunk"))
+        block = bytes(buffer_at(reply.parts, 0, "chunk"))
         if self.package is None:
             self.package = decode_transfer_header(decode_slice(block, self.log_id, 0))
             self._capture = answer.capture

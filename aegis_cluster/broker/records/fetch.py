@@ -35,7 +35,7 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.gap import without_gaps
 from aegis_cluster.wire.messages.quotas import Budget, Direction
 from aegis_cluster.wire.messages.records import Fetch, FetchItem, InSession
-from aegis_cluster.wire.protocol import Isolation, Part
+from aegis_cluster.wire.protocol import Isolation, WireBuffer
 
 if TYPE_CHECKING:
     import random
@@ -482,8 +482,8 @@ class Fetches:
         def done(results: dict[int, ReadResult | AegisError]) -> None:
             self._clients.set_aside(call.client, -size)
             fields = [answer.fields for answer in answers]
-            # A `Part` is one buffer of a multipart network message.
-            parts: list[Part] = [answer.data or b"" for answer in answers]
+            # A `WireBuffer` is one buffer of a multipart network message.
+            parts: list[WireBuffer] = [answer.data or b"" for answer in answers]
             for slot, result in results.items():
                 if isinstance(result, AegisError) and not self._env.has(partitions[slot]):
                     fields[slot] = error_result(
@@ -510,7 +510,7 @@ class Fetches:
         call.done = True
         self._reply(call, [answer.fields for answer in answers], [b"" for _ in answers])
 
-    def _reply(self, call: FetchCall, results: list[list[Any]], parts: list[Part]) -> None:
+    def _reply(self, call: FetchCall, results: list[list[Any]], parts: list[WireBuffer]) -> None:
         self._clients.give_back_fetch(call.client, call.size)
         if call.quota is not None and call.counted:
             more = sum(map(len, parts)) - call.counted

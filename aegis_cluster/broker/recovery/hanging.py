@@ -8,7 +8,7 @@ it, the leader writes the marker: a commit if one remembers that, and else an ab
 The rule it protects: a transaction is only ended here if it was open before every coordinator was
 asked, and is still the same one. A coordinator gives up a transaction only after its markers.
 
-A coordinator's answer about one transaction is its `Fate`. An `Identity` is a producer id and
+A coordinator's answer about one transaction is its `KnownOutcome`. A `ProducerIdAndEpoch` is a producer id and
 epoch, and the serial numbers the transactions of a producer that keeps its epoch.
 """
 
@@ -27,7 +27,12 @@ from aegis_cluster.errors import AegisError, PeerViolation, Refused
 from aegis_cluster.ids import TRANSACTIONS_TOPIC, LogId, ProducerId
 from aegis_cluster.wire.markers import Marker
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.transactions import AskFates, Fate, Fates, Identity
+from aegis_cluster.wire.messages.transactions import (
+    AskOutcomes,
+    KnownOutcome,
+    KnownOutcomes,
+    ProducerIdAndEpoch,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,7 +41,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.protocol import Reply
 
-    Open = set[tuple[Identity, int]]
+    Open = set[tuple[ProducerIdAndEpoch, int]]
     """Transactions, each with the serial of its producer's last marker in the log."""
 
 EVERY_MS: Final = 2_000
@@ -79,7 +84,7 @@ class HangingTransactions:
     def _ask(self, partition: Partition, lasting: Open) -> None:
         topic = self._env.table.topics.get(TRANSACTIONS_TOPIC)
         waiting = {} if topic is None else {log: number for number, log, _ in topic.partitions}
-        fates: dict[Identity, Fate] = {}
+        fates: dict[ProducerIdAndEpoch, KnownOutcome] = {}
         until_ms = self._env.now_ms + EVERY_MS
 
         def ask(coordinator: LogId) -> None:
@@ -90,13 +95,15 @@ class HangingTransactions:
                         self._retries.append(partial(ask, coordinator))
                     return
                 with suppress(PeerViolation):
-                    fates.update({fate.identity: fate for fate in read(Fates, reply.fields).fates})
+                    fates.update(
+                        {fate.identity: fate for fate in read(KnownOutcomes, reply.fields).fates}
+                    )
                     del waiting[coordinator]
                     if not waiting:
                         _end(partition, lasting, fates)
 
             identities = sorted(identity for identity, _ in lasting)
-            request = AskFates(waiting[coordinator], partition.log_id, identities)
+            request = AskOutcomes(waiting[coordinator], partition.log_id, identities)
             if key := self._leaders.of(coordinator):
                 self._env.call(key, request, answered, wait_ms=EVERY_MS)
 
@@ -120,14 +127,16 @@ def _open_in(partition: Partition) -> Open:
         for subscription in state_machine.table.subscriptions.values():
             epochs |= {producer: txn.epoch for producer, txn in subscription.transactions.items()}
     return {
-        (Identity(producer, epoch), producers.serial_in(producer, epoch))
+        (ProducerIdAndEpoch(producer, epoch), producers.serial_in(producer, epoch))
         for producer, epoch in epochs.items()
     }
 
 
-def _end(partition: Partition, lasting: Open, fates: dict[Identity, Fate]) -> None:
+def _end(
+    partition: Partition, lasting: Open, fates: dict[ProducerIdAndEpoch, KnownOutcome]
+) -> None:
     for identity, serial in sorted(lasting & _open_in(partition)):
-        fate = fates.get(identity) or Fate(identity)
+        fate = fates.get(identity) or KnownOutcome(identity)
         if fate.is_pending:
             continue
         epoch, serial = (

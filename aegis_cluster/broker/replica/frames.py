@@ -34,7 +34,7 @@ from aegis_cluster.wire.frame import (
     frame_payload,
 )
 from aegis_cluster.wire.gap import check_received
-from aegis_cluster.wire.protocol import Part, decode_fields, encode_fields
+from aegis_cluster.wire.protocol import WireBuffer, decode_fields, encode_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.log_time import LogClock
@@ -97,8 +97,8 @@ class PendingFrames:
         self._next_offset = RecordOffset(stamp.base_offset + offsets)
         return stamp
 
-    # A `Part` is one binary frame of a multipart message.
-    def with_entries(self, message: AppendRequest, frames: Part) -> AppendRequest:
+    # A `WireBuffer` is one binary frame of a multipart message.
+    def with_entries(self, message: AppendRequest, frames: WireBuffer) -> AppendRequest:
         """Check and keep the frames of a request, and add their entries for the core. Raises
         `CorruptRecord`."""
         # The chain is only known if our log ends with the frame before these. If it has another
@@ -124,7 +124,7 @@ class PendingFrames:
             position = end
         return replace(message, last_index=reached, entries=tuple(entries))
 
-    def are_whole(self, message: AppendRequest, frames: Part) -> bool:
+    def are_whole(self, message: AppendRequest, frames: WireBuffer) -> bool:
         """Whether frames that do not continue this log's chain are right in themselves."""
         try:
             self.with_entries(replace(message, prev_term=Term(-1)), frames)

@@ -77,7 +77,7 @@ from aegis_cluster.storage.files.scratch import ScratchDamaged
 from aegis_cluster.storage.files.snapshot import decode_slice
 from aegis_cluster.wire.fingerprint import fits
 from aegis_cluster.wire.frame import DATA, FRAME_HEADER_BYTES, Framed, FrameKind
-from aegis_cluster.wire.protocol import Part, encode_fields
+from aegis_cluster.wire.protocol import WireBuffer, encode_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
@@ -311,8 +311,8 @@ class Partition:
         """Process this replica in the current turn."""
         self._manager.due(self)
 
-    # A `Part` is one binary frame of a multipart message.
-    def receive(self, sender: Member, message: RaftMessage, frames: Part | None) -> None:
+    # A `WireBuffer` is one binary frame of a multipart message.
+    def receive(self, sender: Member, message: RaftMessage, frames: WireBuffer | None) -> None:
         """Handle one Raft message.
 
         frames: the bytes that came with an `AppendRequest`.
@@ -334,7 +334,7 @@ class Partition:
         replica.receive(sender, message)
         self.step()
 
-    def _receive_frames(self, leader: Member, request: AppendRequest, frames: Part) -> None:
+    def _receive_frames(self, leader: Member, request: AppendRequest, frames: WireBuffer) -> None:
         try:
             request = self._frames.with_entries(request, frames)
             fork = self._frames.fork_at_most(self.replica.commit_index)

@@ -21,9 +21,9 @@ from aegis_cluster import versions
 from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.subscriptions import (
-    Letter,
+    DeadLetterEntry,
     Period,
-    StoredRules,
+    StoredQueueSettings,
     SubscriptionRequest,
 )
 from aegis_cluster.wire.messages.tasks import TaskRow
@@ -48,7 +48,7 @@ def key_of(request: SubscriptionRequest[Any]) -> Key:
 
 
 # The options of a subscription.
-Rules: TypeAlias = StoredRules
+Rules: TypeAlias = StoredQueueSettings
 
 
 class OffsetRun(NamedTuple):
@@ -184,7 +184,7 @@ class SettleOnCommit(Command, frozen=True, tag="bury"):
     key: Key
     producer: ProducerId
     epoch: int
-    letters: tuple[Letter, ...]
+    letters: tuple[DeadLetterEntry, ...]
 
 
 class Replay(Command, frozen=True, tag="replay"):
@@ -439,7 +439,7 @@ class Flushed(Command, frozen=True, tag="filed"):
 
 
 REPLAYED: Final = 0
-"""The count of a `Letter` in `SettleOnCommit` that names a dead letter itself, which the
+"""The count of a `DeadLetterEntry` in `SettleOnCommit` that names a dead letter itself, which the
 transaction publishes again."""
 
 Change = (

@@ -54,7 +54,7 @@ class QueueConsumer:
     wait_ms: int = 0
     asked_ms: int = 0
     """When the first copy of the latest poll has arrived."""
-    last: messages.Polled | None = None
+    last: messages.PollReply | None = None
     """The answer to the latest poll, for a repeat of it."""
     stops: int = 0
     """The dispatcher's count of cancelled running tasks at the consumer's last answer."""

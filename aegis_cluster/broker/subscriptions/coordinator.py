@@ -383,7 +383,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         return live
 
 
-def pairs(starts: Iterable[messages.Start]) -> tuple[tuple[LogId, int], ...]:
+def pairs(starts: Iterable[messages.StartOffset]) -> tuple[tuple[LogId, int], ...]:
     """Return offsets in logs as commands hold them."""
     return tuple((start.log, start.offset) for start in starts)
 

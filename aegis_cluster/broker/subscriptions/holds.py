@@ -11,15 +11,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.wire.messages.subscription_admin import AgedLog, Holds
-from aegis_cluster.wire.messages.subscriptions import Start
+from aegis_cluster.wire.messages.subscription_admin import AgedLog, RetentionHolds
+from aegis_cluster.wire.messages.subscriptions import StartOffset
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId
 
 
-def holds_of(queues: Iterable[Subscription], logs: Sequence[AgedLog]) -> Holds:
+def holds_of(queues: Iterable[Subscription], logs: Sequence[AgedLog]) -> RetentionHolds:
     """Return the lowest offset that any of the queues needs in each log."""
     by_topic: defaultdict[str, list[AgedLog]] = defaultdict(list)
     for aged in logs:
@@ -29,7 +29,7 @@ def holds_of(queues: Iterable[Subscription], logs: Sequence[AgedLog]) -> Holds:
         if queue.rules.keep_unfinished:
             for log, offset in _needed_by(queue, by_topic):
                 lowest[log] = min(offset, lowest.get(log, offset))
-    return Holds(tuple(Start(log, offset) for log, offset in lowest.items()))
+    return RetentionHolds(tuple(StartOffset(log, offset) for log, offset in lowest.items()))
 
 
 def _needed_by(

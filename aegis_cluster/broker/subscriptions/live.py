@@ -303,7 +303,7 @@ class LiveSubscription:
                     machine.renew_name((log, offset), name)
             self.coordinator.carry_out(self.manager, machine.effects)
         scan_from = self.dispatcher.scan.next_offset(log)
-        self.answer(exchange, messages.Reported(scan_from, False, False, False))
+        self.answer(exchange, messages.ReportReply(scan_from, False, False, False))
 
     def _take_report(self, report: WaitingReport) -> None:
         exchange, request, keys, partition, _, lookup = report
@@ -335,7 +335,7 @@ class LiveSubscription:
         is_reader = self.readers.reader_of(partition) == request.consumer
         scan_from = self.dispatcher.scan.next_offset(log)
         needs = (keyed, bool(manager), self.needs_digests)
-        exchange.reply(messages.Reported(scan_from, is_reader, self.has_capacity, *needs))
+        exchange.reply(messages.ReportReply(scan_from, is_reader, self.has_capacity, *needs))
 
     def settle(
         self,
@@ -373,7 +373,7 @@ class LiveSubscription:
         self.answer(exchange, [outcome.refused, outcome.crowded])
         self.serve()
 
-    def _learn_keys(self, marks: Iterable[messages.Mark]) -> None:
+    def _learn_keys(self, marks: Iterable[messages.SettleRange]) -> None:
         """Take the keys that a consumer names for messages from before keys have mattered."""
         labels = []
         for mark in marks:
@@ -409,7 +409,9 @@ class LiveSubscription:
             self.append([SettleOnCommit(key, producer, epoch, tuple(added)), *counted])
         self.answer(exchange, [[[letter.log, letter.offset] for letter in allowed]])
 
-    def _may_write(self, letter: messages.Letter, request: messages.SettleDeadLetters) -> bool:
+    def _may_write(
+        self, letter: messages.DeadLetterEntry, request: messages.SettleDeadLetters
+    ) -> bool:
         delivery = self.dispatcher.dead_letter_of(letter.log, letter.offset, request.consumer)
         by = self.state.transaction_of(letter.log, letter.offset)
         is_free = by is None or by == (request.producer, request.epoch)
@@ -528,12 +530,12 @@ class LiveSubscription:
             return
         digest = self.readers.digest_of(consumer.name)
         is_known = digest == consumer.poll.digest
-        consumer.last = messages.Polled(
+        consumer.last = messages.PollReply(
             reading=() if is_known else self.readers.partitions_of(consumer.name),
             runs=tuple(runs),
             dead_letters=tuple(letters),
             delivery_epoch=self.delivery_epoch_of(consumer),
-            rules=messages.Rules(*self.state.rules),
+            rules=messages.QueueSettings(*self.state.rules),
             limits=tuple(self.limits(is_starved=bool(consumer.poll.want) and not runs)),
             digest=digest,
             waited_ms=self.now_ms - consumer.asked_ms,

@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING
 from aegis_cluster.broker.subscriptions.queues import RunQueue
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX
-from aegis_cluster.wire.messages.subscriptions import Offer, Polled, PollSubscription, Rules
+from aegis_cluster.wire.messages.subscriptions import (
+    Offer,
+    PollReply,
+    PollSubscription,
+    QueueSettings,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
@@ -51,8 +56,8 @@ def answer_poll(
             (dispatcher.scan.next_offset(row.log), row.log not in stocked) for row in offered
         )
         # The subscription's options.
-        rules = Rules(*live.state.rules)
-        consumer.last = Polled(
+        rules = QueueSettings(*live.state.rules)
+        consumer.last = PollReply(
             reading=(),
             runs=tuple(handed),
             dead_letters=(),

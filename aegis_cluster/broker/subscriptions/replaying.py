@@ -25,7 +25,7 @@ from aegis_cluster.errors import NotReady, Throttled
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_UNSETTLED_MAX
 from aegis_cluster.wire.messages.subscription_admin import ReplayLetters
-from aegis_cluster.wire.messages.subscriptions import Letter
+from aegis_cluster.wire.messages.subscriptions import DeadLetterEntry
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Change
@@ -83,7 +83,7 @@ def replay_letters(live: LiveSubscription, request: ReplayLetters | DismissLette
         Settle(state.key, request.session, request.number, refused=stale),
     ]
     if gone and isinstance(request, ReplayLetters):
-        on_commit = tuple(Letter(log, letter.offset, REPLAYED) for letter in gone)
+        on_commit = tuple(DeadLetterEntry(log, letter.offset, REPLAYED) for letter in gone)
         producer = ProducerId(request.producer)
         commands.append(SettleOnCommit(state.key, producer, request.epoch, on_commit))
     return Replay(offsets, tuple(commands), reopened)

@@ -84,7 +84,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 subscription_admin.ResetSubscription: self._reset,
                 subscription_admin.DeleteSubscription: self.passes(SubscriptionCoordinator.drop),
             },
-            peer_handlers={subscription_admin.AskHolds: self.answers(_holds)},
+            peer_handlers={subscription_admin.AskRetentionHolds: self.answers(_holds)},
         )
 
     def make(self, partition: Partition, clients_are_gone: bool) -> SubscriptionCoordinator:
@@ -138,17 +138,17 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         match request.mode, rules:
             case "look", _:
                 coordinator.look(exchange, key)
-            case "have", messages.StoredRules():
+            case "have", messages.StoredQueueSettings():
                 command = Create(key, request.token, rules, pairs(request.starts))
                 coordinator.create(exchange, command, given=request.given)
-            case "update", messages.StoredRules():
+            case "update", messages.StoredQueueSettings():
                 changes = {n: value for n, value in rules._asdict().items() if request.sets(n)}
                 present = coordinator.known(key).state.rules
                 coordinator.configure(exchange, key, present._replace(**changes))
             case _:
                 raise PeerViolation(f"To {request.mode} a subscription takes its options.")
 
-    def _check_limits(self, rules: messages.Rules) -> None:
+    def _check_limits(self, rules: messages.QueueSettings) -> None:
         if not versions.supports_feature(versions.TASKS, self._env.table.release):
             raise NotReady("This node has not heard yet that the cluster is finalized.")
         try:
@@ -210,7 +210,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         state = coordinator.committed(key_of(request))
         live = coordinator.known(key_of(request))
         # The token is the queue's incarnation id, with this prefix if a gateway has created it.
-        if request.of_group is True and not state.token.startswith(messages.OF_GATEWAY):
+        if request.of_group is True and not state.token.startswith(messages.GATEWAY_PREFIX):
             raise SubscriptionNotFound(f"Share group {request.name!r} has created no such queue.")
         known = live.dispatcher
         consumers = live.consumers.values()
@@ -222,7 +222,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         delayed = known.delayed + state.spilled
         return subscription_admin.SubscriptionState(
             token=state.token,
-            rules=messages.Rules(*state.rules),
+            rules=messages.QueueSettings(*state.rules),
             coordinator=self._env.context.me.node,
             progress=tuple(_progress(live, state, dict(request.log_starts))),
             consumers=tuple(_consumers(live)),
@@ -319,8 +319,8 @@ def _list(
 
 
 def _holds(
-    coordinator: SubscriptionCoordinator, request: subscription_admin.AskHolds
-) -> subscription_admin.Holds:
+    coordinator: SubscriptionCoordinator, request: subscription_admin.AskRetentionHolds
+) -> subscription_admin.RetentionHolds:
     queues = coordinator.state_machine.table.subscriptions.values()
     return holds_of(filterfalse(coordinator.is_orphan, queues), request.logs)
 

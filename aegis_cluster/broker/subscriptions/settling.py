@@ -1,6 +1,6 @@
 """Applies the acknowledgements of consumers, and other outcomes of messages, to a dispatcher.
 
-Each entry of a request is a `Mark`: the outcome for a run (range) of offsets. To park a message
+Each entry of a request is a `SettleRange`: the outcome for a run (range) of offsets. To park a message
 sets it aside for an operator, and `DelayedRetry` schedules another delivery.
 """
 
@@ -18,12 +18,12 @@ from aegis_cluster.broker.subscriptions.commands import (
     RecordFailure,
 )
 from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX, SUBSCRIPTION_TRACES_MAX
-from aegis_cluster.wire.messages.subscriptions import HEARD, LOST, POSTPONED
+from aegis_cluster.wire.messages.subscriptions import CANCELLATION_SEEN, LOST, POSTPONED
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.subscriptions import Mark
+    from aegis_cluster.wire.messages.subscriptions import SettleRange
 
 RELEASE: Final = "release"
 """The program never received the message, so the delivery does not count as an attempt."""
@@ -50,7 +50,7 @@ class SettleResult:
 
 
 def settle(
-    dispatcher: Dispatcher, consumer: str, marks: Iterable[Mark], *, now_ms: int, log_ms: int
+    dispatcher: Dispatcher, consumer: str, marks: Iterable[SettleRange], *, now_ms: int, log_ms: int
 ) -> SettleResult:
     """Apply the entries to all messages with a valid lock.
 
@@ -73,7 +73,7 @@ def settle(
                     outcome.lost += len(held)
             case "extend":
                 dispatcher.extend(consumer, log, held, now_ms)
-                if mark.reason == HEARD:  # the worker confirms a cancellation
+                if mark.reason == CANCELLATION_SEEN:  # the worker confirms a cancellation
                     dispatcher.has_heard(log, held)
             case "park":
                 for offset in held:
@@ -103,7 +103,7 @@ def _forget_refusals_of_done(outcome: SettleResult) -> None:
         add_runs(outcome.refused, log, left)
 
 
-def _held(dispatcher: Dispatcher, mark: Mark, outcome: SettleResult) -> list[int]:
+def _held(dispatcher: Dispatcher, mark: SettleRange, outcome: SettleResult) -> list[int]:
     """Return the offsets of an entry that have a valid lock, and record the others as refused."""
     log = mark.log
     first = mark.first
@@ -134,7 +134,7 @@ def _is_allowed(dispatcher: Dispatcher, kind: str, log: LogId, offset: int) -> b
 
 def _give_back(
     dispatcher: Dispatcher,
-    mark: Mark,
+    mark: SettleRange,
     offset: int,
     outcome: SettleResult,
     *,
@@ -166,7 +166,7 @@ def _give_back(
 
 
 def _keep_failure(
-    dispatcher: Dispatcher, mark: Mark, held: list[int], outcome: SettleResult
+    dispatcher: Dispatcher, mark: SettleRange, held: list[int], outcome: SettleResult
 ) -> None:
     """Keep the reason for those of the messages that become dead letters."""
     if dead := tuple(offset for offset in held if dispatcher.needs_dead_letter(mark.log, offset)):

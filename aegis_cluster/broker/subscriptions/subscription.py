@@ -49,7 +49,7 @@ from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, ProducerId
-    from aegis_cluster.wire.messages.subscriptions import Letter, Period
+    from aegis_cluster.wire.messages.subscriptions import DeadLetterEntry, Period
 
 
 class LastSettleRequest(NamedTuple):
@@ -306,7 +306,7 @@ class Subscription:
         self.parked = sum(len(progress.parked) for progress in self.progress.values())
 
     def _settle_on_commit(
-        self, producer: ProducerId, epoch: int, letters: tuple[Letter, ...]
+        self, producer: ProducerId, epoch: int, letters: tuple[DeadLetterEntry, ...]
     ) -> None:
         transaction = self.transactions.get(producer)
         if transaction is None or transaction.epoch < epoch:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from aegis_cluster import versions
 from aegis_cluster.ids import LogId, ProducerId, TopicPartition
 from aegis_cluster.wire.commands import Command, CommandCodec
-from aegis_cluster.wire.messages.transactions import Identity
+from aegis_cluster.wire.messages.transactions import ProducerIdAndEpoch
 
 
 class Participant(NamedTuple):
@@ -37,8 +37,8 @@ class _OfProducer(Command, frozen=True):
     epoch: int
 
     @property
-    def identity(self) -> Identity:
-        return Identity(self.producer, self.epoch)
+    def identity(self) -> ProducerIdAndEpoch:
+        return ProducerIdAndEpoch(self.producer, self.epoch)
 
 
 class Begin(_OfProducer, frozen=True, tag="begin"):
@@ -71,9 +71,9 @@ class Decide(_OfProducer, frozen=True, tag="decide"):
     next_epoch: int
 
     @property
-    def follower(self) -> Identity:
+    def follower(self) -> ProducerIdAndEpoch:
         """The producer's identity for its next transaction."""
-        return Identity(self.next_producer, self.next_epoch)
+        return ProducerIdAndEpoch(self.next_producer, self.next_epoch)
 
 
 class Finish(_OfProducer, frozen=True, tag="finish"):

@@ -46,8 +46,8 @@ if TYPE_CHECKING:
         AbortTransaction,
         BeginProducer,
         EndTransaction,
-        Identity,
         JoinTransaction,
+        ProducerIdAndEpoch,
         ReleaseProducer,
     )
 
@@ -65,7 +65,7 @@ a leader may get its marker later; the decision stands all the same."""
 class _Ending:
     """A decided transaction whose markers are being sent."""
 
-    identity: Identity
+    identity: ProducerIdAndEpoch
     left: set[Participant]
     under_way: set[Participant] = field(default_factory=set)
     retry_ms: int = 0
@@ -102,7 +102,7 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
         self._fresh_id = fresh_id
         self._recoveries = recoveries
         self._look_at_ms = now_ms
-        self._open_since: dict[tuple[Identity, int | None], int] = {}
+        self._open_since: dict[tuple[ProducerIdAndEpoch, int | None], int] = {}
         """When each open transaction began, by the shard's clock. Like the producers on this
         machine, that clock pauses while the machine is suspended."""
         transactions = self.state_machine.table.transactions
@@ -323,7 +323,7 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
 
     def _abort_overdue(self, now_ms: int) -> None:
         age = self.partition.time.age
-        open_since: dict[tuple[Identity, int | None], int] = {}
+        open_since: dict[tuple[ProducerIdAndEpoch, int | None], int] = {}
         for name in list(self._open):
             txn = self.state_machine.table.get(name)
             is_committed = self.state_machine.get(name) is txn
@@ -444,7 +444,7 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
     def _answer_decided(
         self,
         name: str,
-        identity: Identity,
+        identity: ProducerIdAndEpoch,
         serial: int | None,
         exchange: Exchange,
         fields: list[Any],

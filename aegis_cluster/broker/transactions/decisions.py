@@ -31,7 +31,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.limits import TRANSACTION_PARTICIPANTS_MAX, TRANSACTIONAL_ID_EXPIRY_MS
-from aegis_cluster.wire.messages.transactions import Identity, Phase
+from aegis_cluster.wire.messages.transactions import Phase, ProducerIdAndEpoch
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.transactions.commands import Participant, TransactionCommand
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 LAST_EPOCH: Final = 32_765
 """Epochs are int16, and a transaction's marker carries its epoch plus one."""
 LAST_SERIAL: Final = 2**31 - 1
-NO_IDENTITY: Final = Identity(ProducerId(0), -1)
+NO_IDENTITY: Final = ProducerIdAndEpoch(ProducerId(0), -1)
 """The answer to a producer that has been replaced."""
 BY_PRODUCER: Final = "by its producer"
 BY_TIME: Final = "it was open for longer than its time-out"
@@ -95,7 +95,7 @@ def begin(
 
 
 def join(
-    name: str, txn: Transaction | None, identity: Identity, wanted: Iterable[Participant]
+    name: str, txn: Transaction | None, identity: ProducerIdAndEpoch, wanted: Iterable[Participant]
 ) -> list[TransactionCommand]:
     """Add logs to the producer's transaction.
 
@@ -120,7 +120,7 @@ def join(
 def end(
     name: str,
     txn: Transaction | None,
-    identity: Identity,
+    identity: ProducerIdAndEpoch,
     fresh_id: FreshId,
     *,
     committed: bool,
@@ -153,7 +153,12 @@ def end(
 
 
 def end_epoch(
-    name: str, txn: Transaction | None, identity: Identity, fresh_id: FreshId, *, committed: bool
+    name: str,
+    txn: Transaction | None,
+    identity: ProducerIdAndEpoch,
+    fresh_id: FreshId,
+    *,
+    committed: bool,
 ) -> tuple[list[TransactionCommand], EndedTransaction | None]:
     """End the transaction of a producer that may keep its epoch, and gives it up now (KIP-890).
 
@@ -181,7 +186,7 @@ def end_epoch(
 def abort(
     txn: Transaction | None,
     name: str,
-    identity: Identity,
+    identity: ProducerIdAndEpoch,
     fresh_id: FreshId,
     reason: str = BY_OPERATOR,
 ) -> list[TransactionCommand]:
@@ -195,7 +200,7 @@ def abort(
     return [_decide(txn, fresh_id, committed=False, reason=reason)]
 
 
-def release(txn: Transaction | None, identity: Identity) -> list[TransactionCommand]:
+def release(txn: Transaction | None, identity: ProducerIdAndEpoch) -> list[TransactionCommand]:
     """Delete a transactional id, unless it has a transaction or another producer."""
     if txn is None or txn.phase is not Phase.IDLE or txn.identity != identity:
         return []
@@ -215,7 +220,7 @@ def time_passed(txn: Transaction, phase_ms: int, fresh_id: FreshId) -> list[Tran
     return []
 
 
-def follower_of(txn: Transaction, outcome: EndedTransaction) -> Identity:
+def follower_of(txn: Transaction, outcome: EndedTransaction) -> ProducerIdAndEpoch:
     """Return the producer's identity for its next transaction; `NO_IDENTITY` if replaced."""
     if outcome.reason == BY_SUCCESSOR:
         return NO_IDENTITY
@@ -227,7 +232,7 @@ def follower_of(txn: Transaction, outcome: EndedTransaction) -> Identity:
     return txn.identity if is_last and (same or renewed) else NO_IDENTITY
 
 
-def _is_still(txn: Transaction, known: Identity, keeps_epoch: bool) -> bool:
+def _is_still(txn: Transaction, known: ProducerIdAndEpoch, keeps_epoch: bool) -> bool:
     """Whether no other producer has taken over the name since."""
     outcome = txn.outcome_of(known)
     if outcome is None:
@@ -258,17 +263,17 @@ def _is_own(reason: str) -> bool:
     return reason in ("", BY_PRODUCER)
 
 
-def _after(identity: Identity, fresh_id: FreshId) -> Identity:
+def _after(identity: ProducerIdAndEpoch, fresh_id: FreshId) -> ProducerIdAndEpoch:
     """Return the next epoch, or a new producer id after the last epoch (KIP-360).
 
     The old id stays fenced by its last marker.
     """
     if identity.epoch < LAST_EPOCH:
-        return Identity(identity.producer, identity.epoch + 1)
-    return Identity(fresh_id(), 0)
+        return ProducerIdAndEpoch(identity.producer, identity.epoch + 1)
+    return ProducerIdAndEpoch(fresh_id(), 0)
 
 
-def check_owner(name: str, txn: Transaction | None, identity: Identity) -> Transaction:
+def check_owner(name: str, txn: Transaction | None, identity: ProducerIdAndEpoch) -> Transaction:
     """Raise unless this producer owns the transactional id and its transaction is undecided."""
     if txn is None:
         raise ProducerFenced(
@@ -294,7 +299,7 @@ def check_owner(name: str, txn: Transaction | None, identity: Identity) -> Trans
     raise _fenced(name, txn, identity)
 
 
-def _fenced(name: str, txn: Transaction, identity: Identity) -> ProducerFenced:
+def _fenced(name: str, txn: Transaction, identity: ProducerIdAndEpoch) -> ProducerFenced:
     return ProducerFenced(
         f"Another producer has taken the transactional id {name!r} over; this one's epoch"
         f" {identity.epoch} is too late.",

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.wire.messages.transactions import Fate, Phase
+from aegis_cluster.wire.messages.transactions import KnownOutcome, Phase
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.transactions.table import Transaction
     from aegis_cluster.cluster.metadata import Recovery
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.transactions import AskFates
+    from aegis_cluster.wire.messages.transactions import AskOutcomes
 
 BY_RECOVERY: Final = "one of its partitions was recovered, and may have lost records"
 AHEAD_MS: Final = 60_000
@@ -39,16 +39,18 @@ def must_abort(
     return has_lost or is_outdated(txn, recoveries.get(own_log))
 
 
-def known_outcomes(transactions: Iterable[Transaction], request: AskFates) -> list[Fate]:
-    """Return the known outcome (`Fate`) of each transaction that a log has open."""
+def known_outcomes(transactions: Iterable[Transaction], request: AskOutcomes) -> list[KnownOutcome]:
+    """Return the known outcome (`KnownOutcome`) of each transaction that a log has open."""
     asked = set(request.identities)
     known = {}
     for txn in transactions:
         for outcome in txn.outcomes:
             if outcome.identity in asked:
-                known[outcome.identity] = Fate(outcome.identity, committed=outcome.committed)
+                known[outcome.identity] = KnownOutcome(
+                    outcome.identity, committed=outcome.committed
+                )
         if txn.identity in asked:
-            fate = known.setdefault(txn.identity, Fate(txn.identity))
+            fate = known.setdefault(txn.identity, KnownOutcome(txn.identity))
             # Only a producer that keeps its epoch numbers its transactions by a serial.
             fate.keeps_epoch = txn.serial is not None
             has_joined = any(part.log == request.log for part in txn.participants)

@@ -64,7 +64,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
                 messages.WriteMarkers: partial(markers.write_markers, env),
                 messages.VerifyTransaction: self._verify,
                 # The outcomes of transactions that a recovery from a lost majority has left open.
-                messages.AskFates: self.answers(_fates),
+                messages.AskOutcomes: self.answers(_fates),
                 messages.AskOwner: self.answers(_owner),
             },
         )
@@ -162,8 +162,10 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         )
 
 
-def _fates(coordinator: TransactionCoordinator, request: messages.AskFates) -> messages.Fates:
-    return messages.Fates(
+def _fates(
+    coordinator: TransactionCoordinator, request: messages.AskOutcomes
+) -> messages.KnownOutcomes:
+    return messages.KnownOutcomes(
         recovered.known_outcomes(coordinator.state_machine.table.transactions.values(), request)
     )
 

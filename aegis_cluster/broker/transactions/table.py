@@ -30,7 +30,7 @@ from aegis_cluster.broker.transactions.commands import (
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import ProducerId  # noqa: TC001 - msgspec reads the annotations
 from aegis_cluster.wire.markers import Marker
-from aegis_cluster.wire.messages.transactions import Identity, Phase
+from aegis_cluster.wire.messages.transactions import Phase, ProducerIdAndEpoch
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state_machine import Restore
@@ -55,8 +55,8 @@ class EndedTransaction(NamedTuple):
     time_ms: int
 
     @property
-    def identity(self) -> Identity:
-        return Identity(self.producer, self.epoch)
+    def identity(self) -> ProducerIdAndEpoch:
+        return ProducerIdAndEpoch(self.producer, self.epoch)
 
 
 class Transaction(msgspec.Struct, frozen=True, array_like=True):
@@ -72,12 +72,12 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     """
 
     name: str
-    identity: Identity
+    identity: ProducerIdAndEpoch
     timeout_ms: int
     client: str
     phase: Phase = Phase.IDLE
     participants: tuple[Participant, ...] = ()
-    follower: Identity | None = None
+    follower: ProducerIdAndEpoch | None = None
     outcomes: tuple[EndedTransaction, ...] = ()
     since_ms: int = 0
     touched_ms: int = 0
@@ -106,13 +106,13 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
         at = bisect_left(self.participants, participant)
         return self.participants[at : at + 1] == (participant,)
 
-    def has_just_left(self, identity: Identity) -> bool:
+    def has_just_left(self, identity: ProducerIdAndEpoch) -> bool:
         """Whether a producer that keeps its epoch had this identity until its latest transaction
         ended. A takeover would have reset the serial."""
         is_between_transactions = bool(self.serial) and self.phase is Phase.IDLE
         return is_between_transactions and self.outcomes[-1].identity == identity != self.identity
 
-    def outcome_of(self, identity: Identity) -> EndedTransaction | None:
+    def outcome_of(self, identity: ProducerIdAndEpoch) -> EndedTransaction | None:
         """Return the last outcome of an identity; None if it is undecided or too long ago."""
         if identity == self.identity and self.phase is Phase.OPEN:
             return None
@@ -263,7 +263,7 @@ class TransactionStateMachine(SpeculativeStateMachine[TransactionTable]):
                 table.apply(abort, restore.time_ms)
             if txn.phase is not Phase.IDLE:
                 table.apply(Finish(name, *txn.identity), restore.time_ms)
-            identity = Identity(restore.new_producer_id(), 0)
+            identity = ProducerIdAndEpoch(restore.new_producer_id(), 0)
             ended = table.transactions[name]
             table.put(replace(ended, identity=identity, tokens=(), serial=None))
 

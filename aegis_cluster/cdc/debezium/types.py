@@ -18,7 +18,7 @@ from uuid import UUID
 from aegis_cluster.cdc.debezium import values
 from aegis_cluster.cdc.debezium.mysql_types import mysql_field
 from aegis_cluster.cdc.debezium.values import Field, schema_of
-from aegis_cluster.cdc.values import PLACEHOLDER, UNCHANGED, JsonText
+from aegis_cluster.cdc.values import UNCHANGED, UNCHANGED_PLACEHOLDER, JsonText
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.debezium.values import Schema
@@ -179,11 +179,15 @@ def _list_of(item: Field) -> Field:
 def unchanged(field: Field) -> tuple[Any, Schema]:
     """Return the placeholder for a value that PostgreSQL did not send, and its schema."""
     if field.schema == {"type": "bytes"}:
-        return values.encoded(PLACEHOLDER.encode()), field.schema
+        return values.encoded(UNCHANGED_PLACEHOLDER.encode()), field.schema
     if field.schema["type"] == "array":
         is_whole = field.schema["items"]["type"] in ("int16", "int32", "int64")
-        return list(PLACEHOLDER.encode()) if is_whole else [PLACEHOLDER], field.schema
-    return PLACEHOLDER, field.schema if field.schema["type"] == "string" else values.TEXT.schema
+        return list(UNCHANGED_PLACEHOLDER.encode()) if is_whole else [
+            UNCHANGED_PLACEHOLDER
+        ], field.schema
+    return UNCHANGED_PLACEHOLDER, field.schema if field.schema[
+        "type"
+    ] == "string" else values.TEXT.schema
 
 
 # ---- SQLite

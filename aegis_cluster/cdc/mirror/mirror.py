@@ -58,7 +58,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.copies import copy_value
-from aegis_cluster.wire.messages.reports import Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
@@ -132,7 +132,7 @@ class Mirror(FeedFollower):
         self._tables: Sequence[str] = copy_value(tables)
         self._database = name_of(target)
         chosen = "" if [*tables] == ["*"] else ",".join(sorted(tables))
-        self._subject = Subject("mirror", feed, f"{chosen}@{short(self._database)}")
+        self._subject = ConsumerIdentity("mirror", feed, f"{chosen}@{short(self._database)}")
         self._rows = RowWriter(target)
         self._written: set[ChangeSource] = set()
         """Tables whose names are stored in the target."""

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from aegis_cluster.cdc.events import ChangeSource
-from aegis_cluster.cdc.values import PLACEHOLDER
+from aegis_cluster.cdc.values import UNCHANGED_PLACEHOLDER
 from aegis_cluster.cdc.verify.report import CHANGED, EXTRA, MISSING, UNSETTLED
 from aegis_cluster.cdc.verify.spill import (
     ComparedTable,
@@ -133,8 +133,8 @@ class FeedRows:
             if not envelope.get("last") and source["connector"] == "postgresql":
                 self._deleted = source["lsn"], source["sequence"], self._state(table, key)
             return None
-        # `PLACEHOLDER` stands for a TOAST value that PostgreSQL has not sent.
-        if PLACEHOLDER not in after.values():
+        # `UNCHANGED_PLACEHOLDER` stands for a TOAST value that PostgreSQL has not sent.
+        if UNCHANGED_PLACEHOLDER not in after.values():
             return _row(table, after)
         # Large values that did not change are those of the row before, which had another key if
         # this is the second half of a changed key.
@@ -232,7 +232,11 @@ class FeedRows:
 
 
 def _unsent(table: ComparedTable, row: list[Any]) -> set[str]:
-    return {name for name, value in zip(table.columns, row, strict=True) if value == PLACEHOLDER}
+    return {
+        name
+        for name, value in zip(table.columns, row, strict=True)
+        if value == UNCHANGED_PLACEHOLDER
+    }
 
 
 def _row(table: ComparedTable, row: Mapping[str, Any]) -> bytes:

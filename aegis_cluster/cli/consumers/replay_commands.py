@@ -1,7 +1,7 @@
 """`aegis queue dead | replay | dismiss`: the commands for dead letters and parked messages.
 
 Both have failed for good. A dead letter was moved to a dead-letter topic, while a parked message
-stays in its queue without being delivered. `keeping_digits` preserves the precision of JSON
+stays in its queue without being delivered. `exact_numbers` preserves the precision of JSON
 numbers.
 """
 
@@ -22,7 +22,7 @@ from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.parked import each_parked, parked_at
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters, Replayed
 from aegis_cluster.errors import UnsupportedVersion
-from aegis_cluster.wire.exact_json import keeping_digits
+from aegis_cluster.wire.exact_json import exact_numbers
 
 if TYPE_CHECKING:
     from aegis_cluster import ParkedMessage, PersistentSubscription, StreamingEngine
@@ -116,7 +116,7 @@ def _letters_of(handle: PersistentSubscription, engine: StreamingEngine) -> Dead
 @click.argument("name")
 @_filter_options
 @click.option("--traceback", "with_traceback", is_flag=True, help="Show the tracebacks, too.")
-@keeping_digits()
+@exact_numbers()
 @cluster_command(with_json=False)
 @json_option
 async def dead(

@@ -36,7 +36,7 @@ from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS, limit_in_w
 from aegis_cluster.client.subscriptions.parked import each_parked
 from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import is_or_are, pluralize
-from aegis_cluster.wire.exact_json import keeping_digits
+from aegis_cluster.wire.exact_json import exact_numbers
 
 if TYPE_CHECKING:
     from aegis_cluster import (
@@ -224,7 +224,7 @@ async def purge(
 @click.argument("topic")
 @click.argument("name")
 @click.option("--count", type=click.IntRange(min=1), help="How many to show, from the first on.")
-@keeping_digits()
+@exact_numbers()
 @cluster_command(with_json=False)
 @json_option
 async def parked(

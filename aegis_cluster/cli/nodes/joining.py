@@ -32,7 +32,7 @@ from aegis_cluster.node.node_security import operator_links
 from aegis_cluster.security.keys import ClientKeys, load_client_keys
 from aegis_cluster.security.secret import configured_links
 from aegis_cluster.wire.descriptions import node_to_fields
-from aegis_cluster.wire.messages.joining import Added
+from aegis_cluster.wire.messages.joining import NodeAdded
 from aegis_cluster.wire.messages.moves import Rebalance
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.wire.descriptions import NodeInfo
-    from aegis_cluster.wire.messages.moves import Moves, Planned
+    from aegis_cluster.wire.messages.moves import Moves, PlannedMoves
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,14 +104,14 @@ class Cluster:
                         f" replicate` raises all topics to {REPLICAS}."
                     )
 
-    def admit(self, config: NodeConfig, *, replaces: bool, dry_run: bool) -> Added:
+    def admit(self, config: NodeConfig, *, replaces: bool, dry_run: bool) -> NodeAdded:
         """Get the node's id and, unless this is a dry run, prepare its directory."""
         identity = adding.examine(config)  # it may wait for a name server
         return asyncio.run(self._admit(config, identity, replaces=replaces, dry_run=dry_run))
 
     async def _admit(
         self, config: NodeConfig, identity: Identity | None, *, replaces: bool, dry_run: bool
-    ) -> Added:
+    ) -> NodeAdded:
         info = adding.described(config)
         async with self.client() as client:
             metadata = client.metadata
@@ -125,12 +125,12 @@ class Cluster:
                 identity = Identity(metadata.cluster_id, *member, (), metadata.release)
             else:
                 _check_member(config, identity, metadata.cluster_id, metadata.nodes)
-                added = Added(metadata.index, identity.node, False, 0)
+                added = NodeAdded(metadata.index, identity.node, False, 0)
             if not dry_run and not runs_here(config.data):
                 adding.prepare(config, identity, metadata.nodes.values())
             return added
 
-    async def plan(self, config: NodeConfig, node: int) -> tuple[Planned, dict[NodeId, str]]:
+    async def plan(self, config: NodeConfig, node: int) -> tuple[PlannedMoves, dict[NodeId, str]]:
         """Return the rebalance that would follow if this node joined, and the names of all."""
         info = replace(adding.described(config), node=NodeId(node), boot_id="planned")
         async with self.client() as client:

@@ -28,7 +28,7 @@ from aegis_cluster.errors import Corruption
 from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.node import log_files
 from aegis_cluster.node.log_files import Loss, Target
-from aegis_cluster.wire.exact_json import keeping_digits
+from aegis_cluster.wire.exact_json import exact_numbers
 
 if TYPE_CHECKING:
     from aegis_cluster import ReceivedMessage, StreamingEngine
@@ -131,7 +131,7 @@ def salvage(
     node_dir, replica = _single(what, log_files.find(what, list(directories)))
     entry = replica.entry
     tally = _Tally(entry.topic, entry.partition)
-    with _reading(), log_files.unused(node_dir), keeping_digits():
+    with _reading(), log_files.unused(node_dir), exact_numbers():
         messages = _messages(replica, tally)
         if into is None:
             with _opened(output or "-", node_dir) as file:

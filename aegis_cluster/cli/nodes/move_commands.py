@@ -26,7 +26,13 @@ from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.limits import MOVE_RATE_MIN
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.messages.moves import Act, ChangeNode, Moves, Planned, Rebalance
+    from aegis_cluster.wire.messages.moves import (
+        ChangeNode,
+        Moves,
+        NodeAction,
+        PlannedMoves,
+        Rebalance,
+    )
 
 
 def _rate(_context: click.Context, _option: click.Parameter, value: str | None) -> int:
@@ -63,7 +69,7 @@ def _options(cancel: str = "") -> Callable[[Command], Command]:
 
 async def _carry_out(
     request: ChangeNode | Rebalance, *, until: Callable[[Moves], bool] | None, begun: str = ""
-) -> tuple[Planned, Moves]:
+) -> tuple[PlannedMoves, Moves]:
     """Send a request, and return its plan and the last status of the moves.
 
     until: wait for this.
@@ -76,7 +82,7 @@ async def _carry_out(
     require_nodes(click.get_current_context().params["bootstrap"])
     source = click.get_current_context().get_parameter_source("timeout_ms")
 
-    async def work(bootstrap: str, timeout: float, **access: Any) -> tuple[Planned, Moves]:
+    async def work(bootstrap: str, timeout: float, **access: Any) -> tuple[PlannedMoves, Moves]:
         async with client_for(bootstrap, timeout, **access) as (cluster, deadline):
             await cluster.connect(deadline)
             planned = await moves.ask(cluster, request, deadline)
@@ -106,7 +112,9 @@ async def _look() -> Moves:
     return await send_request(work)
 
 
-def _output(planned: Planned, moves: Moves, text: str, *, dry_run: bool, **more: Any) -> Output:
+def _output(
+    planned: PlannedMoves, moves: Moves, text: str, *, dry_run: bool, **more: Any
+) -> Output:
     names = move_report.names_in(moves)
 
     def show() -> None:
@@ -120,7 +128,7 @@ def _output(planned: Planned, moves: Moves, text: str, *, dry_run: bool, **more:
 # ---- nodes
 
 
-def _has_ended(name: str, act: Act, moves: Moves) -> bool:
+def _has_ended(name: str, act: NodeAction, moves: Moves) -> bool:
     """Whether the requested action is done. Raises `CommandFailed` if it was cancelled."""
     from aegis_cluster.client.admin.moves import node_in
 
@@ -134,7 +142,7 @@ def _has_ended(name: str, act: Act, moves: Moves) -> bool:
     return act == "drain" and not row.waits
 
 
-async def _change(name: str, act: Act, *, dry_run: bool, wait: bool, **more: Any) -> Output:
+async def _change(name: str, act: NodeAction, *, dry_run: bool, wait: bool, **more: Any) -> Output:
     from aegis_cluster.client.admin.moves import node_in
     from aegis_cluster.wire.messages.moves import ChangeNode
 

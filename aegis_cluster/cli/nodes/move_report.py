@@ -13,7 +13,7 @@ from aegis_cluster.monitoring.explain.findings import join_names, pluralize, sec
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import NodeId
-    from aegis_cluster.wire.messages.moves import MoveRow, Moves, NodeRow, Planned
+    from aegis_cluster.wire.messages.moves import MoveRow, Moves, NodeRow, PlannedMoves
 
     Names = Mapping[NodeId, str]
 
@@ -55,7 +55,7 @@ def node_value(row: NodeRow) -> dict[str, Any]:
     }
 
 
-def plan_value(planned: Planned, names: Names) -> dict[str, Any]:
+def plan_value(planned: PlannedMoves, names: Names) -> dict[str, Any]:
     moves = [_move_value(row, names) for row in planned.moves]
     return {"count": planned.count, "bytes": planned.left, "moves": moves, "notes": planned.notes}
 
@@ -76,7 +76,7 @@ def _left(moves: Moves) -> int:
     return moves.waiting_bytes + sum(row.left for row in moves.moves)
 
 
-def extent(planned: Planned) -> str:
+def extent(planned: PlannedMoves) -> str:
     """How much a plan moves, as the end of a sentence."""
     if not planned.count:
         return "nothing has to move"

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cli.nodes.joining import Cluster
     from aegis_cluster.node.local_cluster.node_files import LocalNode
     from aegis_cluster.wire.descriptions import NodeInfo
-    from aegis_cluster.wire.messages.joining import Added
+    from aegis_cluster.wire.messages.joining import NodeAdded
 
 
 @click.command()
@@ -129,7 +129,9 @@ def add(
     return value, f"{config.name} has its share, and is in sync."
 
 
-def _dry_run(cluster: Cluster, config: NodeConfig, added: Added, value: dict[str, Any]) -> Output:
+def _dry_run(
+    cluster: Cluster, config: NodeConfig, added: NodeAdded, value: dict[str, Any]
+) -> Output:
     would = f"{config.name} would be node {added.node}, at {config.endpoint}"
     if not added.is_new:
         return value, f"{would}, with the replicas that this node has. Nothing was changed."
@@ -157,7 +159,7 @@ def _is_given(option: str) -> bool:
 
 def _add_here(
     options: dict[str, Any], seconds: float, *, dry_run: bool
-) -> tuple[Cluster, NodeConfig, Added]:
+) -> tuple[Cluster, NodeConfig, NodeAdded]:
     """Add a node to the cluster of this directory, or go on with one that has never run."""
     from aegis_cluster.cli.nodes.cluster_commands import interruptible, local_cluster
     from aegis_cluster.cli.nodes.joining import Cluster
@@ -170,7 +172,7 @@ def _add_here(
     number = _next_number(load_nodes(Path.cwd(), with_removed=True), asyncio.run(cluster.nodes()))
     change = added_node([n for n in nodes if n.config.node_id != number], number, options)
     config = change.node.config
-    answers: list[Added] = []
+    answers: list[NodeAdded] = []
 
     def join(config: NodeConfig) -> None:
         answers.append(cluster.admit(config, replaces=False, dry_run=dry_run))

@@ -28,7 +28,7 @@ from aegis_cluster.client.subscriptions.settling import (
 )
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.monitoring.explain.findings import join_names
-from aegis_cluster.wire.messages.reports import Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -84,7 +84,9 @@ class ParentAcknowledger:
                 queue_jobs = [str(job) for job in jobs if job.queue.key == queue.key]
                 during = f", while it ran {join_names(queue_jobs)}" if queue_jobs else ""
                 crash = ChildProcessError(f"Its process {how}{during}.")
-                reporter.error(Subject("queue", queue.topic, queue.name), crash, is_fatal=True)
+                reporter.error(
+                    ConsumerIdentity("queue", queue.topic, queue.name), crash, is_fatal=True
+                )
 
     async def close(self) -> None:
         engine = self._engine

@@ -23,7 +23,7 @@ from aegis_cluster.client.read.offsets import await_stable_offsets
 from aegis_cluster.client.read.search import Conditions, FoundMessage, is_match
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.schemas.payloads import Payloads
-from aegis_cluster.wire.exact_json import keeping_digits
+from aegis_cluster.wire.exact_json import exact_numbers
 
 if TYPE_CHECKING:
     from aegis_cluster import Offset, ReceivedMessage, StreamingEngine, Subscriber
@@ -54,7 +54,7 @@ POLL_SECONDS: Final = 0.5
 )
 @format_options
 @condition_options
-@keeping_digits()
+@exact_numbers()
 @cluster_command(with_json=False)
 async def consume(
     engine: StreamingEngine,

@@ -20,7 +20,7 @@ from aegis_cluster.client.read.search import Conditions, Searcher, search_of
 from aegis_cluster.errors import Misuse
 from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.schemas.payloads import Payloads
-from aegis_cluster.wire.exact_json import keeping_digits
+from aegis_cluster.wire.exact_json import exact_numbers
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -96,7 +96,7 @@ def condition_options(command: Callable[..., None]) -> Callable[..., None]:
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many messages.")
 @format_options
 @condition_options
-@keeping_digits()
+@exact_numbers()
 @cluster_command(with_json=False)
 async def find(
     engine: StreamingEngine,

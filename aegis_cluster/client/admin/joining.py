@@ -11,7 +11,7 @@ from aegis_cluster.wire.messages.joining import AddNode
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.wire.descriptions import NodeInfo
-    from aegis_cluster.wire.messages.joining import Added
+    from aegis_cluster.wire.messages.joining import NodeAdded
 
 
 async def add_node(
@@ -21,7 +21,7 @@ async def add_node(
     *,
     replaces: bool = False,
     dry_run: bool = False,
-) -> Added:
+) -> NodeAdded:
     """Get the id of a node, and metadata that has it. A repeat gets the same id.
 
     Raises `ConfigError` with the controller's reason; `UnsupportedVersion` while an upgrade of the

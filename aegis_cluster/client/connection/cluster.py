@@ -77,7 +77,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.base import Message, Request
     from aegis_cluster.wire.messages.records import Metadata as MetadataReply
     from aegis_cluster.wire.messages.users import User
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 R = TypeVar("R", bound="Message")
 
@@ -510,7 +510,7 @@ class ClusterClient:
         request: Request[R],
         deadline: float,
         *,
-        parts: Sequence[Part] = (),
+        parts: Sequence[WireBuffer] = (),
         connect_s: float = CONNECT_S,
     ) -> R:
         """Send a request to one shard, once. Raises its refusal; `Unavailable` if nothing was sent;

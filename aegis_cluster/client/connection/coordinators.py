@@ -18,7 +18,7 @@ from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, GroupNotFound, OutcomeUnknown
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
-from aegis_cluster.wire.messages.base import Message, OfPartition, ToCoordinator
+from aegis_cluster.wire.messages.base import CoordinatorRequest, Message, PartitionItem
 from aegis_cluster.wire.messages.groups import (
     AskOffsets,
     CommitOffsets,
@@ -30,13 +30,13 @@ from aegis_cluster.wire.messages.groups import (
     ListGroups,
     PartitionOffset,
 )
-from aegis_cluster.wire.messages.records import HaveInternalTopic
+from aegis_cluster.wire.messages.records import EnsureInternalTopic
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 R = TypeVar("R", bound=Message)
 
@@ -52,7 +52,7 @@ async def internal_topic(
     info = cluster.metadata.topics.get(name)
     if info is not None:
         return info
-    created = await cluster.ask_controller(HaveInternalTopic(name), deadline)
+    created = await cluster.ask_controller(EnsureInternalTopic(name), deadline)
     await cluster.refresh([name], deadline, created.index)
     return cluster.metadata.topic(name)
 
@@ -66,12 +66,12 @@ async def exists(cluster: ClusterClient, deadline: float, name: str) -> bool:
 
 async def ask_coordinator(
     cluster: ClusterClient,
-    request: ToCoordinator[R],
+    request: CoordinatorRequest[R],
     deadline: float,
     *,
     ask_s: float = COORDINATOR_REPLY_S,
     missing: AegisError | None = None,
-    parts: Sequence[Part] = (),
+    parts: Sequence[WireBuffer] = (),
     on_failure: Callable[[AegisError], None] | None = None,
 ) -> R:
     """Send a request to its coordinator until there is a reply. Raises the coordinator's refusal,
@@ -114,7 +114,7 @@ async def _require_long_names(cluster: ClusterClient, deadline: float) -> None:
 
 
 async def ask_all(
-    cluster: ClusterClient, request: Callable[[int], ToCoordinator[R]], deadline: float
+    cluster: ClusterClient, request: Callable[[int], CoordinatorRequest[R]], deadline: float
 ) -> list[R]:
     """Send a request to the coordinator of every partition.
 
@@ -161,7 +161,7 @@ async def positions_of(
         reading there need this.
     noted: also return each commit's details, such as its leader epoch and metadata.
     """
-    asked = None if partitions is None else tuple(OfPartition(*p) for p in sorted(partitions))
+    asked = None if partitions is None else tuple(PartitionItem(*p) for p in sorted(partitions))
     request = AskOffsets(group, asked, stable, noted or UNSET)
     reply = await ask_coordinator(cluster, request, deadline)
     return {position.topic_partition: position for position in reply.positions}

@@ -37,14 +37,14 @@ from aegis_cluster.network.other_protocols import other_protocol
 from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.security.handshakes import UNANSWERED, UNDECIDED, UNREACHABLE, needs_keys
 from aegis_cluster.wire.codes import error_from_reply
-from aegis_cluster.wire.hello import Hello, agree, link_timeout_in, naming
+from aegis_cluster.wire.hello import Hello, agree, hello_fields, link_timeout_in
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.quotas import NOTICE, Delayed
+from aegis_cluster.wire.messages.quotas import NOTICE, ThrottleNotice
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
     Api,
-    Part,
     Reply,
+    WireBuffer,
     decode_reply,
     encode_request,
 )
@@ -248,7 +248,9 @@ class Link:
             return f"The node at {self.endpoint} accepts connections, but does not answer."
         return f"Nothing answers at {self.endpoint}."
 
-    async def ask(self, request: Request[R], parts: Sequence[Part] = (), *, deadline: float) -> R:
+    async def ask(
+        self, request: Request[R], parts: Sequence[WireBuffer] = (), *, deadline: float
+    ) -> R:
         """Send a request and wait for its reply. Raises the errors of `request`, and
         `OutcomeUnknown` for an invalid reply."""
         self._proves_liveness |= request.api in OF_MEMBERS
@@ -256,7 +258,7 @@ class Link:
         return reply_to(request, reply)
 
     async def request(
-        self, api: Api, fields: Iterable[Any], parts: Sequence[Part] = (), *, deadline: float
+        self, api: Api, fields: Iterable[Any], parts: Sequence[WireBuffer] = (), *, deadline: float
     ) -> Reply:
         """Send a request and wait for its reply.
 
@@ -275,7 +277,7 @@ class Link:
         self,
         api: Api,
         fields: Iterable[Any],
-        parts: Sequence[Part] = (),
+        parts: Sequence[WireBuffer] = (),
         *,
         deadline: float,
         done: Done,
@@ -345,7 +347,7 @@ class Link:
         self,
         api: Api,
         fields: Iterable[Any],
-        parts: Sequence[Part] = (),
+        parts: Sequence[WireBuffer] = (),
         *,
         deadline: float,
         done: Done,
@@ -476,7 +478,7 @@ class Link:
         self._send_hello(_HELLO)
 
     def _send_hello(self, number: int) -> bool:
-        fields = naming(self._me, self._caller)
+        fields = hello_fields(self._me, self._caller)
         socket = self._dialer.socket
         message = encode_request(Api.HELLO, fields, correlation=number, ms_left=HELLO_MS)
         return socket is not None and socket.send(message)
@@ -503,7 +505,7 @@ class Link:
         for done in pending.values():
             done(OutcomeUnknown(why))
 
-    def _received(self, message: list[Part]) -> None:
+    def _received(self, message: list[WireBuffer]) -> None:
         self.replies += 1
         try:
             reply = decode_reply(message)
@@ -511,7 +513,7 @@ class Link:
                 self._greeted(reply)
                 return
             if reply.correlation == NOTICE:
-                self._delayed(read(Delayed, reply.fields).requests)
+                self._delayed(read(ThrottleNotice, reply.fields).requests)
                 return
             refusal = error_from_reply(reply.code, reply.fields) if reply.code else None
         except PeerViolation:

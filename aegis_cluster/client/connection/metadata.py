@@ -234,13 +234,15 @@ class Metadata:
         while len(self.hidden) > NAMES_MAX:
             del self.hidden[next(iter(self.hidden))]
 
-    def _merge_topics(self, answered: Sequence[wire.LedTopic], covered: Sequence[str]) -> None:
+    def _merge_topics(
+        self, answered: Sequence[wire.TopicWithLeaders], covered: Sequence[str]
+    ) -> None:
         """Take the topics of a node's answer.
 
         covered: topics that do not exist unless they are answered.
         """
         fresh: dict[str, TopicInfo | None] = dict.fromkeys(covered)
-        # A `LedTopic` is a topic's description with the leaders of its partitions.
+        # A `TopicWithLeaders` is a topic's description with the leaders of its partitions.
         for led in answered:
             info = topic_from_fields(led.topic)
             fresh[info.name] = info

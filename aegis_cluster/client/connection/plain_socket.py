@@ -19,7 +19,7 @@ from aegis_cluster.network.link_limits import MESSAGES_PER_TURN, SILENT_MS
 from aegis_cluster.network.plain_link import PlainLink
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 
 class PlainSocket(PlainLink):
@@ -32,7 +32,7 @@ class PlainSocket(PlainLink):
         self,
         endpoint: str,
         *,
-        on_message: Callable[[list[Part]], None],
+        on_message: Callable[[list[WireBuffer]], None],
         on_event: Callable[[int], None],
     ) -> None:
         """The arguments are those of `ClientSocket`."""
@@ -43,7 +43,7 @@ class PlainSocket(PlainLink):
         self.is_idle: Callable[[], bool] = lambda: False
         """Whether the owner waits for nothing, so that the connection needs few pings."""
         self._timer: asyncio.TimerHandle | None = None
-        self._waiting: list[list[Part]] = []
+        self._waiting: list[list[WireBuffer]] = []
         """Messages that were read, and are delivered in the next turns."""
         self._is_writing = False
         """Whether the loop calls `_writable`."""
@@ -51,7 +51,7 @@ class PlainSocket(PlainLink):
         self._watcher = system.watch(self._loop, self._descriptor, self._readable)
         self._loop.call_soon(self._follow)
 
-    def send(self, message: Sequence[Part]) -> bool:
+    def send(self, message: Sequence[WireBuffer]) -> bool:
         """Send a message. Returns False if there is no connection or its queue is full."""
         is_sent = super().send(message)
         if self.wants_to_write is not self._is_writing:
@@ -74,7 +74,7 @@ class PlainSocket(PlainLink):
         if not self._waiting:
             self._deliver(self.read())
 
-    def _deliver(self, messages: list[list[Part]]) -> None:
+    def _deliver(self, messages: list[list[WireBuffer]]) -> None:
         self._waiting = messages[MESSAGES_PER_TURN:]
         for message in messages[:MESSAGES_PER_TURN]:
             if self.closed:

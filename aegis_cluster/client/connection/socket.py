@@ -24,7 +24,7 @@ from aegis_cluster.network.zeromq import COPY_BYTES, NOW, has_input, send_parts
 
 if TYPE_CHECKING:
     from aegis_cluster.security.handshakes import Handshakes
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 
 class ClientSocket(LinkSocket):
@@ -44,7 +44,7 @@ class ClientSocket(LinkSocket):
         endpoint: str,
         *,
         handshakes: Handshakes,
-        on_message: Callable[[list[Part]], None],
+        on_message: Callable[[list[WireBuffer]], None],
         on_event: Callable[[int], None],
     ) -> None:
         super().__init__(context, endpoint, handshakes)
@@ -61,7 +61,7 @@ class ClientSocket(LinkSocket):
         """Smaller parts are copied. A node in this process counts its buffers while they exist."""
         self._loop.call_soon(self._greet if is_local else self._follow)
 
-    def send(self, message: Sequence[Part]) -> bool:
+    def send(self, message: Sequence[WireBuffer]) -> bool:
         """Send a message. Returns False if there is no connection or its queue is full."""
         try:
             send_parts(self.socket, message)

@@ -28,9 +28,9 @@ from aegis_cluster.limits import DELAYED_LIST_MAX, MESSAGE_DELAY_MS_MAX
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.messages.delayed import (
     SCHEDULE,
-    CancelLater,
-    CountLater,
-    ListLater,
+    CancelDelayed,
+    CountDelayed,
+    ListDelayed,
     Schedule,
 )
 from aegis_cluster.wire.partitioner import partition_for
@@ -234,7 +234,7 @@ async def cancel(cluster: ClusterClient, message_id: str, deadline: float) -> bo
     if parts is None:
         raise Misuse(f"id is {message_id!r:.300}; {hint}.")
     missing = Misuse(f"This cluster has never had a delayed message, so {message_id} is unknown.")
-    request = CancelLater(parts[1], int(parts[2]), int(parts[3]))
+    request = CancelDelayed(parts[1], int(parts[2]), int(parts[3]))
     return (await coordinators.ask_coordinator(cluster, request, deadline, missing=missing)).in_time
 
 
@@ -272,7 +272,7 @@ class WaitingMessage:
 async def count(cluster: ClusterClient, deadline: float) -> tuple[list[WaitingCount], int]:
     """Return the counts, sorted by topic, and the number of messages that were ever dropped
     because their topic was deleted."""
-    replies = await coordinators.ask_all(cluster, CountLater, deadline)
+    replies = await coordinators.ask_all(cluster, CountDelayed, deadline)
     rows = [row for reply in replies for row in reply.topics]
     counts = [
         WaitingCount(row.topic, row.messages, row.size, from_ms(now_ms() + row.next_ms))
@@ -298,7 +298,7 @@ async def list_waiting(
     listed: list[WaitingMessage] = []
     after = None
     while len(listed) < limit and DELAYED_TOPIC in cluster.metadata.topics:
-        request = ListLater(topic, min(limit - len(listed), DELAYED_LIST_MAX), after)
+        request = ListDelayed(topic, min(limit - len(listed), DELAYED_LIST_MAX), after)
         page = await coordinators.ask_coordinator(cluster, request, deadline)
         if not page.messages:
             break

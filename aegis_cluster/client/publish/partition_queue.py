@@ -39,7 +39,7 @@ from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.batch import BatchBuilder
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 SEQUENCES: Final = 2**31
 EPOCH_MAX: Final = 32_766
@@ -60,7 +60,7 @@ class PendingBatch:
     deadline: float
     done: Callable[[Outcome | AegisError], None]
     count: int = 0
-    data: Part = b""
+    data: WireBuffer = b""
     epoch: int = -1
     """The epoch of the queue when the batch got its sequence; -1: it has none yet."""
     sequence: int = -1

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.batches import ProducerOptions
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.wire.messages.transactions import Identity
+    from aegis_cluster.wire.messages.transactions import ProducerIdAndEpoch
 
 IDLE_S: Final = TRANSACTIONAL_ID_EXPIRY_MS / 2_000
 """A producer asks for its id again after this time, because the coordinator may forget it."""
@@ -43,14 +43,14 @@ class ProducerIdentity:
         self.options = options
         self.name = name
         self.request_timeout = request_timeout
-        self.identity: Identity | None = None
+        self.identity: ProducerIdAndEpoch | None = None
         """Producer id and epoch for the next transaction. None: ask the coordinator, which also
         ends an open transaction."""
         self.sticky: dict[str, int] = {}  # by topic, the partition for records without a key
         self.usual: set[TopicPartition] = set()
         """The partitions of both the last transactions. The next one probably needs them, too."""
         self._last_used: set[TopicPartition] = set()
-        self._last: Identity | None = None
+        self._last: ProducerIdAndEpoch | None = None
         """The identity of the last transaction."""
         self._heard_at = 0.0
         """The time at which the coordinator has given the present identity."""
@@ -103,7 +103,7 @@ class ProducerIdentity:
             self._last = self.identity
             self.identity = None
 
-    def ended(self, identity: Identity | None, last: Identity | None) -> None:
+    def ended(self, identity: ProducerIdAndEpoch | None, last: ProducerIdAndEpoch | None) -> None:
         """Note the end of the open transaction.
 
         identity: that of the next one; None: not known.

@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.tasks.staged import StagedTasks
     from aegis_cluster.client.tasks.task import Task
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.wire.messages.transactions import EndResult, Identity
+    from aegis_cluster.wire.messages.transactions import EndResult, ProducerIdAndEpoch
     from aegis_cluster.wire.types import Key
 
 ABORT_S: Final = 5.0
@@ -93,7 +93,7 @@ class TransactionalProducer(ProducerIdentity):
         self._open = transaction
         self.forget_if_idle()
 
-    def ended(self, identity: Identity | None, last: Identity | None) -> None:
+    def ended(self, identity: ProducerIdAndEpoch | None, last: ProducerIdAndEpoch | None) -> None:
         self._open = None
         super().ended(identity, last)
 
@@ -121,7 +121,7 @@ class Transaction(LoopPostMixin, LegacyMethods):
     def __init__(self, owner: TransactionalProducer, subscribers: tuple[Subscriber, ...]) -> None:
         self._owner = owner
         self._subscribers = subscribers
-        self._identity: Identity | None = None
+        self._identity: ProducerIdAndEpoch | None = None
         self._accumulator: Accumulator | None = None
         self._joined = False
         """Whether the coordinator may have this transaction."""
@@ -486,7 +486,7 @@ class Transaction(LoopPostMixin, LegacyMethods):
         owner = self._owner
         identity = self._identity
         assert identity is not None
-        follower: Identity | None = None
+        follower: ProducerIdAndEpoch | None = None
         if not committed:
             await self._stop()
         try:
@@ -522,7 +522,7 @@ class Transaction(LoopPostMixin, LegacyMethods):
         finally:
             await self._drop(None)
 
-    async def _drop(self, follower: Identity | None = None) -> None:
+    async def _drop(self, follower: ProducerIdAndEpoch | None = None) -> None:
         """End the use of this object.
 
         follower: the identity of the next transaction; None: not known.

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.client.connection.coordinators import ask_all, ask_coordinator
 from aegis_cluster.errors import NoOpenTransaction
 from aegis_cluster.ids import ProducerId
-from aegis_cluster.wire.messages.base import OfPartition
+from aegis_cluster.wire.messages.base import PartitionItem
 from aegis_cluster.wire.messages.transactions import (
     AbortTransaction,
     BeginProducer,
     DescribeTransaction,
     EndResult,
     EndTransaction,
-    Identity,
     JoinTransaction,
     ListedTransaction,
     ListTransactions,
+    ProducerIdAndEpoch,
     ReleaseProducer,
     TransactionState,
 )
@@ -43,9 +43,9 @@ async def begin_producer(
     timeout_ms: int,
     client: str,
     deadline: float,
-    known: Identity | None = None,
+    known: ProducerIdAndEpoch | None = None,
     token: str = "",
-) -> Identity:
+) -> ProducerIdAndEpoch:
     """Take over a transactional id. The earlier producer is fenced, and its transaction aborted.
 
     known: the caller's last identity, if the outcome of that transaction is unknown. It is aborted,
@@ -57,32 +57,39 @@ async def begin_producer(
     """
     request = BeginProducer(name, timeout_ms, client, token or uuid.uuid4().hex, known)
     begun = await ask_coordinator(cluster, request, deadline)
-    return Identity(ProducerId(begun.producer), begun.epoch)
+    return ProducerIdAndEpoch(ProducerId(begun.producer), begun.epoch)
 
 
 async def join(
     cluster: ClusterClient,
     name: str,
-    identity: Identity,
+    identity: ProducerIdAndEpoch,
     partitions: Iterable[TopicPartition],
     deadline: float,
 ) -> None:
     """Add partitions to the transaction. Raises `ProducerFenced`, `TransactionAborted`,
     `TopicNotFound`, `Throttled`, `RequestTimeout`, `OutcomeUnknown`."""
-    rows = tuple(OfPartition(*partition) for partition in sorted(partitions))
+    rows = tuple(PartitionItem(*partition) for partition in sorted(partitions))
     request = JoinTransaction(name, *identity, rows, cluster.metadata.index)
     await ask_coordinator(cluster, request, deadline)
 
 
 async def end(
-    cluster: ClusterClient, name: str, identity: Identity, *, committed: bool, deadline: float
+    cluster: ClusterClient,
+    name: str,
+    identity: ProducerIdAndEpoch,
+    *,
+    committed: bool,
+    deadline: float,
 ) -> EndResult:
     """Commit or abort a transaction. If it was decided before, return that decision. Raises
     `ProducerFenced`, `RequestTimeout`, `OutcomeUnknown`."""
     return await ask_coordinator(cluster, EndTransaction(name, *identity, committed), deadline)
 
 
-async def release(cluster: ClusterClient, name: str, identity: Identity, deadline: float) -> None:
+async def release(
+    cluster: ClusterClient, name: str, identity: ProducerIdAndEpoch, deadline: float
+) -> None:
     """Delete a transactional id that will not be used again. Raises `RequestTimeout`,
     `OutcomeUnknown`, and `UnsupportedVersion` if its coordinator runs release 0.5 or older."""
     await ask_coordinator(cluster, ReleaseProducer(name, *identity), deadline)

@@ -47,7 +47,7 @@ from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import AegisError, MemberFenced, Misuse
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.security.acl.model import Operation
-from aegis_cluster.wire.messages.reports import Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -125,7 +125,7 @@ class TopicConsumer:
         self._warning = RepeatedWarning(log)
         group = f" in group {config.group_id}" if config.group_id else ""
         self.failure = FirstError(self.label + group, log, session.failures)
-        self._subject = Subject("group", "", config.group_id or "")
+        self._subject = ConsumerIdentity("group", "", config.group_id or "")
         self.outputs: OutputTopics | None = None
         self.has_runs = False
         """Whether messages can be delivered in runs; see `Steps`."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, TopicPartition
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.layout import BatchHeader, Bytes
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
     from aegis_cluster.wire.records import RecordColumns
 
 DECODE_BYTES: Final = 512 * KIB
@@ -45,7 +45,7 @@ class FetchedFrames:
     """
 
     partition: TopicPartition
-    frames: Part
+    frames: WireBuffer
     position: int
     aborted: Sequence[Sequence[int]] = ()
     decoded: int = 0

@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.checkpoint import Checkpoint
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
     from aegis_cluster.wire.records import RecordColumns
 
 DENIALS_UNREPORTED: Final = 12
@@ -424,7 +424,7 @@ class Fetcher:
         return min(FETCH_BYTES_DEFAULT, max(free_bytes, 0))
 
     def answered(
-        self, cursor: FetchCursor, outcome: FetchResult | AegisError, frames: Part | None
+        self, cursor: FetchCursor, outcome: FetchResult | AegisError, frames: WireBuffer | None
     ) -> None:
         """See `SessionReader`, also for the next two."""
         if frames is not None:
@@ -452,7 +452,7 @@ class Fetcher:
     def polled(self) -> None:
         self._space_freed.set()
 
-    def _take_frames(self, cursor: FetchCursor, frames: Part, result: FetchResult) -> None:
+    def _take_frames(self, cursor: FetchCursor, frames: WireBuffer, result: FetchResult) -> None:
         known_to = result.aborted_to
         annotated = None
         for position, header in iter_frames(frames):
@@ -471,7 +471,9 @@ class Fetcher:
             self._cluster.note_stamp(cursor.info.name, events.stamp)
         self._keep(cursor, frames, result.aborted)
 
-    def _keep(self, cursor: FetchCursor, frames: Part, aborted: Sequence[Sequence[int]]) -> None:
+    def _keep(
+        self, cursor: FetchCursor, frames: WireBuffer, aborted: Sequence[Sequence[int]]
+    ) -> None:
         """Small replies that wait are joined. Otherwise a reader that commits after each would
         fall behind for ever once a commit takes longer than the time between two writes."""
         chunk = cursor.newest

@@ -36,7 +36,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.wire.messages.groups import (
     Assignment,
-    Beat,
+    GroupHeartbeat,
     LeaveGroup,
     numbers_by_topic,
     partitions_from,
@@ -217,7 +217,7 @@ class GroupSession:
         config = self.config
         cluster = self._background.cluster
         beat_s = config.session_timeout_ms * BEAT_SHARE / 1000
-        beat = Beat(
+        beat = GroupHeartbeat(
             config.group,
             config.name,
             session,

@@ -263,7 +263,7 @@ class Searcher:
     ) -> Iterator[tuple[Record, ReceivedMessage]]:
         topic = self._search.topic
         may_match = self._search.conditions.may_match
-        with exact_json.keeping_digits():
+        with exact_json.exact_numbers():
             exactly = copy_context().run  # the caller of a generator would share its block
         for record in records:
             if record.offset in offsets and self._is_in_time(record) and may_match(record):

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.hello import Hello
     from aegis_cluster.wire.messages.records import Fetched, FetchItem
-    from aegis_cluster.wire.protocol import Isolation, Part
+    from aegis_cluster.wire.protocol import Isolation, WireBuffer
 
 T = TypeVar("T")
 T_contra = TypeVar("T_contra", contravariant=True)
@@ -40,7 +40,7 @@ class SessionReader(Protocol[T_contra]):
     """Gets the answers, each with the cursor that was given to `want`."""
 
     def answered(
-        self, cursor: T_contra, outcome: FetchResult | AegisError, frames: Part | None
+        self, cursor: T_contra, outcome: FetchResult | AegisError, frames: WireBuffer | None
     ) -> None:
         """Take a shard's answer.
 
@@ -221,7 +221,7 @@ class FetchSession(Generic[T]):
                 reader.unanswered(cursors, error)
         reader.polled()
 
-    async def _ask(self, request: Fetch, step: InSession) -> tuple[Fetched, list[Part]]:
+    async def _ask(self, request: Fetch, step: InSession) -> tuple[Fetched, list[WireBuffer]]:
         link = self._owner.link_to(self.endpoint)
         if not link.is_ready:
             await link.ready(asyncio.get_running_loop().time() + CONNECT_S)
@@ -236,7 +236,7 @@ class FetchSession(Generic[T]):
         )
         return reply_to(request, reply), reply.parts
 
-    def _take(self, request: Fetch, epoch: int, fetched: Fetched, parts: list[Part]) -> None:
+    def _take(self, request: Fetch, epoch: int, fetched: Fetched, parts: list[WireBuffer]) -> None:
         """Pass on the answers that still count. Raises `OutcomeUnknown`."""
         self._is_kept = fetched.logs is not None
         logs = [item.log_id for item in request.items] if fetched.logs is None else fetched.logs
@@ -255,7 +255,7 @@ class FetchSession(Generic[T]):
         """Whether no request after this one has named the partition, or forgotten it."""
         return self._sent.get(log_id, _NEVER) <= epoch
 
-    def _answer(self, log_id: LogId, fields: Any, frames: Part | None) -> None:
+    def _answer(self, log_id: LogId, fields: Any, frames: WireBuffer | None) -> None:
         if frames is not None:
             del self._sent[log_id]
         if log_id in self.named or log_id not in self._wanted:

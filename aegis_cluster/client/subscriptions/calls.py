@@ -39,10 +39,10 @@ from aegis_cluster.wire.messages.subscription_admin import (
 )
 from aegis_cluster.wire.messages.subscriptions import (
     NO_KEY,
-    Opened,
+    OpenReply,
     OpenSubscription,
-    Rules,
-    Start,
+    QueueSettings,
+    StartOffset,
     SubscriptionRequest,
 )
 from aegis_cluster.wire.partitioner import key_hash
@@ -147,9 +147,9 @@ class SubscriptionCalls:
         self,
         mode: Literal["look", "have"],
         deadline: float,
-        rules: Rules | None = None,
-        starts: tuple[Start, ...] = (),
-    ) -> Opened:
+        rules: QueueSettings | None = None,
+        starts: tuple[StartOffset, ...] = (),
+    ) -> OpenReply:
         """Get the subscription.
 
         mode: `"look"`, which only reads it; `"have"`, which creates it at `starts` if it does not
@@ -161,8 +161,8 @@ class SubscriptionCalls:
         return await self.ask(request, deadline)
 
     async def update(
-        self, before: Opened, wanted: Rules, names: Sequence[str], deadline: float
-    ) -> Opened:
+        self, before: OpenReply, wanted: QueueSettings, names: Sequence[str], deadline: float
+    ) -> OpenReply:
         """Change the named rules. The others are sent as they were, for nodes before 0.4."""
         rules = replace(before.rules, **{name: getattr(wanted, name) for name in names})
         request = OpenSubscription(*self.key, "update", "", rules, (), True, tuple(names))
@@ -221,7 +221,7 @@ class SubscriptionCalls:
         kind = DismissParked if dismisses else ReplayParked
         if messages is None:
             return (await self.ask(kind(*self.key, None), deadline)).count
-        rows = tuple(Start(LogId(log), offset) for log, offset in messages)
+        rows = tuple(StartOffset(LogId(log), offset) for log, offset in messages)
         count = 0
         for at in range(0, len(rows), REPLAYED_ROWS):
             part = kind(*self.key, rows[at : at + REPLAYED_ROWS])

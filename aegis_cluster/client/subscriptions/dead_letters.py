@@ -22,9 +22,9 @@ from aegis_cluster.client.subscriptions.task_runs import TaskRun
 from aegis_cluster.errors import AegisError, Forbidden, TopicNotFound
 from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.batch import encode_batch
-from aegis_cluster.wire.messages.subscriptions import NO_RESULT, Letter, SettleDeadLetters
+from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetterEntry, SettleDeadLetters
 from aegis_cluster.wire.partitioner import partition_for
-from aegis_cluster.wire.payload import TASK_HEADER, true_headers
+from aegis_cluster.wire.payload import TASK_HEADER, without_wrong_headers
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.holdings import MessageLock
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.messages.transactions import Identity
+    from aegis_cluster.wire.messages.transactions import ProducerIdAndEpoch
 
 
 class _Letter(NamedTuple):
@@ -142,7 +142,9 @@ def _letter(session: SubscriptionSession, original: PendingLetter, info: TopicIn
         for header in record.headers
         if header[0] not in (letter_headers.ERROR, letter_headers.TRACEBACK, TASK_HEADER)
     ]
-    added = true_headers(record.value, added)  # the letter of a damaged message can be read
+    added = without_wrong_headers(
+        record.value, added
+    )  # the letter of a damaged message can be read
     row = (record.timestamp_ms, record.key, record.value, [*added, *where])
     keyless = lock.offset % count
     return _Letter(
@@ -161,11 +163,14 @@ def _why_unwritable(letter: _Letter, info: TopicInfo) -> str:
 
 
 async def _settle_within(
-    session: SubscriptionSession, letters: Sequence[_Letter], deadline: float, identity: Identity
+    session: SubscriptionSession,
+    letters: Sequence[_Letter],
+    deadline: float,
+    identity: ProducerIdAndEpoch,
 ) -> list[tuple[int, Row]]:
     """Add the acknowledgement of the messages to the transaction. Returns the letters whose
     messages this consumer may still settle."""
-    rows = tuple(Letter(*letter.original.lock[:3]) for letter in letters)
+    rows = tuple(DeadLetterEntry(*letter.original.lock[:3]) for letter in letters)
     request = SettleDeadLetters(*session.key, *identity, rows, len(_lost(session, letters)))
     allowed = (await session.calls.ask(request, deadline)).messages
     granted = {(message.log, message.offset) for message in allowed}

@@ -33,7 +33,7 @@ from aegis_cluster.limits import (
     TASK_KEPT_MS_MAX,
 )
 from aegis_cluster.wire.messages.subscription_admin import DescribeSubscription, ListSubscriptions
-from aegis_cluster.wire.messages.subscriptions import Rules
+from aegis_cluster.wire.messages.subscriptions import QueueSettings
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -128,9 +128,9 @@ class PersistentConfig(Options):
         return int(plain_value(self, "ack_timeout"))
 
     @property
-    def rules(self) -> Rules:
+    def rules(self) -> QueueSettings:
         """The options that are stored with the subscription."""
-        return Rules(
+        return QueueSettings(
             self.ack_timeout_ms,
             self.max_deliveries or 0,
             self.dead_letter or "",
@@ -171,9 +171,9 @@ class PersistentOptions(PersistentChanges, total=False):
     skip_cancelled: bool
 
 
-_OPTION_RULES: Final = [name for name in Rules.__struct_fields__ if name != "paused"]
+_OPTION_RULES: Final = [name for name in QueueSettings.__struct_fields__ if name != "paused"]
 RULE_OF: Final = dict(zip(PersistentChanges.__annotations__, _OPTION_RULES, strict=True))
-"""The stored options, with their names in `Rules`."""
+"""The stored options, with their names in `QueueSettings`."""
 
 
 def binding(config: PersistentConfig, names: Iterable[str]) -> list[str]:
@@ -181,7 +181,9 @@ def binding(config: PersistentConfig, names: Iterable[str]) -> list[str]:
     return [name for name in names if name != "keep_unfinished" or config.keep_unfinished != IF_NEW]
 
 
-def differing(stored: Rules, config: PersistentConfig, names: Iterable[str]) -> dict[str, str]:
+def differing(
+    stored: QueueSettings, config: PersistentConfig, names: Iterable[str]
+) -> dict[str, str]:
     """Return those of the named options that are stored with another value, each with a text."""
     rules = config.rules
     present = config_from(stored)
@@ -335,7 +337,7 @@ async def listed(
     return sorted(kept, key=attrgetter("topic", "name"))
 
 
-def config_from(rules: Rules) -> PersistentConfig:
+def config_from(rules: QueueSettings) -> PersistentConfig:
     return PersistentConfig(
         ack_timeout=f"{rules.ack_timeout_ms}ms",
         max_deliveries=rules.max_deliveries or None,

@@ -19,7 +19,7 @@ from aegis_cluster.errors import AegisError
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.subscriptions import Opened
+    from aegis_cluster.wire.messages.subscriptions import OpenReply
 
 CHECK_S: Final = 10.0
 """How often the retention of the topic is looked up in the known metadata."""
@@ -29,7 +29,7 @@ TIMEOUT_S: Final = 30.0
 
 
 async def release_letters(
-    calls: SubscriptionCalls, opened: Opened, is_chosen: Callable[[], bool]
+    calls: SubscriptionCalls, opened: OpenReply, is_chosen: Callable[[], bool]
 ) -> None:
     """Search regularly, for as long as the queue holds a dead-letter topic.
 

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
     from aegis_cluster.client.subscriptions.notices import ConsumerWarnings
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Opened
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, OpenReply
     from aegis_cluster.wire.records import Record
 
 PUT_OFF_MS: Final = 2_000
@@ -76,7 +76,7 @@ class MessageLoader:
     def __init__(
         self,
         calls: SubscriptionCalls,
-        opened: Opened,
+        opened: OpenReply,
         key: ConsumerKey,
         reader: RecordReader,
         held: LockedMessages,

@@ -12,7 +12,7 @@ from aegis_cluster.client.subscriptions.descriptions import (
     ParkedMessage,
 )
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
-from aegis_cluster.wire.payload import true_headers
+from aegis_cluster.wire.payload import without_wrong_headers
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscription_admin import Parked
@@ -56,8 +56,8 @@ async def parked_content(
     """Read a parked message. It has no type, and may be parked because it cannot be decoded."""
     if row.partition >= 0:
         for record in await reader.read(row.log, row.offset, row.offset + 1, deadline):
-            # `true_headers` drops an encoding header that the payload does not fit.
-            headers = true_headers(record.value, list(record.headers))
+            # `without_wrong_headers` drops an encoding header that the payload does not fit.
+            headers = without_wrong_headers(record.value, list(record.headers))
             return from_record(topic, row.partition, record._replace(headers=headers))
     return None
 

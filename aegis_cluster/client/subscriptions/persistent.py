@@ -86,10 +86,10 @@ from aegis_cluster.host import process_end, python_internals
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, TASK_PROGRESS_BYTES_MAX
 from aegis_cluster.security.acl.model import Operation
-from aegis_cluster.wire.messages.reports import Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity
 from aegis_cluster.wire.messages.subscription_admin import DeleteSubscription, ResetSubscription
-from aegis_cluster.wire.messages.subscriptions import POSTPONED, Start
-from aegis_cluster.wire.messages.tasks import NoteProgress
+from aegis_cluster.wire.messages.subscriptions import POSTPONED, StartOffset
+from aegis_cluster.wire.messages.tasks import ReportProgress
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
@@ -99,7 +99,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.task_runs import TaskRun
-    from aegis_cluster.wire.messages.subscriptions import Opened
+    from aegis_cluster.wire.messages.subscriptions import OpenReply
     from aegis_cluster.wire.records import Record
 
 __all__ = [
@@ -288,7 +288,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._ended = ""
         """Why the last `run` has ended."""
         self.failure = FirstError(f"Worker {name} of {topic}", log, engine.failures)
-        self._subject = Subject("queue", topic, name)
+        self._subject = ConsumerIdentity("queue", topic, name)
         self._outputs: OutputTopics | None = None
         self.delivery: DeliveryTracker[LeasedMessage] = DeliveryTracker()
         """The messages of the last read. It is for this package."""
@@ -442,7 +442,7 @@ class PersistentSubscription(Generic[ModelT]):
         consumer.start()
         return consumer
 
-    async def _open(self, deadline: float) -> Opened:
+    async def _open(self, deadline: float) -> OpenReply:
         """Create the subscription on the server if it does not exist."""
         cluster = self._session.cluster
         config = self._config or self.default_config
@@ -457,7 +457,9 @@ class PersistentSubscription(Generic[ModelT]):
                 high = offsets.high_watermark
                 start = offset_in(offsets, config.start, high)
                 # Partitions differ in length, so that some may not have this offset.
-                starts.append(Start(info.partitions[number].log_id, min(max(low, start), high)))
+                starts.append(
+                    StartOffset(info.partitions[number].log_id, min(max(low, start), high))
+                )
         await self._prepare(config, deadline)
         rules = config.rules
         if config.keep_unfinished == IF_NEW:  # this must not finalize a single node
@@ -669,7 +671,7 @@ class PersistentSubscription(Generic[ModelT]):
             return
         if self._consumer is None:
             raise Misuse("The subscription is not open, so it cannot store a progress.")
-        request = NoteProgress(*self._consumer.key[:3], *message.lock[:3])
+        request = ReportProgress(*self._consumer.key[:3], *message.lock[:3])
         if not (await self._consumer.calls.ask(request, deadline, parts=parts)).is_held:
             raise LockLost(f"The task {message.task.id} is settled, or its lock has ended.")
 
@@ -897,7 +899,9 @@ class PersistentSubscription(Generic[ModelT]):
             for number, offsets in ends.items()
             if (partition := TopicPartition(self.topic, number)).partition < len(info.partitions)
         }
-        starts = (Start(info.partitions[p.partition].log_id, at) for p, at in positions.items())
+        starts = (
+            StartOffset(info.partitions[p.partition].log_id, at) for p, at in positions.items()
+        )
         await bound_tasks(self.calls, deadline)
         request = ResetSubscription(self.topic, self.name, uuid.uuid4().hex, tuple(starts))
         await self.calls.ask(request, deadline)

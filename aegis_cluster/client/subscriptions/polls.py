@@ -23,7 +23,7 @@ from aegis_cluster.wire.messages.subscriptions import (
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
     from aegis_cluster.client.subscriptions.read_ahead import AheadReader
-    from aegis_cluster.wire.messages.subscriptions import Polled
+    from aegis_cluster.wire.messages.subscriptions import PollReply
 
 POLL_S: Final = 3.0
 """The usual duration of a poll. The coordinator delays its reply for up to half of this time."""
@@ -81,7 +81,7 @@ class Poller:
         self.sent_at = self._loop.time()
         self.want = SUBSCRIPTION_IN_FLIGHT_MAX
 
-    async def ask(self, want: int, deadline: float, asked: int, *, has_some: bool) -> Polled:
+    async def ask(self, want: int, deadline: float, asked: int, *, has_some: bool) -> PollReply:
         """Send the poll with the present number, for up to `want` messages.
 
         asked: the number of messages that the program waits for.
@@ -107,7 +107,7 @@ class Poller:
             deadline = self._loop.time() + SILENCE_S
         return await self._calls.ask(poll, deadline, ask_s=POLL_S)
 
-    def note_reply(self, reply: Polled) -> bool:
+    def note_reply(self, reply: PollReply) -> bool:
         """Note the reply to the present poll, and return whether it begins a new epoch."""
         self._reply_connection = self._calls.connection
         self._answered = self.number
@@ -116,20 +116,20 @@ class Poller:
         self.epoch = reply.delivery_epoch
         return is_new
 
-    def assign_partitions(self, reply: Polled, *, restart: bool) -> None:
+    def assign_partitions(self, reply: PollReply, *, restart: bool) -> None:
         """Read ahead in the partitions that a reply assigns to this consumer."""
         is_same = reply.digest != 0 and reply.digest == self._digest
         self._digest = reply.digest
         reading = self._ahead_reader.partitions if is_same else reply.reading
         self._ahead_reader.assign(reading, restart=restart)
 
-    def locked_since(self, reply: Polled, now: float) -> float:
+    def locked_since(self, reply: PollReply, now: float) -> float:
         """Return when the locks of a reply began. After a blocked event loop, the reply may be old,
         and they count from its sending."""
         replied_at = self.sent_at + (reply.waited_ms or 0) / 1000
         return now if now - replied_at < POLL_S else replied_at
 
-    def adjust_duration(self, reply: Polled, asked: int) -> None:
+    def adjust_duration(self, reply: PollReply, asked: int) -> None:
         """Let the next poll wait longer if this one has waited in vain."""
         are_few = self._calls.cluster.queue_consumers <= IDLE_CONSUMERS_MAX
         may_idle = are_few and reply.waited_ms is not None

@@ -18,9 +18,9 @@ from aegis_cluster.client.tasks.calls import TaskClient, has_tasks
 from aegis_cluster.client.tasks.cancelling import BulkCancellation
 from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.ids import DELAYED_TOPIC
-from aegis_cluster.wire.messages.delayed import ListLater
+from aegis_cluster.wire.messages.delayed import ListDelayed
 from aegis_cluster.wire.messages.subscription_admin import PurgeSubscription
-from aegis_cluster.wire.messages.subscriptions import Start
+from aegis_cluster.wire.messages.subscriptions import StartOffset
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
@@ -60,9 +60,9 @@ async def purge(
         if len(queues) == 1:
             count += await _cancel_plain_messages(topic_calls, deadline_of)
     bounds = await TopicScan(topic_calls, None, 0, deadline_of()).bounds()
-    # A `Start` is a pair of a partition's log id and an offset.
-    ends = tuple(Start(log, offsets.stop) for log, offsets in bounds.items())
-    starts = tuple(Start(log, offsets.start) for log, offsets in bounds.items())
+    # A `StartOffset` is a pair of a partition's log id and an offset.
+    ends = tuple(StartOffset(log, offsets.stop) for log, offsets in bounds.items())
+    starts = tuple(StartOffset(log, offsets.start) for log, offsets in bounds.items())
     request = PurgeSubscription(*calls.key, ends, starts)
     return count + (await calls.ask(request, deadline_of())).count
 
@@ -71,7 +71,7 @@ async def _cancel_plain_messages(calls: TaskClient, deadline_of: Callable[[], fl
     count = 0
     after = None
     while True:
-        request = ListLater(calls.topic, AT_ONCE, after)
+        request = ListDelayed(calls.topic, AT_ONCE, after)
         messages = (await ask_coordinator(calls.cluster, request, deadline_of())).messages
         if not messages:
             return count

@@ -34,9 +34,9 @@ from aegis_cluster.wire.messages.subscription_admin import (
     ReplayLetters,
     WrittenLetter,
 )
-from aegis_cluster.wire.messages.subscriptions import Start
+from aegis_cluster.wire.messages.subscriptions import StartOffset
 from aegis_cluster.wire.partitioner import key_hash, partition_for
-from aegis_cluster.wire.payload import TASK_HEADER, true_headers
+from aegis_cluster.wire.payload import TASK_HEADER, without_wrong_headers
 from aegis_cluster.wire.task_header import TaskHeader, header_in, key_digest
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.records import FoundOffsets
     from aegis_cluster.wire.messages.subscriptions import Period
-    from aegis_cluster.wire.messages.transactions import Identity
+    from aegis_cluster.wire.messages.transactions import ProducerIdAndEpoch
     from aegis_cluster.wire.records import Record
 
 PAGE_BYTES: Final = 8 * MIB
@@ -111,7 +111,7 @@ class _StoredLetter(NamedTuple):
     record: Record
     first: int
 
-    def written(self, original: Start | None = None, options: int = 0) -> WrittenLetter:
+    def written(self, original: StartOffset | None = None, options: int = 0) -> WrittenLetter:
         key = self.record.key
         deliveries = min(max(1, self.letter.delivery_count), 2**31)
         hashed = None if key is None else key_hash(key)
@@ -120,12 +120,12 @@ class _StoredLetter(NamedTuple):
         return WrittenLetter(*offsets, original, deliveries, hashed, options, digest)
 
     @property
-    def task_position(self) -> Start | None:
+    def task_position(self) -> StartOffset | None:
         """Where the message was, if it was a task."""
         headers = self.letter.message.headers
         log = str(headers.get(letter_headers.ORIGIN, "")).partition(" ")[2]
         is_task = letter_headers.TASK in headers and log.isdecimal() and self.letter.offset >= 0
-        return Start(LogId(int(log)), self.letter.offset) if is_task else None
+        return StartOffset(LogId(int(log)), self.letter.offset) if is_task else None
 
     @property
     def task_header(self) -> TaskHeader | None:
@@ -391,7 +391,9 @@ class DeadLetters:
             number, offset, deliveries = (int(texts[name]) for name in _NUMBERS)
         except (KeyError, ValueError):
             return None
-        readable = record._replace(headers=true_headers(record.value, list(record.headers)))
+        readable = record._replace(
+            headers=without_wrong_headers(record.value, list(record.headers))
+        )
         return DeadLetter(
             number,
             offset,
@@ -475,7 +477,7 @@ class DeadLetters:
 
     async def _original(
         self, info: TopicInfo, ends: Mapping[int, FoundOffsets], stored: _StoredLetter
-    ) -> tuple[Start, int] | None:
+    ) -> tuple[StartOffset, int] | None:
         """Where the message of a letter is, and its options as a task. A new topic of the same
         name may have another message there."""
         number = stored.letter.partition
@@ -487,7 +489,7 @@ class DeadLetters:
         if not records or records[0][1:4] != stored.record[1:4]:
             return None
         header = header_in(records[0].headers)
-        return Start(log, offset), 0 if header is None else header.options
+        return StartOffset(log, offset), 0 if header is None else header.options
 
     async def _publish(self, info: TopicInfo, page: _LetterPage) -> int:
         """Publish letters again as the messages that they were. Returns their number."""
@@ -496,7 +498,7 @@ class DeadLetters:
         }
         granted: set[int] = set()
 
-        async def settle(identity: Identity) -> list[tuple[int, Row]]:
+        async def settle(identity: ProducerIdAndEpoch) -> list[tuple[int, Row]]:
             letters = [stored.written() for stored in page.letters]
             granted.update(await self._ask(page, letters, next(self._numbers), *identity))
             return [row for offset, row in rows.items() if offset in granted]

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
-    from aegis_cluster.wire.messages.subscriptions import Opened
+    from aegis_cluster.wire.messages.subscriptions import OpenReply
 
 GRACE_S: Final = 1.0
 """The time that a handler has to end after it was interrupted. Then it counts as stuck."""
@@ -274,7 +274,7 @@ class Runner:
     # ---- for the watcher, and the workers of other queues
 
     @property
-    def opened(self) -> Opened:
+    def opened(self) -> OpenReply:
         return self._consumer.opened
 
     @property

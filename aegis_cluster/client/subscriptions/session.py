@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
     from aegis_cluster.client.subscriptions.settling import PendingSettlement
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Opened, Polled
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, OpenReply, PollReply
     from aegis_cluster.wire.records import Record
 
 BEAT_S: Final = 1.0
@@ -101,7 +101,7 @@ class SubscriptionSession:
     def __init__(
         self,
         calls: SubscriptionCalls,
-        opened: Opened,
+        opened: OpenReply,
         *,
         max_in_flight: int,
         skip_lost: bool,
@@ -487,12 +487,12 @@ class SubscriptionSession:
                     self._space_freed.clear()
                     await self._space_freed.wait()
 
-    async def _ask(self, want: int, deadline: float) -> Polled:
+    async def _ask(self, want: int, deadline: float) -> PollReply:
         return await self._poller.ask(
             want, deadline, self._asked, has_some=bool(self._held.waiting)
         )
 
-    def _on_polled(self, reply: Polled) -> None:
+    def _on_polled(self, reply: PollReply) -> None:
         """Handle the reply to the present poll."""
         is_new = self._poller.note_reply(reply)
         if is_new:

@@ -33,12 +33,12 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import LogId
 from aegis_cluster.limits import MIB, SUBSCRIPTION_IN_FLIGHT_MAX
 from aegis_cluster.wire.messages.subscriptions import (
-    GONE,
-    HEARD,
+    CANCELLATION_SEEN,
+    COMPACTED_AWAY,
     LOST,
     TOO_LATE,
-    Mark,
     SettleMessages,
+    SettleRange,
 )
 from aegis_cluster.wire.messages.tasks import in_chunks
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
@@ -56,7 +56,7 @@ SETTLE_TIMEOUT_S: Final = 60.0
 
 LINES_BYTES: Final = REQUEST_CONTROL_BYTES_MAX // 2
 LINE_BYTES: Final = 50
-"""The largest size of a line (a `Mark`: one range of offsets) in a request, without its reason."""
+"""The largest size of a line (a `SettleRange`: one range of offsets) in a request, without its reason."""
 RESULTS_BYTES: Final = MIB
 """The results of tasks in one request, unless one alone is larger."""
 
@@ -96,9 +96,9 @@ RELEASE: Final = SettleDecision("release")
 # The reasons: retention has removed it; compaction has replaced it; the task has expired; the
 # worker has heard of a cancellation.
 SKIP: Final = SettleDecision("ack", reason=LOST)
-REPLACED: Final = SettleDecision("ack", reason=GONE)
+REPLACED: Final = SettleDecision("ack", reason=COMPACTED_AWAY)
 EXPIRE: Final = SettleDecision("ack", reason=TOO_LATE)
-STOPPING: Final = SettleDecision("extend", reason=HEARD)
+STOPPING: Final = SettleDecision("extend", reason=CANCELLATION_SEEN)
 
 FATAL_ERRORS: Final = (SubscriptionNotFound, TopicNotFound, Forbidden)
 """The errors that end a consumer."""
@@ -334,11 +334,13 @@ def most_at_once(decision: SettleDecision) -> int:
     return min(SUBSCRIPTION_IN_FLIGHT_MAX, LINES_BYTES // size)
 
 
-def marks(decided: Iterable[tuple[SettleDecision, Iterable[MessageLock]]]) -> tuple[Mark, ...]:
+def marks(
+    decided: Iterable[tuple[SettleDecision, Iterable[MessageLock]]],
+) -> tuple[SettleRange, ...]:
     """Encode decisions for a request, with one mark for consecutive messages with the same
     decision."""
-    encoded: list[Mark] = []
-    last = Mark("", LogId(0), 0, -1, 0, 0, "")
+    encoded: list[SettleRange] = []
+    last = SettleRange("", LogId(0), 0, -1, 0, 0, "")
     before: SettleDecision | None = None
     for decision, locks in decided:
         is_alike = decision == before
@@ -347,7 +349,7 @@ def marks(decided: Iterable[tuple[SettleDecision, Iterable[MessageLock]]]) -> tu
             if is_alike and last.end == offset and last.log == log and last.count == count:
                 last.end = offset + 1
             else:
-                last = Mark(kind, log, offset, offset + 1, count, *rest)  # type: ignore[arg-type]
+                last = SettleRange(kind, log, offset, offset + 1, count, *rest)  # type: ignore[arg-type]
                 encoded.append(last)
                 before = decision
                 is_alike = True

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.messages.transactions import Identity
+    from aegis_cluster.wire.messages.transactions import ProducerIdAndEpoch
 
 WRITE_S: Final = 20.0
 ABORT_S: Final = 5.0
@@ -35,7 +35,7 @@ async def transact(
     token: str,
     info: TopicInfo,
     partitions: Iterable[int],
-    settle: Callable[[Identity], Awaitable[Sequence[tuple[int, Row]]]],
+    settle: Callable[[ProducerIdAndEpoch], Awaitable[Sequence[tuple[int, Row]]]],
     deadline: float,
 ) -> None:
     """Take over a transactional id, and write to some of these partitions of a topic. After an

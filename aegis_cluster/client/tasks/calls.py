@@ -39,7 +39,7 @@ from aegis_cluster.wire.messages.tasks import (
     TaskView,
     UseTasks,
     ValueChange,
-    Watched,
+    WatchReply,
     WatchTasks,
     in_chunks,
 )
@@ -190,7 +190,7 @@ class TaskClient:
         parts = in_chunks(msgspec.msgpack.encode(values))
         return (await self.ask(ChangeValues, changes, deadline=deadline, parts=parts)).numbers
 
-    async def _watch(self, *fields: Any) -> Watched:
+    async def _watch(self, *fields: Any) -> WatchReply:
         deadline = self.cluster.now() + 2 * WATCH_S
         return await self.ask(WatchTasks, *fields, deadline=deadline, ask_s=WATCH_S)
 

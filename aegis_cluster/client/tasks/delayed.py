@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.limits import DELAYED_LIST_MAX
-from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelLater, ListLater
+from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelDelayed, ListDelayed
 from aegis_cluster.wire.messages.tasks import name_in
 from aegis_cluster.wire.task_header import header_in
 
@@ -72,7 +72,7 @@ def task_in(message: WaitingMessage, now_ms: int = 0) -> DelayedTask | None:
 async def page(
     calls: TaskClient, after: Order | None, count: int, deadline: float
 ) -> DelayedTaskPage:
-    reply = await ask_coordinator(calls.cluster, ListLater(calls.topic, count, after), deadline)
+    reply = await ask_coordinator(calls.cluster, ListDelayed(calls.topic, count, after), deadline)
     tasks = [task for message in reply.messages if (task := task_in(message, reply.now_ms))]
     last = (reply.messages[-1].due_ms, reply.messages[-1].offset) if reply.messages else None
     return DelayedTaskPage(tasks, last, reply.now_ms)
@@ -104,7 +104,7 @@ async def find(calls: TaskClient, submission: Submission, deadline: float) -> De
     """Return the delayed message of a task; None if it has arrived or was cancelled."""
     # Wait until the coordinator has passed on all tasks that were enqueued before.
     await calls.until_sent(deadline)
-    clock = await ask_coordinator(calls.cluster, ListLater(calls.topic, 1), deadline)
+    clock = await ask_coordinator(calls.cluster, ListDelayed(calls.topic, 1), deadline)
     due_ms = (due_ms_of(submission) or submission.time_ms) - clock.wall_ms + clock.now_ms
     near = (max(0, due_ms - NEAR_MS), 0)
     for after in (near, None):  # the clocks may differ by more
@@ -120,5 +120,5 @@ async def find(calls: TaskClient, submission: Submission, deadline: float) -> De
 
 async def withdraw(calls: TaskClient, message: WaitingMessage, deadline: float) -> bool:
     """Cancel a delayed message. Returns False if it is too late for that."""
-    request = CancelLater(calls.topic, message.offset, message.stored_ms)
+    request = CancelDelayed(calls.topic, message.offset, message.stored_ms)
     return (await ask_coordinator(calls.cluster, request, deadline)).in_time

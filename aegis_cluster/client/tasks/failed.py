@@ -14,7 +14,7 @@ from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.replay import DeadLetters
 from aegis_cluster.client.tasks.topic_scan import id_of
 from aegis_cluster.errors import TaskExpired
-from aegis_cluster.wire.messages.subscriptions import Start
+from aegis_cluster.wire.messages.subscriptions import StartOffset
 from aegis_cluster.wire.messages.tasks import ResolveTask, State, position_in
 from aegis_cluster.wire.partitioner import key_hash
 from aegis_cluster.wire.task_header import key_digest
@@ -43,7 +43,7 @@ async def resolve(
     label = (None, b"") if key is None else (key_hash(key), key_digest(key))
 
     async def ask(*, lacks_letter: bool) -> bool:
-        fields = (Start(log, offset), view.attempts, dismisses, lacks_letter, *label)
+        fields = (StartOffset(log, offset), view.attempts, dismisses, lacks_letter, *label)
         reply = await calls.ask(ResolveTask, *fields, sighting.header.options, deadline=deadline)
         return reply.has_letter
 

@@ -19,7 +19,7 @@ from aegis_cluster.basics.options import (
 from aegis_cluster.basics.quantities import Seconds  # noqa: TC001 - editors resolve the keys
 from aegis_cluster.client.message import to_ms
 from aegis_cluster.limits import MESSAGE_DELAY_MS_MAX, NACK_DELAY_MS_MAX
-from aegis_cluster.wire.task_header import DELIVERIES_MAX, PRIORITIES, TaskHeader, Terms
+from aegis_cluster.wire.task_header import DELIVERIES_MAX, PRIORITIES, ExecutionOptions, TaskHeader
 
 Priority: TypeAlias = Literal["high", "normal", "low"]
 
@@ -57,7 +57,7 @@ class TaskConfig(Options):
             expires = min(expires, 2**47)
         limit_ms = plain_value(self, "time_limit")
         delay_ms = plain_value(self, "retry_delay")
-        terms = Terms("", expires, limit_ms, delay_ms)
+        terms = ExecutionOptions("", expires, limit_ms, delay_ms)
         return TaskHeader(
             PRIORITIES.index(self.priority or "normal"), self.max_deliveries or 0, terms
         )

@@ -1,6 +1,6 @@
 """Reads the tasks of a topic that may be in a given state, and skips all other offsets.
 
-The cluster names `Candidates`: ranges of offsets, complete from `floor` on. A `Reach` is a queue's
+The cluster names `Candidates`: ranges of offsets, complete from `floor` on. A `QueueProgress` is a queue's
 progress in a log: all below `first` is settled, and nothing from `end` on.
 """
 
@@ -23,7 +23,7 @@ from aegis_cluster.wire.task_header import header_in
 if TYPE_CHECKING:
     from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.tasks import Position, Reach
+    from aegis_cluster.wire.messages.tasks import Position, QueueProgress
     from aegis_cluster.wire.records import Record
 
 SPANS_AT_ONCE = 500
@@ -74,7 +74,7 @@ class TopicScan:
         self._now_ms = now_ms
         self.deadline = deadline
         self._reader = RecordReader(calls.cluster, calls.topic)
-        self._reach: dict[LogId, Reach] | None = None
+        self._reach: dict[LogId, QueueProgress] | None = None
 
     async def bounds(self) -> dict[LogId, range]:
         """Return the offsets that each log of the topic has."""
@@ -178,7 +178,7 @@ class TopicScan:
         reach = await self._reach_in(log)
         return 0 if reach is None else reach.end
 
-    async def _reach_in(self, log: LogId) -> Reach | None:
+    async def _reach_in(self, log: LogId) -> QueueProgress | None:
         if self._reach is None:
             reply = await self._calls.ask(AskTasks, (), deadline=self.deadline)
             self._reach = {reach.log: reach for reach in reply.reach}

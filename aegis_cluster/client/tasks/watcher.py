@@ -20,9 +20,9 @@ from aegis_cluster.errors import AegisError
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.concurrency.tasks import Tasks
-    from aegis_cluster.wire.messages.tasks import TaskView, Watched
+    from aegis_cluster.wire.messages.tasks import TaskView, WatchReply
 
-    Ask = Callable[[str, int, tuple[tuple[str, int], ...], tuple[str, ...]], Awaitable[Watched]]
+    Ask = Callable[[str, int, tuple[tuple[str, int], ...], tuple[str, ...]], Awaitable[WatchReply]]
 
 KEYS_AT_ONCE: Final = 500
 IDLE_S: Final = 5.0
@@ -104,7 +104,7 @@ class TaskWatcher:
         if self._added:
             self._send_after(0)
 
-    async def _hear(self, name: str, request: Callable[[], Awaitable[Watched]]) -> None:
+    async def _hear(self, name: str, request: Callable[[], Awaitable[WatchReply]]) -> None:
         stop_counting()
         try:
             reply = await request()

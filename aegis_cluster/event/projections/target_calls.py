@@ -27,7 +27,7 @@ from aegis_cluster.host.loop_thread import in_thread_to_end
 if TYPE_CHECKING:
     from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
     from aegis_cluster.event.store import EventStore
-    from aegis_cluster.wire.messages.reports import Subject
+    from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ class TargetCalls:
         target: Target,
         name: str,
         store: EventStore,
-        subject: Subject,
+        subject: ConsumerIdentity,
         warning: RepeatedWarning,
     ) -> None:
         self._is_builtin = isinstance(target, BuiltinTarget)

@@ -145,7 +145,7 @@ class _DataRoute(DeclaredRoute):
     """Gives errors their statuses. A handler that has begun to write does so itself."""
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        with exact_json.keeping_digits():
+        with exact_json.exact_numbers():
             await super().handle(scope, receive, send)
 
     async def _respond(self, request: Request) -> Response:

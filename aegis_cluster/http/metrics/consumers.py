@@ -3,7 +3,7 @@
 An error's text may quote a message, and differs each time, so only its type is a label. A sample
 also has the label of each resource that its consumer's name mentions, which decides who gets it.
 
-A `Subject` identifies a consumer by kind, topic and name. A tick is a due run of a schedule, and a
+A `ConsumerIdentity` identifies a consumer by kind, topic and name. A tick is a due run of a schedule, and a
 parked task has failed and is kept for a replay.
 """
 
@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 from aegis_cluster.http.metrics.text import Metric
 from aegis_cluster.monitoring.model import STATES
 from aegis_cluster.monitoring.states import summary_of
-from aegis_cluster.wire.messages.reports import IN_GROUP
+from aegis_cluster.wire.messages.reports import GROUP_BASED_KINDS
 
 if TYPE_CHECKING:
     from aegis_cluster.monitoring.consumer_collector import ConsumerList
-    from aegis_cluster.wire.messages.reports import Subject
+    from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 
 def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
@@ -69,10 +69,10 @@ def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
     yield listed
 
 
-def _resources(subject: Subject) -> dict[str, str]:
+def _resources(subject: ConsumerIdentity) -> dict[str, str]:
     kind, topic, name = subject
     labels = {"topic": topic} if topic else {}
-    # `IN_GROUP` has the kinds of consumers that are named after their consumer group.
-    if kind in IN_GROUP or kind == "queue":
+    # `GROUP_BASED_KINDS` has the kinds of consumers that are named after their consumer group.
+    if kind in GROUP_BASED_KINDS or kind == "queue":
         labels["queue" if kind == "queue" else "consumergroup"] = name
     return labels

@@ -9,7 +9,7 @@ The members' data and assignments are bytes that only they understand.
 The rule it protects: a generation begins only when each member of the one before has joined again,
 is removed, or is static and silent. Nobody gets an assignment of a generation that is over.
 
-The group is stored as one `HostedMember` row for each member, and a `Heading` with the group's own
+The group is stored as one `HostedMember` row for each member, and a `GroupHeader` with the group's own
 fields. A commit `within` a transaction is checked less strictly.
 """
 
@@ -43,7 +43,7 @@ from aegis_cluster.wire.messages.hosted import HostedMember, Summary
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.kafka.messages.groups import HeartbeatRequest, SyncGroupRequest
-    from aegis_cluster.wire.messages.hosted import Heading
+    from aegis_cluster.wire.messages.hosted import GroupHeader
 
 PREPARING: Final = "PreparingRebalance"
 COMPLETING: Final = "CompletingRebalance"
@@ -68,7 +68,7 @@ class ClassicGroup(GroupBase[ClassicMember]):
     kind = CLASSIC
     member_type = ClassicMember
 
-    def __init__(self, heading: Heading, rows: Iterable[HostedMember], now_ms: int) -> None:
+    def __init__(self, heading: GroupHeader, rows: Iterable[HostedMember], now_ms: int) -> None:
         # One that has never been in a generation may not know its name, and would not come back.
         super().__init__(heading, [row for row in rows if row.epoch], now_ms)
         # The summary is the stored phase, protocol and leader of the group.

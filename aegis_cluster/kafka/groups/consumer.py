@@ -6,7 +6,7 @@ Each change of members, subscriptions or topics gives the group its next epoch, 
 The rule it protects: a partition goes to the next member only after the last one has reported
 itself without it, or is no member any more.
 
-The group is stored as one `HostedMember` row for each member, and a `Heading` with the group's own
+The group is stored as one `HostedMember` row for each member, and a `GroupHeader` with the group's own
 fields. While ACLs are enforced (`is_guarded`), a member's `View` says which topics it may see.
 """
 
@@ -45,7 +45,7 @@ from aegis_cluster.wire.messages.hosted import HostedMember, Summary
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.groups import ConsumerGroupHeartbeatRequest
-    from aegis_cluster.wire.messages.hosted import Heading
+    from aegis_cluster.wire.messages.hosted import GroupHeader
 
     Topics = Mapping[str, tuple[bytes, int]]
     """The id and the number of partitions of each topic, by name."""
@@ -152,7 +152,7 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
     kind = CONSUMER
     member_type = ConsumerMember
 
-    def __init__(self, heading: Heading, rows: Iterable[HostedMember], now_ms: int) -> None:
+    def __init__(self, heading: GroupHeader, rows: Iterable[HostedMember], now_ms: int) -> None:
         super().__init__(heading, rows, now_ms)
         self._topics: Topics | None = None
         """The topics for which the targets were computed; None: the next heartbeat computes

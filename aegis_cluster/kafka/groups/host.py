@@ -43,7 +43,7 @@ from aegis_cluster.limits import (
     KAFKA_GROUPS_MAX,
     KIB,
 )
-from aegis_cluster.wire.messages.hosted import AskMembers, KeepMembers, MembersChange, Summary
+from aegis_cluster.wire.messages.hosted import AskMembers, MembersChange, StoreMembers, Summary
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Gateway
@@ -310,7 +310,7 @@ class GroupHost:
         members = self.group.members.values()
         timeout_ms = max((member.session_timeout_ms for member in members), default=0)
         self._renew_at_ms = self.now_ms + timeout_ms // RENEW_SHARE
-        request = KeepMembers(self.name, self.token, self._last_host, self._revision, change)
+        request = StoreMembers(self.name, self.token, self._last_host, self._revision, change)
         if parts:
             request.change = None
             request.is_packed = True

@@ -52,9 +52,9 @@ from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.transactions import steps
 from aegis_cluster.limits import KAFKA_OFFSET_NOTE_BYTES_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.security.acl.model import Kind
-from aegis_cluster.wire.messages.base import OfPartition
+from aegis_cluster.wire.messages.base import PartitionItem
 from aegis_cluster.wire.messages.groups import NO_POSITION, AskOffsets, GroupPosition
-from aegis_cluster.wire.messages.hosted import AskMembers, CommitHosted, NotedPosition, Summary
+from aegis_cluster.wire.messages.hosted import AskMembers, CommitHosted, OffsetWithMetadata, Summary
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -259,7 +259,7 @@ async def _commit(
     deadline = cluster.now() + COORDINATOR_TIMEOUT_S
     codes = {key: _check_offset(topics, key, offset) for key, offset in offsets.items()}
     rows = [
-        NotedPosition(*key, log, **offset._asdict())
+        OffsetWithMetadata(*key, log, **offset._asdict())
         for key, offset in offsets.items()
         if not codes[key]
         and (log := topics.log_of(key)) is not None
@@ -285,9 +285,9 @@ def _check_offset(topics: Topics, partition: TopicPartition, offset: Offset) -> 
     return ErrorCode.NONE
 
 
-def _parts(rows: list[NotedPosition]) -> Iterator[tuple[NotedPosition, ...]]:
+def _parts(rows: list[OffsetWithMetadata]) -> Iterator[tuple[OffsetWithMetadata, ...]]:
     """Yield the rows in parts that each fit one request. Nearly all commits are one part."""
-    part: list[NotedPosition] = []
+    part: list[OffsetWithMetadata] = []
     size = 0
     for row in rows:
         part.append(row)
@@ -443,7 +443,7 @@ async def _positions(
     gateway: Gateway, group: str, partitions: list[TopicPartition], deadline: float
 ) -> dict[TopicPartition, GroupPosition]:
     asked = [
-        OfPartition(name, at)
+        PartitionItem(name, at)
         for name, at in partitions
         if at >= 0 and len(name) <= TOPIC_NAME_CHARS_MAX
     ]

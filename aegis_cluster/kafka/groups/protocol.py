@@ -1,6 +1,6 @@
 """The base of Kafka's group protocols: members with deadlines, and their stored rows.
 
-A group is stored as a `HostedMember` row for each member and a `Heading` with its epoch and phase.
+A group is stored as a `HostedMember` row for each member and a `GroupHeader` with its epoch and phase.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.names import fits
 from aegis_cluster.limits import GROUP_MEMBERS_MAX, KAFKA_NAME_BYTES_MAX
-from aegis_cluster.wire.messages.hosted import Heading
+from aegis_cluster.wire.messages.hosted import GroupHeader
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
@@ -81,7 +81,7 @@ class GroupBase(Generic[M]):
     kind: ClassVar[str]
     member_type: type[M]
 
-    def __init__(self, heading: Heading, rows: Iterable[HostedMember], now_ms: int) -> None:
+    def __init__(self, heading: GroupHeader, rows: Iterable[HostedMember], now_ms: int) -> None:
         """Go on from stored members. Each member gets a whole session timeout."""
         self.epoch = heading.epoch
         self.members = {row.name: self.member_type.read(row) for row in rows}
@@ -119,10 +119,10 @@ class GroupBase(Generic[M]):
         """Return the names of topics that a member holds, and that have another id by now."""
         return set()
 
-    def heading(self) -> Heading:
+    def heading(self) -> GroupHeader:
         summary = self.summary()
         settled = summary.phase in (EMPTY, STABLE)
-        return Heading(self.epoch, settled, msgspec.msgpack.encode(summary))
+        return GroupHeader(self.epoch, settled, msgspec.msgpack.encode(summary))
 
     def _heard(self, member: M, now_ms: int) -> None:
         self._deadlines[member.name] = now_ms + member.session_timeout_ms

@@ -2,7 +2,7 @@
 
 Each member gets all partitions of its topics, so that none is idle while any has records.
 
-A group is loaded from its stored `Heading` (the group's own fields) and member rows.
+A group is loaded from its stored `GroupHeader` (the group's own fields) and member rows.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.groups.consumer import ConsumerMember, Owned, Topics
     from aegis_cluster.kafka.groups.protocol import Client, Sender
     from aegis_cluster.kafka.messages.share import ShareGroupHeartbeatRequest
-    from aegis_cluster.wire.messages.hosted import Heading, HostedMember
+    from aegis_cluster.wire.messages.hosted import GroupHeader, HostedMember
 
 ASSIGNOR: Final = "simple"
 
@@ -37,7 +37,7 @@ class ShareGroup(ConsumerGroup):
 
     kind = SHARE
 
-    def __init__(self, heading: Heading, rows: Iterable[HostedMember], now_ms: int) -> None:
+    def __init__(self, heading: GroupHeader, rows: Iterable[HostedMember], now_ms: int) -> None:
         super().__init__(heading, rows, now_ms)
         self.topics = set(ShareSummary.read(heading.state).topics)
 

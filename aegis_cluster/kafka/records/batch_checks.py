@@ -32,14 +32,14 @@ from aegis_cluster.wire.layout import (
     TRANSACTIONAL_BIT,
     batch_header,
 )
-from aegis_cluster.wire.payload import true_headers
+from aegis_cluster.wire.payload import without_wrong_headers
 from aegis_cluster.wire.records import NO_TIMESTAMP
 from aegis_cluster.wire.rewrite import packed_again
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.admin.topic_settings import WriteRules
     from aegis_cluster.wire.layout import BatchHeader
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
     from aegis_cluster.wire.records import Summary
 
 NAMED_MAX: Final = 1_000
@@ -55,8 +55,8 @@ class Checked(NamedTuple):
     unpacked: its bytes without compression.
     """
 
-    # A `Part` is bytes or a memoryview.
-    batch: Part
+    # A `WireBuffer` is bytes or a memoryview.
+    batch: WireBuffer
     header: BatchHeader
     unpacked: int
 
@@ -72,7 +72,7 @@ class BadRecords(Refusal):
         self.reasons = reasons
 
 
-def check(batch: Part, rules: WriteRules, version: int, release: int) -> Checked:
+def check(batch: WireBuffer, rules: WriteRules, version: int, release: int) -> Checked:
     """Return the batch to store. Raises `InvalidBatch`, `MessageTooLarge`, `Refusal`.
 
     version: of the request.
@@ -98,7 +98,7 @@ def check(batch: Part, rules: WriteRules, version: int, release: int) -> Checked
     if not is_usual or records.has_reserved_headers:
         columns = codec.read_columns(header, body)
         # Drops the native client's reserved headers where they no longer describe the payload.
-        headers = list(map(true_headers, columns.values, columns.headers))
+        headers = list(map(without_wrong_headers, columns.values, columns.headers))
         if not is_usual or headers != columns.headers:
             batch = packed_again(header, columns, headers)
             header = batch_header(batch)
@@ -109,7 +109,7 @@ def check(batch: Part, rules: WriteRules, version: int, release: int) -> Checked
     return Checked(batch, header, BATCH_HEADER_BYTES + len(body))
 
 
-def _with_checked_header(batch: Part, release: int) -> tuple[Part, BatchHeader]:
+def _with_checked_header(batch: WireBuffer, release: int) -> tuple[WireBuffer, BatchHeader]:
     if len(batch) < BATCH_HEADER_BYTES:
         raise InvalidBatch(f"{len(batch)} bytes are too short for a batch.")
     header = batch_header(batch)
@@ -136,13 +136,13 @@ def _with_checked_header(batch: Part, release: int) -> tuple[Part, BatchHeader]:
         raise
 
 
-def _is_damaged(batch: Part, header: BatchHeader) -> bool:
+def _is_damaged(batch: WireBuffer, header: BatchHeader) -> bool:
     """Whether this is one batch that fails its checksum."""
     is_whole = header.magic == MAGIC and header.size == len(batch)
     return is_whole and crc32c(memoryview(batch)[BATCH_UNCOVERED_BYTES:]) != header.crc
 
 
-def _unpacked(header: BatchHeader, batch: Part) -> memoryview:
+def _unpacked(header: BatchHeader, batch: WireBuffer) -> memoryview:
     try:
         return body_of(header, batch, DECOMPRESSED_BYTES_MAX)
     except CorruptRecord as error:

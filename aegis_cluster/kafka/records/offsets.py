@@ -40,7 +40,7 @@ from aegis_cluster.wire.messages.records import (
     FoundOffsets,
     ListOffsets,
 )
-from aegis_cluster.wire.protocol import NUMBER_MAX, Isolation, take_part
+from aegis_cluster.wire.protocol import NUMBER_MAX, Isolation, buffer_at
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers, Peer
@@ -131,7 +131,7 @@ class Search:
             fetch.api, fetch, answer_s=SHARD_ANSWER_S, wait_s=0
         )
         result: FetchResult = _raised(results_of(FetchResult, reply, sub)[0])
-        return batches_in(take_part(reply.parts, 0, "frames"), result)
+        return batches_in(buffer_at(reply.parts, 0, "frames"), result)
 
     async def _ask(
         self, sub: SubRequest, time_ms: int | None = None

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.wire.layout import batch_header
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 HELD_S: Final = 30.0
 """Seconds after a failure in which a batch that was sent before it can still arrive. By then,
@@ -43,8 +43,8 @@ class PlainBatches:
         """By partition, the number of the latest write, unless it is answered."""
         self._failures: dict[tuple[str, int], _FailedBatch] = {}
 
-    # A `Part` is bytes or a memoryview.
-    def admit(self, partition: tuple[str, int], batch: Part) -> bool:
+    # A `WireBuffer` is bytes or a memoryview.
+    def admit(self, partition: tuple[str, int], batch: WireBuffer) -> bool:
         """Return whether a batch may go to its leader, because it cannot overtake a failed one."""
         failure = self._failures.get(partition)
         if failure is None:
@@ -64,7 +64,7 @@ class PlainBatches:
         if self._unanswered.get(partition) == write:
             del self._unanswered[partition]
 
-    def failed(self, partition: tuple[str, int], batch: Part) -> None:
+    def failed(self, partition: tuple[str, int], batch: WireBuffer) -> None:
         """Note a batch that its client may repeat."""
         checksum = batch_header(batch).crc
         now = self._now()

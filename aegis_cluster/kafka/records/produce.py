@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.security.access import Access
     from aegis_cluster.kafka.shards import SubRequest
     from aegis_cluster.wire.layout import BatchHeader
-    from aegis_cluster.wire.protocol import Part, Reply
+    from aegis_cluster.wire.protocol import Reply, WireBuffer
 
     Done = Callable[[ProduceResponse | CloseConnection | None], None]
 
@@ -100,9 +100,9 @@ class Item(msgspec.Struct):
     ahead: its producer's batch before it that may be missing.
     """
 
-    # A `Part` is bytes or a memoryview.
-    given: Part
-    batch: Part
+    # A `WireBuffer` is bytes or a memoryview.
+    given: WireBuffer
+    batch: WireBuffer
     response: PartitionProduceResponse
     header: BatchHeader | None = None
     # Whether the topic uses LogAppendTime.

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.leaders import Route
     from aegis_cluster.kafka.messages.records import FetchPartition, FetchRequest
     from aegis_cluster.kafka.security.access import Access
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 Topic: TypeAlias = str | bytes
 """A topic's name, or its id."""
@@ -105,7 +105,7 @@ class PartitionCursor:
     """The partition's part of a response, while it has no records and does not change."""
 
 
-def batches_in(frames: Part, result: FetchResult) -> list[memoryview]:
+def batches_in(frames: WireBuffer, result: FetchResult) -> list[memoryview]:
     """Return the batches in frames (log entries), as far as the list of aborts is complete."""
     batches = [
         frame_payload(frames, header, at)
@@ -397,7 +397,7 @@ class ConsumerReads:
     # ---- answers of the shards; see `client.read.sessions.SessionReader`
 
     def answered(
-        self, cursor: PartitionCursor, outcome: FetchResult | AegisError, frames: Part | None
+        self, cursor: PartitionCursor, outcome: FetchResult | AegisError, frames: WireBuffer | None
     ) -> None:
         if cursor in self._due:
             return

@@ -26,13 +26,13 @@ from aegis_cluster.kafka.messages.share import ShareFetchRequest, ShareFetchResp
 from aegis_cluster.network.pacing import BURST_MS, RateLimiter, ThrottledTransfer
 from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.wire.messages.quotas import (
-    BOOK_MS,
+    RESERVATION_TIMEOUT_MS,
     AskQuotas,
-    BookBytes,
     Budget,
     Direction,
+    ReserveQuota,
     budget_of,
-    still_holds,
+    is_budget_current,
 )
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class GatewayThrottle:
                     if reply.quotas is not None and reply.index >= (self._index or 0):
                         self._index = reply.index
                         self.quotas = {q.entity: q for q in reply.quotas}
-                        self.pacer.keep_only(partial(still_holds, self.quotas))
+                        self.pacer.keep_only(partial(is_budget_current, self.quotas))
             self.pacer.tick(self.now_ms)
             await asyncio.sleep(FOLLOW_S)
 
@@ -108,9 +108,9 @@ class GatewayThrottle:
     def _book(self, budget: Budget, size: int, done: Callable[[int | None, int], None]) -> None:
         async def ask() -> None:
             wait_ms = None
-            deadline = self._cluster.now() + BOOK_MS / 1_000
+            deadline = self._cluster.now() + RESERVATION_TIMEOUT_MS / 1_000
             with contextlib.suppress(AegisError):
-                booked = await self._cluster.ask_controller(BookBytes(budget, size), deadline)
+                booked = await self._cluster.ask_controller(ReserveQuota(budget, size), deadline)
                 wait_ms = booked.wait_ms
             done(wait_ms, self.now_ms)
 
@@ -161,7 +161,7 @@ class ThrottledCalls:
         if isinstance(request, ProduceRequest) and _has_stored(response):
             size = call.size
             hold_ms = min(hold_ms, max(request.timeout_ms, 1_000) // 2)
-        is_free = not size or not still_holds(pacing.quotas, budget)
+        is_free = not size or not is_budget_current(pacing.quotas, budget)
         if is_free or pacing.pacer.take(budget, size, since_ms):
             self._end(call, response)
             return

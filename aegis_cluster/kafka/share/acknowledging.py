@@ -1,7 +1,7 @@
 """Forwards a share-group member's acknowledgements to the coordinator of the group's queue.
 
 The member's `ShareConsumer` knows which records it has acquired. Each acknowledged range of offsets
-becomes a `Mark`: an ack, a nack, or an extension of the lock.
+becomes a `SettleRange`: an ack, a nack, or an extension of the lock.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.share import AcknowledgementBatch, ShareTopic
     from aegis_cluster.kafka.share.holder import ShareConsumer
     from aegis_cluster.kafka.share.sessions import Partition, ShareSession
-    from aegis_cluster.wire.messages.subscriptions import Mark
+    from aegis_cluster.wire.messages.subscriptions import SettleRange
 
     Outcomes = list[tuple[str, int, int]]
     """The kind of a mark, for the offsets [first, end)."""
@@ -113,8 +113,8 @@ async def _settle(
 
 def _marks(
     holder: ShareConsumer, log: LogId, outcomes: Outcomes, position: int = 0
-) -> list[Mark] | None:
-    marks: list[Mark] = []
+) -> list[SettleRange] | None:
+    marks: list[SettleRange] = []
     for kind, first, end in outcomes:
         some = holder.marks(kind, log, max(first, position), end) if end > position else []
         if some is None:
@@ -123,7 +123,7 @@ def _marks(
     return marks
 
 
-def _as_failure(mark: Mark) -> Mark:
+def _as_failure(mark: SettleRange) -> SettleRange:
     return replace(mark, kind="nack", is_final=True, reason="A Kafka consumer has rejected it.")
 
 

@@ -5,7 +5,7 @@ and loads their batches. Only the reading waits, so nothing is locked for a memb
 
 A share group has a queue for each topic, whose coordinator locks offsets but does not read the log.
 An `Offer` lists offsets that hold messages, a `ShareConsumer` is the member's consumer of a queue, and a
-`Mark` acknowledges or releases a range of offsets. A queue's token, its id, shows whether a Kafka
+`SettleRange` acknowledges or releases a range of offsets. A queue's token, its id, shows whether a Kafka
 client has created it.
 """
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.share import ShareFetchRequest
     from aegis_cluster.kafka.share.holder import ShareConsumer
     from aegis_cluster.kafka.share.sessions import Partition, ShareSession
-    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Mark
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, SettleRange
 
 ROUND_S: Final = 0.5
 """The longest wait for new records. Those that others give back are found in the next round."""
@@ -263,7 +263,7 @@ class RecordAcquirer:
         by_log: dict[int, list[DeliveredRun]] = {}
         for run in sorted(runs, key=attrgetter("first")):
             by_log.setdefault(run.log, []).append(run)
-        marks: list[Mark] = []
+        marks: list[SettleRange] = []
         for number, route in list(self._routes[topic].items()):
             if route.log not in by_log:
                 continue

@@ -4,8 +4,8 @@ Kafka's acknowledgements name only offsets, so the number of each delivery is ke
 coordinator alone knows whether its lock still holds.
 
 A queue holds a share group's delivery state for one topic, and is identified by a token. An `Offer`
-reports to its coordinator which offsets of a log hold messages, and a `Mark` settles a range of
-them. The prefix `OF_GATEWAY` distinguishes these consumers from native ones.
+reports to its coordinator which offsets of a log hold messages, and a `SettleRange` settles a range of
+them. The prefix `GATEWAY_PREFIX` distinguishes these consumers from native ones.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.share import queues
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
 from aegis_cluster.wire.messages.subscriptions import (
-    OF_GATEWAY,
+    GATEWAY_PREFIX,
     LeaveSubscription,
-    Mark,
     Offer,
     PollSubscription,
     SettleMessages,
+    SettleRange,
 )
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
     from aegis_cluster.kafka.gateway import Gateway
-    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Opened, Range
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, OpenReply, Range
 
 SETTLE_S: Final = 10.0
 KEPT_S: Final = 60.0
@@ -50,7 +50,7 @@ class SharedQueue:
     topic: str
     group: str
     # The coordinator's description of the queue: its token and its settings (rules).
-    opened: Opened
+    opened: OpenReply
     scans: dict[LogId, tuple[int, bool]] = field(default_factory=dict)
 
 
@@ -60,7 +60,7 @@ class ShareConsumer:
     def __init__(self, gateway: Gateway, queue: SharedQueue, member: str, client: str) -> None:
         self.queue = queue
         self._gateway = gateway
-        name = f"{OF_GATEWAY}{member:.200}/{uuid.uuid4().hex[:12]}"
+        name = f"{GATEWAY_PREFIX}{member:.200}/{uuid.uuid4().hex[:12]}"
         self._key = queue.topic, queue.group, queue.opened.token, name
         self._client = client[:GROUP_NAME_CHARS_MAX]
         self._numbers = itertools.count(1)
@@ -82,7 +82,7 @@ class ShareConsumer:
         self.queue.scans.update(zip((offer.log for offer in offers), reply.scans, strict=False))
         return reply.runs
 
-    def hold(self, runs: Iterable[DeliveredRun | Mark]) -> None:
+    def hold(self, runs: Iterable[DeliveredRun | SettleRange]) -> None:
         """Remember messages that the member gets."""
         now = self._gateway.cluster.now()
         lock_end = now + self.queue.opened.rules.ack_timeout_ms / 1000
@@ -103,14 +103,14 @@ class ShareConsumer:
         """The coordinator lists only the consumers that it hears from."""
         await self.poll([Offer(log) for log in self._held], 0, whole=False)
 
-    def marks(self, kind: str, log: LogId, first: int, end: int) -> list[Mark] | None:
+    def marks(self, kind: str, log: LogId, first: int, end: int) -> list[SettleRange] | None:
         """Return the marks for these offsets; None unless the member has got them all."""
         held = self._held.get(log, {})
         if end - first > len(held) or not all(map(held.__contains__, range(first, end))):
             return None
         return _marks(kind, log, ((offset, held[offset][0]) for offset in range(first, end)))
 
-    def all_marks(self, kind: str, logs: Iterable[LogId] | None = None) -> list[Mark]:
+    def all_marks(self, kind: str, logs: Iterable[LogId] | None = None) -> list[SettleRange]:
         """Return the marks for all that the member holds in these logs; None: in any."""
         marks = []
         for log in self._held if logs is None else logs:
@@ -118,7 +118,7 @@ class ShareConsumer:
             marks += _marks(kind, log, ((offset, count) for offset, (count, _) in held))
         return marks
 
-    async def settle(self, marks: Sequence[Mark]) -> list[Range]:
+    async def settle(self, marks: Sequence[SettleRange]) -> list[Range]:
         """Pass on the outcomes of messages, and return those whose locks have ended."""
         refused: list[Range] = []
         for part in _in_parts(marks):
@@ -129,7 +129,7 @@ class ShareConsumer:
             refused += ended
         return refused
 
-    def forget(self, runs: Iterable[Range | Mark]) -> None:
+    def forget(self, runs: Iterable[Range | SettleRange]) -> None:
         for run in runs:
             held = self._held.get(run.log, {})
             for offset in range(run.first, run.end):
@@ -143,28 +143,28 @@ class ShareConsumer:
             await queues.ask(self._gateway, LeaveSubscription(*self._key))
 
 
-def marks_of(kind: str, runs: Iterable[DeliveredRun], reason: str = "") -> list[Mark]:
-    return [Mark(kind, run.log, run.first, run.end, run.count, 0, reason) for run in runs]
+def marks_of(kind: str, runs: Iterable[DeliveredRun], reason: str = "") -> list[SettleRange]:
+    return [SettleRange(kind, run.log, run.first, run.end, run.count, 0, reason) for run in runs]
 
 
-def _marks(kind: str, log: LogId, counts: Iterable[tuple[int, int]]) -> list[Mark]:
+def _marks(kind: str, log: LogId, counts: Iterable[tuple[int, int]]) -> list[SettleRange]:
     """Return the marks that settle these offsets.
 
     counts: rising offsets, each with the number of its delivery.
     """
-    marks: list[Mark] = []
+    marks: list[SettleRange] = []
     for offset, count in counts:
         last = marks[-1] if marks else None
         is_next = last is not None and (last.end, last.count) == (offset, count)
         if last is not None and is_next and offset - last.first < SUBSCRIPTION_IN_FLIGHT_MAX:
             last.end += 1
         else:
-            marks.append(Mark(kind, log, offset, offset + 1, count, 0, ""))
+            marks.append(SettleRange(kind, log, offset, offset + 1, count, 0, ""))
     return marks
 
 
-def _in_parts(marks: Sequence[Mark]) -> list[tuple[Mark, ...]]:
-    parts: list[list[Mark]] = []
+def _in_parts(marks: Sequence[SettleRange]) -> list[tuple[SettleRange, ...]]:
+    parts: list[list[SettleRange]] = []
     capacity = 0
     for mark in marks:
         if mark.end - mark.first > capacity:

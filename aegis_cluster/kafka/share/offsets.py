@@ -1,7 +1,7 @@
 """Describes, alters and deletes the offsets of a share group.
 
 The group keeps its delivery state in one queue (a persistent subscription) for each topic. A
-queue's token is an id that changes at each reset, and begins with `OF_GATEWAY` if a Kafka client
+queue's token is an id that changes at each reset, and begins with `GATEWAY_PREFIX` if a Kafka client
 has created the queue. The list of topics is changed through the group's `GroupHost`, which runs its
 state machine; `require_protocol` refuses a group of another type.
 """
@@ -39,7 +39,7 @@ from aegis_cluster.kafka.share import queues
 from aegis_cluster.kafka.topic_ids import topic_id
 from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.messages.subscription_admin import ResetSubscription
-from aegis_cluster.wire.messages.subscriptions import OF_GATEWAY, Start
+from aegis_cluster.wire.messages.subscriptions import GATEWAY_PREFIX, StartOffset
 from aegis_cluster.wire.protocol import NUMBER_MAX
 from aegis_cluster.wire.topic_rules import is_topic_name
 
@@ -177,7 +177,7 @@ async def _move(
         elif not 0 <= offset <= NUMBER_MAX:
             code = ErrorCode.INVALID_REQUEST
         else:
-            starts[number] = Start(partitions[number].log_id, offset)
+            starts[number] = StartOffset(partitions[number].log_id, offset)
         rows.append(AlteredSharePartition(number, code))
     if info is None:
         return AlteredShareTopic(asked.topic_name, NO_ID, rows)
@@ -188,8 +188,8 @@ async def _move(
         except (SubscriptionNotFound, TopicNotFound):
             opened = await queues.create(gateway, info, group, configs)
         token = queues.new_token()
-        if not opened.token.startswith(OF_GATEWAY):
-            token = token.removeprefix(OF_GATEWAY)
+        if not opened.token.startswith(GATEWAY_PREFIX):
+            token = token.removeprefix(GATEWAY_PREFIX)
         # Partitions without a new start keep their positions.
         reset = ResetSubscription(info.name, group, token, (*starts.values(),), keeps_others=True)
         await queues.ask(gateway, reset)

@@ -1,7 +1,7 @@
 """Finds, creates and deletes the queues of share groups. All calls raise `AegisError`.
 
 A queue is the persistent subscription that holds a group's delivery state for one topic, and its
-rules are its settings. Its token is an id, which begins with `OF_GATEWAY` unless a native client
+rules are its settings. Its token is an id, which begins with `GATEWAY_PREFIX` unless a native client
 has created the queue. The mode "look" opens an existing queue, and "have" creates a missing one.
 """
 
@@ -29,29 +29,29 @@ from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.hosted import AskConfigs, AskMembers, ShareSummary
 from aegis_cluster.wire.messages.subscription_admin import DeleteSubscription, DescribeSubscription
-from aegis_cluster.wire.messages.subscriptions import OF_GATEWAY, OpenSubscription, Start
+from aegis_cluster.wire.messages.subscriptions import GATEWAY_PREFIX, OpenSubscription, StartOffset
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Gateway
     from aegis_cluster.kafka.security.access import Access
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.messages.base import ToCoordinator
+    from aegis_cluster.wire.messages.base import CoordinatorRequest
     from aegis_cluster.wire.messages.hosted import MembersState
     from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
-    from aegis_cluster.wire.messages.subscriptions import Opened
+    from aegis_cluster.wire.messages.subscriptions import OpenReply
 
 R = TypeVar("R", bound=Message)
 
 
 async def ask(
-    gateway: Gateway, request: ToCoordinator[R], seconds: float = COORDINATOR_TIMEOUT_S
+    gateway: Gateway, request: CoordinatorRequest[R], seconds: float = COORDINATOR_TIMEOUT_S
 ) -> R:
     cluster = gateway.cluster
     return await coordinators.ask_coordinator(cluster, request, cluster.now() + seconds)
 
 
 def new_token() -> str:
-    return OF_GATEWAY + uuid.uuid4().hex
+    return GATEWAY_PREFIX + uuid.uuid4().hex
 
 
 # ---- groups
@@ -106,14 +106,14 @@ async def check_permission(
     right on it. For the queues that a group has created, the permissions on the group suffice."""
     if access.is_checked:
         with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
-            if not (await configured(gateway, topic, group, {})).token.startswith(OF_GATEWAY):
+            if not (await configured(gateway, topic, group, {})).token.startswith(GATEWAY_PREFIX):
                 reported_as = Kind.TOPIC if operation is Operation.READ else Kind.GROUP
                 access.require_also(Permission(operation, Kind.QUEUE, group), reported_as)
 
 
 async def configured(
     gateway: Gateway, topic: str, group: str, configs: Mapping[str, str]
-) -> Opened:
+) -> OpenReply:
     """Return a queue that exists, after it has got the rules that these configs set."""
     # `given=True` would refuse an existing queue that has other rules.
     opened = await ask(gateway, OpenSubscription(topic, group, "look", "", None, (), given=False))
@@ -125,7 +125,7 @@ async def configured(
 
 async def create(
     gateway: Gateway, info: TopicInfo, group: str, configs: Mapping[str, str]
-) -> Opened:
+) -> OpenReply:
     """Create a queue where the configs say, unless it exists."""
     cluster = gateway.cluster
     age_ms = start_age_ms(configs)
@@ -140,20 +140,22 @@ async def create(
     for partition in now.partitions[: len(by_number)]:
         ends = by_number[partition.partition]
         start = (
-            ends.last_stable_offset if is_committed(OF_GATEWAY, configs) else ends.high_watermark
+            ends.last_stable_offset
+            if is_committed(GATEWAY_PREFIX, configs)
+            else ends.high_watermark
         )
         if configs.get(START) == "earliest":
             start = ends.log_start
         elif ends.at_time is not None:
             start = max(ends.log_start, ends.at_time)
-        starts.append(Start(partition.log_id, start))
+        starts.append(StartOffset(partition.log_id, start))
     wanted = new_token(), rules_with(configs), tuple(starts)
     return await ask(gateway, OpenSubscription(info.name, group, "have", *wanted, given=False))
 
 
 def is_committed(token: str, configs: Mapping[str, str]) -> bool:
     """Whether a queue has only committed records, as all have that our own clients create."""
-    return configs.get(ISOLATION) == "read_committed" or not token.startswith(OF_GATEWAY)
+    return configs.get(ISOLATION) == "read_committed" or not token.startswith(GATEWAY_PREFIX)
 
 
 async def state_of(gateway: Gateway, topic: str, group: str) -> SubscriptionState | None:
@@ -171,7 +173,9 @@ async def delete(gateway: Gateway, access: Access, topics: Sequence[str], group:
     async def check(topic: str) -> None:
         await check_permission(gateway, access, Operation.DELETE, topic, group)
         state = await state_of(gateway, topic, group)
-        if state and not all(consumer.name.startswith(OF_GATEWAY) for consumer in state.consumers):
+        if state and not all(
+            consumer.name.startswith(GATEWAY_PREFIX) for consumer in state.consumers
+        ):
             why = "Aegis clients consume the group's queues. Stop them first."
             raise Refusal(ErrorCode.NON_EMPTY_GROUP, why)
 

@@ -3,7 +3,7 @@
 A session ends when its member closes it or its connection. Others then get its records at once.
 
 A group keeps its delivery state in one queue for each topic, which a member consumes through a
-`ShareConsumer`. A queue's token is its id, and begins with `OF_GATEWAY` if a Kafka client has created it.
+`ShareConsumer`. A queue's token is its id, and begins with `GATEWAY_PREFIX` if a Kafka client has created it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from aegis_cluster.kafka.share.settings import rules_with
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.limits import KAFKA_SHARE_SESSIONS_MAX
 from aegis_cluster.security.acl.model import Kind, Operation
-from aegis_cluster.wire.messages.subscriptions import OF_GATEWAY
+from aegis_cluster.wire.messages.subscriptions import GATEWAY_PREFIX
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway
@@ -127,7 +127,7 @@ class ShareSession:
     def _has_queue(self, topic: bytes) -> bool:
         """Whether the ACL holds that `queues.check_permission` has asked for."""
         holder = self.holders.get(topic)
-        if holder is None or holder.queue.opened.token.startswith(OF_GATEWAY):
+        if holder is None or holder.queue.opened.token.startswith(GATEWAY_PREFIX):
             return True
         return self.access.has(Operation.READ, Kind.QUEUE, self.group)
 

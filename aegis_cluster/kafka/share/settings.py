@@ -1,6 +1,6 @@
 """The configs of a share group, and what they mean for its queues.
 
-A group has a queue for each of its topics, and `Rules` are the settings of a queue.
+A group has a queue for each of its topics, and `QueueSettings` are the settings of a queue.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.kafka.admin.config_values import INT_MAX, Config, Type
 from aegis_cluster.limits import ACK_TIMEOUT_MS_MAX
-from aegis_cluster.wire.messages.subscriptions import Rules
+from aegis_cluster.wire.messages.subscriptions import QueueSettings
 
 START: Final = "share.auto.offset.reset"
 ISOLATION: Final = "share.isolation.level"
@@ -45,10 +45,12 @@ CONFIGS: Final = WITHOUT_EFFECT | {
     REJECTED: Config(Type.STRING, "discard", form=("discard|keep", "discard or keep")),
 }
 DEFAULTS: Final = {name: config.default for name, config in sorted(CONFIGS.items())}
-RULES: Final = Rules(int(DEFAULTS[LOCK_MS]), int(DEFAULTS[DELIVERIES]), "", "round_robin", False)
+RULES: Final = QueueSettings(
+    int(DEFAULTS[LOCK_MS]), int(DEFAULTS[DELIVERIES]), "", "round_robin", False
+)
 
 
-def rules_with(configs: Mapping[str, str], rules: Rules = RULES) -> Rules:
+def rules_with(configs: Mapping[str, str], rules: QueueSettings = RULES) -> QueueSettings:
     """Return the rules of a queue with what these configs set."""
     return replace(
         rules,

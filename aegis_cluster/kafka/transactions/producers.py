@@ -26,7 +26,7 @@ from aegis_cluster.limits import (
     TRANSACTION_TIMEOUT_MS_MIN,
 )
 from aegis_cluster.security.acl.model import Kind, Operation
-from aegis_cluster.wire.messages.transactions import BeginProducer, Identity
+from aegis_cluster.wire.messages.transactions import BeginProducer, ProducerIdAndEpoch
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -78,7 +78,7 @@ def _begin(name: str, caller: Caller, request: InitProducerIdRequest) -> BeginPr
     # The coordinator recognizes a repeated request by its token.
     token = uuid.uuid4().hex
     if request.producer_id >= 0:
-        known = Identity(ProducerId(request.producer_id), request.producer_epoch)
+        known = ProducerIdAndEpoch(ProducerId(request.producer_id), request.producer_epoch)
         token = f"after {known.producer}/{known.epoch}"  # a repeat may come to any gateway
     timeout_ms = max(request.transaction_timeout_ms, TRANSACTION_TIMEOUT_MS_MIN)
     client = f"{caller.client_id} at {caller.host}"[-GROUP_NAME_CHARS_MAX:]

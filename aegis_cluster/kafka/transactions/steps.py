@@ -41,7 +41,7 @@ from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.limits import TRANSACTION_PARTICIPANTS_MAX
 from aegis_cluster.security.acl.model import Kind
-from aegis_cluster.wire.messages.transactions import EndTransaction, Identity, Phase
+from aegis_cluster.wire.messages.transactions import EndTransaction, Phase, ProducerIdAndEpoch
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
@@ -154,7 +154,9 @@ async def end_transaction(
     return EndTxnResponse()
 
 
-async def _end_epoch(cluster: ClusterClient, request: EndTxnRequest, deadline: float) -> Identity:
+async def _end_epoch(
+    cluster: ClusterClient, request: EndTxnRequest, deadline: float
+) -> ProducerIdAndEpoch:
     """End the transaction of this epoch, and return the identity for the next one."""
     name = request.transactional_id
     identity = _identity_of(request)
@@ -253,7 +255,7 @@ async def _join(
 
 
 async def _own_state(
-    cluster: ClusterClient, name: str, identity: Identity, deadline: float
+    cluster: ClusterClient, name: str, identity: ProducerIdAndEpoch, deadline: float
 ) -> TransactionState:
     """Return the state of a transactional id. Raises `Refusal` unless it is this producer's."""
     state = await _state(cluster, name, identity, deadline)
@@ -262,7 +264,7 @@ async def _own_state(
 
 
 async def _state(
-    cluster: ClusterClient, name: str, identity: Identity, deadline: float
+    cluster: ClusterClient, name: str, identity: ProducerIdAndEpoch, deadline: float
 ) -> TransactionState:
     _check(name, identity)
     try:
@@ -271,18 +273,18 @@ async def _state(
         raise Refusal(ErrorCode.INVALID_PRODUCER_ID_MAPPING) from None
 
 
-def _check_owner(state: TransactionState, identity: Identity) -> None:
+def _check_owner(state: TransactionState, identity: ProducerIdAndEpoch) -> None:
     if state.producer != identity.producer:
         raise Refusal(ErrorCode.INVALID_PRODUCER_ID_MAPPING)
     if state.epoch != identity.epoch or state.serial is None:
         raise Refusal(ErrorCode.INVALID_PRODUCER_EPOCH)
 
 
-def _identity_of(request: Step) -> Identity:
-    return Identity(ProducerId(request.producer_id), request.producer_epoch)
+def _identity_of(request: Step) -> ProducerIdAndEpoch:
+    return ProducerIdAndEpoch(ProducerId(request.producer_id), request.producer_epoch)
 
 
-def _check(name: str, identity: Identity) -> None:
+def _check(name: str, identity: ProducerIdAndEpoch) -> None:
     if not is_valid_id(name):
         raise Refusal(ErrorCode.INVALID_REQUEST)
     if identity.producer < 0:

@@ -21,10 +21,12 @@ from aegis_cluster.wire.protocol import (
 
 if TYPE_CHECKING:
     from aegis_cluster.node.bootstrap.empty_node import EmptyNode
-    from aegis_cluster.wire.protocol import Part, Request
+    from aegis_cluster.wire.protocol import Request, WireBuffer
 
 
-def answer(empty_node: EmptyNode, message: Sequence[Part], *, is_admin: bool) -> list[Part] | None:
+def answer(
+    empty_node: EmptyNode, message: Sequence[WireBuffer], *, is_admin: bool
+) -> list[WireBuffer] | None:
     """Return the reply to a message; None if it is no request.
 
     is_admin: it may create a cluster.

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.node.bootstrap.empty_node import EmptyNode
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.descriptions import NodeInfo
-    from aegis_cluster.wire.messages.joining import Added
+    from aegis_cluster.wire.messages.joining import NodeAdded
 
 ADMIT_S: Final = 5.0
 
@@ -110,7 +110,7 @@ class ClusterDiscovery:
             ClusterEntry(cluster_id, known.release, me, list(known.nodes.values()), False)
         )
 
-    async def _admitted(self, client: ClusterClient, me: NodeInfo) -> Added:
+    async def _admitted(self, client: ClusterClient, me: NodeInfo) -> NodeAdded:
         """Ask to replace a node, or else to be a new one. Raises the errors of `add_node`."""
         # A duplicate was once refused because a running node had its name.
         if not self._empty_node.is_duplicate:

@@ -11,16 +11,16 @@ from aegis_cluster.databases.names import name_of
 from aegis_cluster.stream.node_specs import WriteRows, WriteTable
 from aegis_cluster.stream.runtime.commits import BUSY_INTERVALS
 from aegis_cluster.stream.tables.specs import TableSpec
-from aegis_cluster.wire.messages.reports import Report, Subject
+from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
 
 
-def subject_of(topology: Topology) -> Subject:
+def subject_of(topology: Topology) -> ConsumerIdentity:
     # A subject identifies what a report is about.
-    return Subject("processor", "", topology.application_id)
+    return ConsumerIdentity("processor", "", topology.application_id)
 
 
 def definition_of(topology: Topology) -> Iterator[object]:

@@ -1,6 +1,6 @@
 """Converts between the values of feeds and those of DuckDB, by their declared types.
 
-A feed is a CDC topic, whose rows are JSON with tags for the types that JSON lacks. `PLACEHOLDER`
+A feed is a CDC topic, whose rows are JSON with tags for the types that JSON lacks. `UNCHANGED_PLACEHOLDER`
 stands for a long (TOAST) value that a change has left out.
 """
 
@@ -17,7 +17,7 @@ import msgspec
 from aegis_cluster.cdc.values import exact_document
 from aegis_cluster.schemas.catalog import MYSQL, POSTGRES, SQLITE
 from aegis_cluster.stream.tables.column_types import Field, widest
-from aegis_cluster.wire.types import PLACEHOLDER
+from aegis_cluster.wire.types import UNCHANGED_PLACEHOLDER
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Column
@@ -136,7 +136,7 @@ class Incoming(NamedTuple):
 
     def complaint(self, text: str) -> str:
         """Say what is wrong with the text of a `misfit`."""
-        if text == PLACEHOLDER:
+        if text == UNCHANGED_PLACEHOLDER:
             return f"Column {self.name} lacks a long value, which `aegis cdc snapshot` would bring"
         return f"Column {self.name} is {self.kind}, and has the value {text!r}"
 

@@ -25,7 +25,7 @@ from aegis_cluster.testing.simulator.network import FIRST_HOST, Port
 from aegis_cluster.testing.simulator.scheduler import MS
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 LOOK_US: Final = SILENT_MS * MS // 2
 """The interval at which the other end is checked."""
@@ -55,8 +55,8 @@ class SimulatedSocket:
         self,
         endpoint: str,
         *,
-        # A `Part` is one frame of a multipart message.
-        on_message: Callable[[list[Part]], None],
+        # A `WireBuffer` is one frame of a multipart message.
+        on_message: Callable[[list[WireBuffer]], None],
         on_event: Callable[[int], None],
     ) -> None:
         loop = asyncio.get_running_loop()
@@ -72,7 +72,7 @@ class SimulatedSocket:
         self._network = loop.program.network
         self._on_message = on_message
         self._on_event = on_event
-        self._inbox: deque[list[Part]] = deque()
+        self._inbox: deque[list[WireBuffer]] = deque()
         self._heard_us = 0
         """The time of the last sign of life from the other end."""
         # The program, a simulated process, calls this when it is killed.
@@ -83,7 +83,7 @@ class SimulatedSocket:
             self._program.port, port, listener, _SocketSink(self), repeats=False, host=host
         )
 
-    def send(self, message: Sequence[Part]) -> bool:
+    def send(self, message: Sequence[WireBuffer]) -> bool:
         """Send a message; return False if there is no connection, so that it was not sent."""
         if self.closed or not self._connection.up:
             return False
@@ -93,7 +93,7 @@ class SimulatedSocket:
             return True
         return self._connection.send(message)
 
-    def _send_late(self, message: Sequence[Part]) -> None:
+    def _send_late(self, message: Sequence[WireBuffer]) -> None:
         self._connection.send(message)
 
     def close(self) -> None:
@@ -112,7 +112,7 @@ class SimulatedSocket:
         if not self.closed:
             self._loop.call_soon(self._lose)
 
-    def arrived(self, message: list[Part]) -> None:
+    def arrived(self, message: list[WireBuffer]) -> None:
         self.received += sum(map(len, message))
         self._inbox.append(message)
         if len(self._inbox) == 1:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import random
 
     from aegis_cluster.testing.simulator.scheduler import Scheduler
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 CLIENTS_FROM: Final = 2_000
 """Clients' machines have numbers from here on; nodes count from 1."""
@@ -58,8 +58,8 @@ class Sink(Protocol):
 
     def lost(self) -> None: ...
 
-    # A `Part` is one frame of a multipart message.
-    def received(self, message: Sequence[Part]) -> None: ...
+    # A `WireBuffer` is one frame of a multipart message.
+    def received(self, message: Sequence[WireBuffer]) -> None: ...
 
 
 class Host(Protocol):
@@ -74,7 +74,9 @@ class Host(Protocol):
         """The number of the process's start; connections end with it."""
 
     # A shard has separate listening sockets for its peers, for records and for control requests.
-    def requested(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None: ...
+    def requested(
+        self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]
+    ) -> None: ...
 
 
 @dataclass(slots=True)
@@ -137,7 +139,7 @@ class SimulatedConnection:
     greeting: list[bytes] = field(default_factory=list)
     """The first message to the target."""
 
-    def send(self, message: Sequence[Part]) -> bool:
+    def send(self, message: Sequence[WireBuffer]) -> bool:
         """Send a message; return False if it was not sent and never will be."""
         if not self.up or self.closed:
             return False
@@ -254,7 +256,7 @@ class Network:
     def forget(self, connection: SimulatedConnection) -> None:
         self._connections.pop(connection.origin, None)
 
-    def reply(self, origin: bytes, boot: int, message: Sequence[Part]) -> bool:
+    def reply(self, origin: bytes, boot: int, message: Sequence[WireBuffer]) -> bool:
         """Reply to a request, if its connection still exists; return whether it does."""
         connection = self._connections.get(origin)
         if connection is None or connection.boot != boot:
@@ -316,7 +318,7 @@ class Network:
     # ---- messages
 
     def carry(
-        self, connection: SimulatedConnection, message: Sequence[Part], *, to_target: bool
+        self, connection: SimulatedConnection, message: Sequence[WireBuffer], *, to_target: bool
     ) -> None:
         """Deliver a message, lose it, or deliver it twice."""
         self._watch_for_storms()

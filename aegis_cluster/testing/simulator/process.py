@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.journal.tickets import GroupCommit, JournalCheckpoint
     from aegis_cluster.testing.simulator.machine import Machine
     from aegis_cluster.testing.simulator.network import SimulatedConnection
-    from aegis_cluster.wire.protocol import Part
+    from aegis_cluster.wire.protocol import WireBuffer
 
 T = TypeVar("T")
 
@@ -65,8 +65,8 @@ class _PeerSink:
     def lost(self) -> None:
         self._process.input(self._boot, self._process.link_changed, self._key, False)
 
-    # A `Part` is one frame of a multipart message.
-    def received(self, message: Sequence[Part]) -> None:
+    # A `WireBuffer` is one frame of a multipart message.
+    def received(self, message: Sequence[WireBuffer]) -> None:
         self._process.input(self._boot, self._process.link_message, self._key, message)
 
 
@@ -235,17 +235,17 @@ class SimulatedProcess:
         assert self.shard is not None, "only a running process has turns"
         return self.shard
 
-    def requested(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None:
+    def requested(self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]) -> None:
         if len(self._inbox) < INBOX_MESSAGES_MAX or self._is_stuck:  # libzmq's thread reads on
             self.input(self.boot, self._request, listener, origin, message)
 
-    def _request(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None:
+    def _request(self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]) -> None:
         if listener is Listener.PEERS:
             self._running.peer_api.handle(origin, message)
         else:
             self._running.client_api.handle(listener, origin, message)
 
-    def link_message(self, key: PeerKey, message: Sequence[Part]) -> None:
+    def link_message(self, key: PeerKey, message: Sequence[WireBuffer]) -> None:
         self._running.link_message(key, message)
 
     def link_changed(self, key: PeerKey, is_up: bool) -> None:
@@ -382,11 +382,11 @@ class SimulatedProcess:
         if connection is not None:
             connection.close()
 
-    def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool:
+    def send_peer(self, key: PeerKey, message: Sequence[WireBuffer]) -> bool:
         connection = self._links.get(key)
         return connection is not None and connection.send(message)
 
-    def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool:
+    def reply(self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]) -> bool:
         return self._network.reply(origin, self.boot, message)
 
     def unsent(self, listener: Listener, origin: bytes) -> int:

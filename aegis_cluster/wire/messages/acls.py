@@ -11,8 +11,8 @@ from msgspec import Meta
 from aegis_cluster.limits import RULES_AT_ONCE_MAX
 from aegis_cluster.security.acl.grants import Grant
 from aegis_cluster.security.acl.model import Mode, Permission, Rule
-from aegis_cluster.wire.messages.base import Message, Nothing, Number, Request, Text
-from aegis_cluster.wire.messages.records import Changed
+from aegis_cluster.wire.messages.base import EmptyReply, Message, Number, Request, Text
+from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.protocol import Api
 
 T = TypeVar("T")
@@ -25,7 +25,7 @@ def in_chunks(rows: list[T]) -> list[list[T]]:
     return [rows[at : at + RULES_AT_ONCE_MAX] for at in range(0, len(rows), RULES_AT_ONCE_MAX)]
 
 
-class ChangeRules(Request[Changed]):
+class ChangeRules(Request[MetadataChanged]):
     """Remove some rules and add others, all or none. A repeat changes nothing more."""
 
     api = Api.RULES_CHANGE
@@ -33,7 +33,7 @@ class ChangeRules(Request[Changed]):
     removed: SomeRules
 
 
-class SetMode(Request[Changed]):
+class SetMode(Request[MetadataChanged]):
     """Sets the mode of ACLs.
 
     without_keys: enforce the rules at the gateways although native clients have no keys.
@@ -70,14 +70,14 @@ class AskAcls(Request[KnownAcls]):
     version: Number | None
 
 
-class CheckAcls(Request[Nothing]):
+class CheckAcls(Request[EmptyReply]):
     """Have the permissions checked that the sender will need. Each missing one is audited."""
 
     api = Api.RULES_CHECK
     needs: Annotated[list[Permission], Meta(max_length=RULES_AT_ONCE_MAX)]
 
 
-class ChangeGrants(Request[Changed]):
+class ChangeGrants(Request[MetadataChanged]):
     """Record and forget grants. That changes no ACL."""
 
     api = Api.GRANT_CHANGE

@@ -5,7 +5,7 @@ from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta
 
-from aegis_cluster.wire.messages.base import Nothing, Number, Request
+from aegis_cluster.wire.messages.base import EmptyReply, Number, Request
 from aegis_cluster.wire.protocol import Api
 
 TEXT_CHARS_MAX: Final = 300
@@ -58,7 +58,7 @@ class AuditEntry(NamedTuple):
     age_ms: Number
 
 
-class RecordAudit(Request[Nothing]):
+class RecordAudit(Request[EmptyReply]):
     """A gateway hands entries to its node, or a broker to the leader of the audit topic."""
 
     api = Api.AUDIT_RECORD

@@ -10,8 +10,15 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from aegis_cluster.ids import Member
-from aegis_cluster.wire.messages.base import Log, Message, Nothing, Number, Request, Token
-from aegis_cluster.wire.messages.records import Changed
+from aegis_cluster.wire.messages.base import (
+    EmptyReply,
+    IdempotencyToken,
+    Log,
+    Message,
+    Number,
+    Request,
+)
+from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.protocol import Api
 
 HOLD_MS_MAX: Final = 3_200
@@ -36,19 +43,19 @@ class PinLogs(Request[Pinned]):
     """
 
     api = Api.BACKUP_PIN
-    token: Token
+    token: IdempotencyToken
     keep: bool
     cuts_soon: bool
 
 
-class HoldLogs(Request[Nothing]):
+class HoldLogs(Request[EmptyReply]):
     """Keep a pinned shard from applying frames until `CutLogs`, at most for `hold_ms`.
 
     cut: rises with each attempt of a run.
     """
 
     api = Api.BACKUP_HOLD
-    token: Token
+    token: IdempotencyToken
     cut: Number
     serial: Number
     hold_ms: Annotated[int, Meta(ge=0, le=HOLD_MS_MAX)]
@@ -92,12 +99,12 @@ class ShardCut(Message):
     led: list[LogCut]
 
 
-class CutLogs(Request[Nothing]):
+class CutLogs(Request[EmptyReply]):
     """Capture the logs that a held shard leads, and end the hold. The raw part of the reply is a
     `ShardCut`, whose lists may be too long for fields."""
 
     api = Api.BACKUP_CUT
-    token: Token
+    token: IdempotencyToken
     cut: Number
 
 
@@ -111,7 +118,7 @@ class ReadState(Request[StateChunk]):
     """Request the next chunk of a captured state, or the last one again."""
 
     api = Api.BACKUP_STATE
-    token: Token
+    token: IdempotencyToken
     cut: Number
     log: Log
     chunk: Number
@@ -130,14 +137,14 @@ class ReadFrames(Request[CutFrames]):
     """Request frames of a log from its leader. Refused with `OffsetOutOfRange` if they are gone."""
 
     api = Api.BACKUP_FRAMES
-    token: Token
+    token: IdempotencyToken
     cut: Number
     log: Log
     first: Annotated[int, Meta(ge=1)]
     last: Number
 
 
-class NoteBackup(Request[Changed]):
+class NoteBackup(Request[MetadataChanged]):
     """Notify the controller of a backup that has ended.
 
     age_ms: of its cut, since clocks may differ.

@@ -31,7 +31,7 @@ Serial = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 Log = Annotated[LogId, Meta(ge=0, le=NUMBER_MAX)]
 """The Raft log of a partition."""
 Text = Annotated[str, Meta(max_length=TEXT_BYTES_MAX)]
-Token = Annotated[str, Meta(max_length=64)]
+IdempotencyToken = Annotated[str, Meta(max_length=64)]
 """Chosen by the sender for one call, so that a repeat of the call is recognised."""
 TopicName = Annotated[str, Meta(max_length=TOPIC_NAME_CHARS_MAX)]
 Name = Annotated[str, Meta(max_length=GROUP_NAME_CHARS_MAX)]
@@ -50,7 +50,7 @@ class Message(msgspec.Struct, array_like=True):
         return iter(fields[: fields.index(UNSET)] if UNSET in fields else fields)
 
 
-class Nothing(Message):
+class EmptyReply(Message):
     """An empty reply."""
 
 
@@ -60,7 +60,7 @@ class Results(Message):
     results: list[Any]
 
 
-class OfPartition(Message):
+class PartitionItem(Message):
     """One partition."""
 
     topic: TopicName
@@ -83,7 +83,7 @@ class Request(Message, Generic[R]):
         return declared  # type: ignore[no-any-return]
 
 
-class ToCoordinator(Request[R]):
+class CoordinatorRequest(Request[R]):
     """A request about a group, a subscription or a transactional id.
 
     The state is kept in one partition of the internal topic `home`, and the leader of that
@@ -112,7 +112,7 @@ class ToCoordinator(Request[R]):
         return partition_for(self.key.encode(), count)
 
 
-class ListRequest(ToCoordinator[R]):
+class ListRequest(CoordinatorRequest[R]):
     """A request about everything in one partition of `home`."""
 
     is_read = True

@@ -14,6 +14,7 @@ from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.limits import DELAYED_LIST_MAX, MESSAGE_DELAY_MS_MAX
 from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.base import (
+    CoordinatorRequest,
     ListRequest,
     Log,
     Message,
@@ -21,7 +22,6 @@ from aegis_cluster.wire.messages.base import (
     Number,
     R,
     Request,
-    ToCoordinator,
     TopicName,
 )
 from aegis_cluster.wire.protocol import Api
@@ -64,7 +64,7 @@ class Schedule(Command, frozen=True, tag="at"):
 SCHEDULE: Final = CommandCodec(Schedule, versions.DELAYED_COMMANDS)
 
 
-class AboutLater(ToCoordinator[R]):
+class DelayedRequest(CoordinatorRequest[R]):
     """A request about the messages that wait for one topic."""
 
     home: ClassVar = DELAYED_TOPIC
@@ -84,7 +84,7 @@ class Cancelled(Message):
     in_time: bool
 
 
-class CancelLater(AboutLater[Cancelled]):
+class CancelDelayed(DelayedRequest[Cancelled]):
     """Cancels a delayed message.
 
     offset, stored_ms: where and when the message was stored in `__later+`. The time distinguishes
@@ -119,7 +119,7 @@ class WaitingPage(Message):
     wall_ms: Number
 
 
-class ListLater(AboutLater[WaitingPage]):
+class ListDelayed(DelayedRequest[WaitingPage]):
     """The next messages to arrive, behind the one with this time and offset. A page may have fewer
     than `count`; the last one is empty."""
 
@@ -151,12 +151,12 @@ class Counts(Message):
     dropped: Number
 
 
-class CountLater(ListRequest[Counts]):
+class CountDelayed(ListRequest[Counts]):
     api = Api.LATER_COUNT
     home = DELAYED_TOPIC
 
 
-class Shipped(Message):
+class BatchForwarded(Message):
     """Where an outbox batch is. Nodes before release 0.6 do not say.
 
     offset: that of its first message; for a repeat, only one that none of its messages exceeds.
@@ -166,7 +166,7 @@ class Shipped(Message):
     is_exact: bool = False
 
 
-class Ship(Request[Shipped]):
+class ForwardBatch(Request[BatchForwarded]):
     """Between brokers: append the attached batch to `log`, unless it is there already.
 
     source, term, index: the Raft log entry that has decided it. Those of one source rise.

@@ -8,9 +8,9 @@ from aegis_cluster.limits import (
     FEED_MARK_BYTES_MAX,
 )
 from aegis_cluster.wire.messages.base import (
+    EmptyReply,
     Log,
     Message,
-    Nothing,
     Number,
     Request,
     Text,
@@ -56,7 +56,7 @@ class FenceFeed(Request[FeedPosition]):
     writer: Writer
 
 
-class AppendToFeed(Request[Nothing]):
+class AppendToFeed(Request[EmptyReply]):
     """Append the attached record batch, if there is one, and move the position."""
 
     api = Api.FEED_APPEND

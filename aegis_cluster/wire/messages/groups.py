@@ -19,17 +19,17 @@ from aegis_cluster.limits import (
     TOPIC_PATTERN_CHARS_MAX,
 )
 from aegis_cluster.wire.messages.base import (
+    CoordinatorRequest,
+    EmptyReply,
     GroupName,
     ListRequest,
     Log,
     Message,
     Name,
-    Nothing,
     Number,
-    OfPartition,
+    PartitionItem,
     ProducerEpoch,
     Text,
-    ToCoordinator,
     read,
 )
 from aegis_cluster.wire.protocol import Api
@@ -59,7 +59,7 @@ def numbers_by_topic(partitions: Iterable[TopicPartition]) -> NumbersByTopic:
     return {topic: tuple(numbers) for topic, numbers in by_topic.items()}
 
 
-class GroupRequest(ToCoordinator[R]):
+class GroupRequest(CoordinatorRequest[R]):
     home: ClassVar = GROUPS_TOPIC
     group: GroupName
 
@@ -83,7 +83,7 @@ class Assignment(Message):
     logs: dict[str, Log] = field(default_factory=dict)
 
 
-class Beat(GroupRequest[Assignment]):
+class GroupHeartbeat(GroupRequest[Assignment]):
     """A member's heartbeat, which also joins the group. The reply waits for changes for a while.
 
     session: chosen by the process when it joins.
@@ -110,14 +110,14 @@ class Beat(GroupRequest[Assignment]):
     next_log: Number = 0
 
 
-class LeaveGroup(GroupRequest[Nothing]):
+class LeaveGroup(GroupRequest[EmptyReply]):
     api = Api.GROUP_LEAVE
     member: Text
     session: Text
     unacknowledged: Number = 0
 
 
-class PartitionOffset(OfPartition):
+class PartitionOffset(PartitionItem):
     """A committed offset.
 
     log: the log that was read. A topic that was deleted and created again has other logs.
@@ -127,7 +127,7 @@ class PartitionOffset(OfPartition):
     offset: Number
 
 
-class CommitOffsets(GroupRequest[Nothing]):
+class CommitOffsets(GroupRequest[EmptyReply]):
     """Commit offsets as a member or, with an empty `member`, while the group has no members.
 
     number: rises with each commit of a session.
@@ -146,7 +146,7 @@ class CommitOffsets(GroupRequest[Nothing]):
     producer_epoch: ProducerEpoch | UnsetType = UNSET
 
 
-class GroupPosition(OfPartition):
+class GroupPosition(PartitionItem):
     """A group's position in one partition.
 
     offset: the next one to read, `NO_POSITION` or `FROM_BEGINNING`.
@@ -178,7 +178,7 @@ class AskOffsets(GroupRequest[GroupPositions]):
 
     api = Api.GROUP_OFFSETS
     is_read = True
-    partitions: tuple[OfPartition, ...] | None
+    partitions: tuple[PartitionItem, ...] | None
     stable: bool = False
     noted: bool | UnsetType = UNSET
 
@@ -188,7 +188,7 @@ class MemberState(Message):
 
     ms_left: time until the member is removed if it sends nothing.
     connected: its connection is open.
-    unacknowledged: see `Beat`.
+    unacknowledged: see `GroupHeartbeat`.
     """
 
     name: Text
@@ -220,7 +220,7 @@ class MemberState(Message):
 class LeftMember(Message):
     """A member that left the group.
 
-    unacknowledged: see `Beat`.
+    unacknowledged: see `GroupHeartbeat`.
     """
 
     name: Text
@@ -280,7 +280,7 @@ class DescribeGroups(ListRequest[DescribedGroups]):
     groups: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=GROUPS_DESCRIBED_MAX)]
 
 
-class DeleteGroup(GroupRequest[Nothing]):
+class DeleteGroup(GroupRequest[EmptyReply]):
     api = Api.GROUP_DELETE
     knows_repeats = False
 

@@ -23,21 +23,21 @@ from aegis_cluster.wire.compression import (
     decompress,
 )
 from aegis_cluster.wire.messages.base import (
+    EmptyReply,
+    IdempotencyToken,
     Log,
     Message,
-    Nothing,
     Number,
-    OfPartition,
+    PartitionItem,
     ProducerEpoch,
     Serial,
     Text,
-    Token,
     read,
 )
 from aegis_cluster.wire.messages.groups import NO_POSITION, GroupRequest, NumbersByTopic
-from aegis_cluster.wire.protocol import NUMBER_MAX, Api, Part, decode_fields, encode_fields
+from aegis_cluster.wire.protocol import NUMBER_MAX, Api, WireBuffer, decode_fields, encode_fields
 
-PACKING: Final = "zstd"
+MEMBERS_COMPRESSION: Final = "zstd"
 """The compression of large changes. Members mostly name the same topics, so these shrink to a
 hundredth."""
 
@@ -89,7 +89,7 @@ class ShareSummary(Summary, frozen=True):
     topics: tuple[str, ...] = ()
 
 
-class Heading(Message):
+class GroupHeader(Message):
     """The fields of the whole group, as its host reports them.
 
     settled: no rebalance is under way.
@@ -104,18 +104,18 @@ class Heading(Message):
 class MembersChange(Message):
     """A new heading, the members that are new or have changed, and the names of those that left."""
 
-    heading: Heading
+    heading: GroupHeader
     put: Annotated[tuple[HostedMember, ...], Meta(max_length=GROUP_MEMBERS_MAX)] = ()
     dropped: Annotated[tuple[Text, ...], Meta(max_length=GROUP_MEMBERS_MAX)] = ()
 
     def packed(self) -> bytes:
-        return compress(CODEC_OF_NAME[PACKING], encode_fields(self))
+        return compress(CODEC_OF_NAME[MEMBERS_COMPRESSION], encode_fields(self))
 
     @classmethod
-    def unpacked(cls, part: Part) -> "MembersChange":
+    def unpacked(cls, part: WireBuffer) -> "MembersChange":
         """Decode a change. Raises `PeerViolation`."""
         try:
-            data = decompress(CODEC_OF_NAME[PACKING], part)
+            data = decompress(CODEC_OF_NAME[MEMBERS_COMPRESSION], part)
         except CorruptRecord as error:
             raise PeerViolation("A packed change of members does not decompress.") from error
         return read(cls, decode_fields(data, DECOMPRESSED_BYTES_MAX))
@@ -132,9 +132,9 @@ class MembersState(Message):
     coordinator: Number
     exists: bool
     natives: Number
-    host: Token
+    host: IdempotencyToken
     revision: Number
-    heading: Heading
+    heading: GroupHeader
     members: tuple[HostedMember, ...]
 
 
@@ -152,7 +152,7 @@ class KeptMembers(Message):
     coordinator: Number
 
 
-class KeepMembers(GroupRequest[KeptMembers]):
+class StoreMembers(GroupRequest[KeptMembers]):
     """Change the members and become their host or, without a change, show that the host is alive.
 
     host: chosen by a gateway each time that it takes up a group.
@@ -161,14 +161,14 @@ class KeepMembers(GroupRequest[KeptMembers]):
     """
 
     api = Api.MEMBERS_KEEP
-    host: Annotated[Token, Meta(min_length=1)]
-    last_host: Token
+    host: Annotated[IdempotencyToken, Meta(min_length=1)]
+    last_host: IdempotencyToken
     revision: Number
     change: MembersChange | None
     is_packed: bool | UnsetType = UNSET
 
 
-class NotedPosition(OfPartition):
+class OffsetWithMetadata(PartitionItem):
     """An offset to commit, or `NO_POSITION` to delete one.
 
     log: the id of the partition's Raft log.
@@ -181,7 +181,7 @@ class NotedPosition(OfPartition):
     note: Text = ""
 
 
-class CommitHosted(GroupRequest[Nothing]):
+class CommitHosted(GroupRequest[EmptyReply]):
     """Commit offsets for a member; as the host, with an empty `member`; or, with an empty `host`,
     while the group has no members.
 
@@ -192,11 +192,13 @@ class CommitHosted(GroupRequest[Nothing]):
 
     api = Api.HOSTED_COMMIT
     knows_repeats = False
-    host: Token
+    host: IdempotencyToken
     member: Text
     epoch: Number
     number: Number
-    positions: Annotated[tuple[NotedPosition, ...], Meta(max_length=GROUP_COMMIT_POSITIONS_MAX)]
+    positions: Annotated[
+        tuple[OffsetWithMetadata, ...], Meta(max_length=GROUP_COMMIT_POSITIONS_MAX)
+    ]
     producer_id: Number | UnsetType = UNSET
     producer_epoch: ProducerEpoch | UnsetType = UNSET
     serial: Serial = 0
@@ -205,7 +207,7 @@ class CommitHosted(GroupRequest[Nothing]):
 class Configs(Message):
     """The configs that Kafka clients have set for the name of a group."""
 
-    configs: dict[Token, Token]
+    configs: dict[IdempotencyToken, IdempotencyToken]
 
 
 class AskConfigs(GroupRequest[Configs]):
@@ -213,8 +215,10 @@ class AskConfigs(GroupRequest[Configs]):
     is_read = True
 
 
-class ChangeConfigs(GroupRequest[Nothing]):
+class ChangeConfigs(GroupRequest[EmptyReply]):
     """Set configs, or remove them with None. They neither create a group nor end with it."""
 
     api = Api.GROUP_CONFIGURE
-    changes: Annotated[dict[Token, Token | None], Meta(max_length=GROUP_CONFIGS_MAX)]
+    changes: Annotated[
+        dict[IdempotencyToken, IdempotencyToken | None], Meta(max_length=GROUP_CONFIGS_MAX)
+    ]

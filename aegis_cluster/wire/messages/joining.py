@@ -13,7 +13,7 @@ Host = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9:][A-Za-z0-9.:%_-]{0,252}\Z")]
 Port = Annotated[int, Meta(ge=1, le=PORT_MAX)]
 
 
-class Added(Message):
+class NodeAdded(Message):
     """The reply to a node that joins.
 
     node: the id of the node.
@@ -27,7 +27,7 @@ class Added(Message):
     internal_replicas: Number
 
 
-class AddNode(Request[Added]):
+class AddNode(Request[NodeAdded]):
     """Ask the controller for the id of a node.
 
     node: see `wire.descriptions`; with any id.
@@ -40,7 +40,7 @@ class AddNode(Request[Added]):
     dry_run: bool
 
 
-class Reached(Message):
+class ReachableNode(Message):
     """A node that answers at this address."""
 
     node: Annotated[int, Meta(ge=1, le=NODE_ID_MAX)]
@@ -55,7 +55,7 @@ class Addresses(Message):
     """
 
     index: Number
-    nodes: list[Reached]
+    nodes: list[ReachableNode]
 
 
 class AskAddresses(Request[Addresses]):

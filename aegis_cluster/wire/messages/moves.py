@@ -1,6 +1,6 @@
 """Requests that move replicas and leaders: about nodes that come and go, and about balance.
 
-The controller answers them, apart from `AskHeld` and `ElectPreferred`. Each may be repeated.
+The controller answers them, apart from `AskReplicaReport` and `ElectPreferred`. Each may be repeated.
 
 A shard is one broker process of a node, and a log is the Raft log of one partition.
 """
@@ -13,13 +13,13 @@ from msgspec import Meta
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.wire.messages.base import Log, Message, Number, Request, Text
-from aegis_cluster.wire.messages.records import Changed
+from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.protocol import Api
 
 ROWS_MAX: Final = 10_000
 """The most partitions that one of these requests or replies lists."""
 
-Act = Literal["drain", "undrain", "decommission", "recommission"]
+NodeAction = Literal["drain", "undrain", "decommission", "recommission"]
 
 
 class Refusal(StrEnum):
@@ -64,7 +64,7 @@ class MoveRow(Message):
         return MoveRow(HIDDEN_TOPIC, 0, self.origin, self.target, self.size, self.left, stuck)
 
 
-class Planned(Message):
+class PlannedMoves(Message):
     """The moves that a change will cause.
 
     moves: the first of them; `count` and `left` are those of all.
@@ -78,7 +78,7 @@ class Planned(Message):
     notes: list[Text]
 
 
-class ChangeNode(Request[Planned]):
+class ChangeNode(Request[PlannedMoves]):
     """Change the state of the node with this name.
 
     force: drain it although another node is drained.
@@ -87,13 +87,13 @@ class ChangeNode(Request[Planned]):
 
     api = Api.NODE_CHANGE
     name: Text
-    act: Act
+    act: NodeAction
     dry_run: bool = False
     force: bool = False
     rate: Number = 0
 
 
-class Rebalance(Request[Planned]):
+class Rebalance(Request[PlannedMoves]):
     """Begin to even out bytes and leaders, or stop that and take back the running moves.
 
     newcomer: for a dry run, a node that is to count as registered; see `wire.descriptions`.
@@ -181,7 +181,7 @@ class Reassign(Request[Reassigned]):
     may_resize: bool = True
 
 
-class LimitMoves(Request[Changed]):
+class LimitMoves(Request[MetadataChanged]):
     """Limit the bytes per second that each node sends to new replicas, until all moves have ended.
     0: the default."""
 
@@ -202,7 +202,7 @@ class ElectPreferred(Request[Elected]):
     logs: Annotated[list[Log], Meta(max_length=ROWS_MAX)]
 
 
-class Led(Message):
+class LeaderReport(Message):
     """A leader's report on its log.
 
     voters: its committed voters; empty while members or the leader are about to change.
@@ -216,7 +216,7 @@ class Led(Message):
     stuck: Text
 
 
-class Tie(Message):
+class NodeDependency(Message):
     """Something that still needs a node that leaves or is drained.
 
     what: a sentence.
@@ -226,7 +226,7 @@ class Tie(Message):
     what: Text
 
 
-class ShardHoldings(Message):
+class ShardReplicaReport(Message):
     """A shard's report on the logs that it holds.
 
     index: of the shard's metadata.
@@ -236,11 +236,11 @@ class ShardHoldings(Message):
 
     index: Number
     free_bytes: Number
-    led: list[list[Led]]
-    ties: list[Tie]
+    led: list[list[LeaderReport]]
+    ties: list[NodeDependency]
 
 
-class AskHeld(Request[ShardHoldings]):
+class AskReplicaReport(Request[ShardReplicaReport]):
     """The controller asks a shard about those of these logs that it leads, and about the nodes that
     leave or are drained.
 

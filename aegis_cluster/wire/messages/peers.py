@@ -8,8 +8,8 @@ from typing import Annotated, Any, Final
 from msgspec import Meta
 
 from aegis_cluster.limits import SHARDS_PER_NODE_MAX
-from aegis_cluster.wire.messages.base import Log, Message, Nothing, Number, Request, Text
-from aegis_cluster.wire.messages.records import Changed
+from aegis_cluster.wire.messages.base import EmptyReply, Log, Message, Number, Request, Text
+from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.protocol import Api
 
 
@@ -24,14 +24,14 @@ class RaftItem(Message):
     fields: list[Any]
 
 
-class SendRaft(Request[Nothing]):
+class SendRaft(Request[EmptyReply]):
     """All Raft messages that a shard sends to another at one time. There is no reply."""
 
     api = Api.RAFT
     messages: list[RaftItem]
 
 
-class RegisterNode(Request[Changed]):
+class RegisterNode(Request[MetadataChanged]):
     """Register a node.
 
     node: see `wire.descriptions`.
@@ -117,7 +117,7 @@ class AskCompacted(Request[Compacted]):
     clean_to: Number
 
 
-class ShardState(Request[Nothing]):
+class ShardState(Request[EmptyReply]):
     """A sign of life from a shard's loop, with the state of its disk.
 
     sync_ms: duration of a sync.
@@ -146,7 +146,7 @@ RELAYED: Final = frozenset(
 """The calls between the leaders of different logs. Their answers do not depend on who asks."""
 
 
-class Relay(Request[Nothing]):
+class Relay(Request[EmptyReply]):
     """Pass a call on to another shard, with its raw parts. The reply is that shard's."""
 
     api = Api.RELAY
@@ -156,7 +156,7 @@ class Relay(Request[Nothing]):
     fields: list[Any]
 
 
-class AnnounceMark(Request[Nothing]):
+class AnnounceMark(Request[EmptyReply]):
     """Announce a counter that the sender has stored, so that a rollback of its disk is detected."""
 
     api = Api.DISK_MARK

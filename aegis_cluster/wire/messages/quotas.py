@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from aegis_cluster.limits import QUOTA_NAME_CHARS_MAX, QUOTAS_MAX
 from aegis_cluster.wire.messages.base import Message, Number, Request
-from aegis_cluster.wire.messages.records import Changed
+from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.protocol import NUMBER_MAX, Api
 
 DEFAULT: Final = "<default>"
@@ -84,7 +84,7 @@ def budget_of(
     return None
 
 
-def still_holds(quotas: Mapping[Entity, Quota], budget: Budget) -> bool:
+def is_budget_current(quotas: Mapping[Entity, Quota], budget: Budget) -> bool:
     """Whether a budget's quota is unchanged, and no other one of its clients comes first."""
     user, client_id = budget.entity
     return budget_of(quotas, user or "", client_id, budget.direction) == budget
@@ -99,7 +99,7 @@ class Usage(NamedTuple):
     delayed_ms: Number
 
 
-class ChangeQuotas(Request[Changed]):
+class ChangeQuotas(Request[MetadataChanged]):
     """Make all of these changes, in order, or none."""
 
     api = Api.QUOTA_CHANGE
@@ -137,11 +137,11 @@ class AskUsages(Request[Usages]):
     api = Api.QUOTA_USAGE
 
 
-class Booked(Message):
+class QuotaReserved(Message):
     wait_ms: Number
 
 
-class BookBytes(Request[Booked]):
+class ReserveQuota(Request[QuotaReserved]):
     """A broker or a gateway asks the controller when it may let so many bytes pass."""
 
     api = Api.QUOTA_BOOK
@@ -149,7 +149,7 @@ class BookBytes(Request[Booked]):
     size: Number
 
 
-class Delayed(Message):
+class ThrottleNotice(Message):
     """A notice without a request: a quota holds back the answers to these requests, by their
     correlation numbers; none: the records of long polls. It has the number `NOTICE`, so earlier
     releases pass over it."""
@@ -159,5 +159,5 @@ class Delayed(Message):
 
 NOTICE: Final = NUMBER_MAX
 NOTICE_EVERY_MS: Final = 250
-BOOK_MS: Final = 500
+RESERVATION_TIMEOUT_MS: Final = 500
 """The longest wait for the answer to a booking."""

@@ -19,13 +19,13 @@ from aegis_cluster.limits import (
 )
 from aegis_cluster.wire.fingerprint import TermSpan
 from aegis_cluster.wire.messages.base import (
+    IdempotencyToken,
     Log,
     Message,
     Number,
     Request,
     Results,
     Text,
-    Token,
     TransactionalId,
 )
 from aegis_cluster.wire.protocol import NUMBER_MAX, Acks, Api, Isolation
@@ -33,7 +33,7 @@ from aegis_cluster.wire.protocol import NUMBER_MAX, Acks, Api, Isolation
 # ---- the cluster and its topics
 
 
-class LedTopic(Message):
+class TopicWithLeaders(Message):
     """A topic and its leaders.
 
     topic: see `wire.descriptions`.
@@ -76,7 +76,7 @@ class Metadata(Message):
     index: Number
     controller: Number
     nodes: list[list[Any]]
-    topics: list[LedTopic]
+    topics: list[TopicWithLeaders]
     release: Number = versions.FIRST
     listed: Listed | UnsetType = UNSET
     deleted: list[Text] | UnsetType = UNSET
@@ -104,7 +104,7 @@ class AskMetadata(Request[Metadata]):
     partitions_max: Number | UnsetType = UNSET
 
 
-class Changed(Message):
+class MetadataChanged(Message):
     """The reply to a change.
 
     index: metadata of this index or later contains it.
@@ -113,7 +113,7 @@ class Changed(Message):
     index: Number
 
 
-class CreateTopic(Request[Changed]):
+class CreateTopic(Request[MetadataChanged]):
     """Create a topic.
 
     settings: see `wire.descriptions`.
@@ -124,10 +124,10 @@ class CreateTopic(Request[Changed]):
     partitions: Number | None
     replicas: Number | None
     settings: list[Any]
-    token: Token
+    token: IdempotencyToken
 
 
-class AlterTopic(Request[Changed]):
+class AlterTopic(Request[MetadataChanged]):
     """Change a topic.
 
     settings: new values by name.
@@ -143,12 +143,12 @@ class AlterTopic(Request[Changed]):
     must_keep: bool | UnsetType = UNSET
 
 
-class DeleteTopic(Request[Changed]):
+class DeleteTopic(Request[MetadataChanged]):
     api = Api.DELETE_TOPIC
     name: Text
 
 
-TOPIC_CHANGES: Final[dict[int, type[Request[Changed]]]] = {
+TOPIC_CHANGES: Final[dict[int, type[Request[MetadataChanged]]]] = {
     kind.api: kind for kind in (CreateTopic, AlterTopic, DeleteTopic)
 }
 
@@ -167,7 +167,7 @@ class ChangeTopics(Request[Results]):
     ]
 
 
-class HaveInternalTopic(Request[Changed]):
+class EnsureInternalTopic(Request[MetadataChanged]):
     """Create one of the cluster's own topics unless it exists."""
 
     api = Api.INTERNAL_TOPIC

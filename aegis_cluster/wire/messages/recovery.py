@@ -9,8 +9,8 @@ from typing import Annotated, Any, Final
 from msgspec import Meta
 
 from aegis_cluster.ids import Member, NodeId, RecordOffset, Term
-from aegis_cluster.wire.messages.base import Log, Message, Number, OfPartition, Request
-from aegis_cluster.wire.messages.records import Changed
+from aegis_cluster.wire.messages.base import Log, Message, Number, PartitionItem, Request
+from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.protocol import NUMBER_MAX, Api
 
 CHOICES_MAX: Final = 5_000
@@ -18,7 +18,7 @@ TERM_MAX: Final = 2**31 - 2**20
 """Kafka clients see a term as a leader epoch of 31 bits, and elections need the rest."""
 
 
-class ReplicaInventory(OfPartition):
+class ReplicaInventory(PartitionItem):
     """One replica.
 
     is_led: it leads, or hears a leader.
@@ -92,7 +92,7 @@ class NewStart(Message):
     followers: list[Member]
 
 
-class RecoverLogs(Request[Changed]):
+class RecoverLogs(Request[MetadataChanged]):
     """To the controller; with `start`, to the shard that is to become it."""
 
     api = Api.RECOVER

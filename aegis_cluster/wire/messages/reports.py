@@ -7,14 +7,14 @@ from msgspec import Meta
 from aegis_cluster.ids import GROUPS_TOPIC
 from aegis_cluster.limits import REPORT_NAMES_MAX, REPORT_TEXT_CHARS_MAX, TOPIC_PARTITIONS_MAX
 from aegis_cluster.wire.messages.base import (
+    CoordinatorRequest,
+    EmptyReply,
     GroupName,
+    IdempotencyToken,
     ListRequest,
     Message,
     Name,
-    Nothing,
     Number,
-    ToCoordinator,
-    Token,
     TopicName,
 )
 from aegis_cluster.wire.partitioner import partition_for
@@ -24,7 +24,7 @@ Sentence = Annotated[str, Meta(max_length=REPORT_TEXT_CHARS_MAX)]
 Topics = Annotated[tuple[TopicName, ...], Meta(max_length=REPORT_NAMES_MAX)]
 Offsets = Annotated[tuple[tuple[Number, Number], ...], Meta(max_length=TOPIC_PARTITIONS_MAX)]
 
-IN_GROUP: Final = ("group", "processor", "outbox", "debezium")
+GROUP_BASED_KINDS: Final = ("group", "processor", "outbox", "debezium")
 """The kinds whose name is that of their consumer group. The others belong to their topic."""
 WRITERS: Final = ("schedule", "connector")
 """The kinds that write their topic. The others read it."""
@@ -32,20 +32,20 @@ ENDED: Final = ("stopped", "failed")
 SILENT: Final = "silent"
 
 
-class Subject(NamedTuple):
+class ConsumerIdentity(NamedTuple):
     """A consumer, however many processes run it.
 
     topic: empty for a group or a processor.
     """
 
-    kind: Token
+    kind: IdempotencyToken
     topic: TopicName
     name: GroupName
 
     @property
     def anchor(self) -> str:
         """The group or topic whose ACLs count, and whose name chooses the coordinator."""
-        return self.name if self.kind in IN_GROUP else self.topic
+        return self.name if self.kind in GROUP_BASED_KINDS else self.topic
 
     def partition_of(self, count: int) -> int:
         """Return the partition of `__groups` that has its reports, out of `count`."""
@@ -67,7 +67,7 @@ class Report(Message):
     commit_timeout_ms: how long it may work without a commit.
     """
 
-    state: Token = "running"
+    state: IdempotencyToken = "running"
     problem: Sentence = ""
     client: Name = ""
     reads: Topics = ()
@@ -83,21 +83,21 @@ class Report(Message):
     commit_timeout_ms: Number = 0
 
 
-class Fault(Message):
+class ReportedError(Message):
     """An error.
 
     type: the name of its class.
     is_fatal: it has ended the work of its process.
     """
 
-    type: Token
+    type: IdempotencyToken
     text: Sentence
     is_fatal: bool = False
 
 
-class _AboutSubject(ToCoordinator[Nothing]):
+class _AboutSubject(CoordinatorRequest[EmptyReply]):
     home: ClassVar = GROUPS_TOPIC
-    subject: Subject
+    subject: ConsumerIdentity
 
     @property
     def key(self) -> str:
@@ -110,7 +110,7 @@ class SendReport(_AboutSubject):
 
     api = Api.REPORT_SEND
     report: Report | None
-    fault: Fault | None
+    fault: ReportedError | None
     outputs: Topics = ()
 
 
@@ -120,7 +120,7 @@ class ForgetReports(_AboutSubject):
     api = Api.REPORT_FORGET
 
 
-class Reported(Message):
+class ReportedConsumer(Message):
     """The known state of a consumer.
 
     report: that of the process that is worst off, or the last one; its state may also be `SILENT`.
@@ -128,12 +128,12 @@ class Reported(Message):
         since the fault.
     """
 
-    subject: Subject
+    subject: ConsumerIdentity
     report: Report | None
     processes: Number
     silent_ms: Number
     still_ms: Number
-    fault: Fault | None
+    fault: ReportedError | None
     fault_ms: Number
     outputs: Topics = ()
 
@@ -144,7 +144,7 @@ class Reports(Message):
     last: where the next page continues; None if there is none.
     """
 
-    rows: tuple[Reported, ...]
+    rows: tuple[ReportedConsumer, ...]
     last: Number | None
 
 

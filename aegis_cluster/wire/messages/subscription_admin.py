@@ -15,21 +15,21 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_DEAD_LETTERS_MAX,
 )
 from aegis_cluster.wire.messages.base import (
+    EmptyReply,
+    IdempotencyToken,
     ListRequest,
     Log,
     Message,
-    Nothing,
     Number,
     ProducerEpoch,
     Text,
-    Token,
     TopicName,
 )
 from aegis_cluster.wire.messages.subscriptions import (
     KeyDigest,
     KeyHash,
-    Rules,
-    Start,
+    QueueSettings,
+    StartOffset,
     SubscriptionRequest,
 )
 from aegis_cluster.wire.protocol import Api
@@ -111,13 +111,13 @@ class SubscriptionState(Message):
     """
 
     token: Text
-    rules: Rules
+    rules: QueueSettings
     coordinator: Number
     progress: tuple[PartitionProgress, ...]
     consumers: tuple[ConsumerState, ...]
     counts: Counts
     skipped: Number = 0
-    limits: tuple[Token, ...] = ()
+    limits: tuple[IdempotencyToken, ...] = ()
     running: tuple[RunningMessage, ...] | None = None
     taken_back: Number | None = None
     has_tasks: bool = False
@@ -183,7 +183,7 @@ class ReplayParked(SubscriptionRequest[Replayed]):
     """
 
     api = Api.SUBSCRIPTION_REPLAY
-    messages: tuple[Start, ...] | None
+    messages: tuple[StartOffset, ...] | None
 
 
 class DismissParked(SubscriptionRequest[Replayed]):
@@ -193,7 +193,7 @@ class DismissParked(SubscriptionRequest[Replayed]):
     """
 
     api = Api.SUBSCRIPTION_DISMISS
-    messages: tuple[Start, ...] | None
+    messages: tuple[StartOffset, ...] | None
 
 
 class PurgeSubscription(SubscriptionRequest[Replayed]):
@@ -203,8 +203,8 @@ class PurgeSubscription(SubscriptionRequest[Replayed]):
     """
 
     api = Api.SUBSCRIPTION_PURGE
-    ends: tuple[Start, ...]
-    starts: tuple[Start, ...]
+    ends: tuple[StartOffset, ...]
+    starts: tuple[StartOffset, ...]
 
 
 TaskOptions = Annotated[int, Meta(ge=0, le=DELIVERIES_MAX << 2 | 3)]
@@ -221,7 +221,7 @@ class WrittenLetter(Message):
 
     first: Number
     offset: Number
-    original: Start | None
+    original: StartOffset | None
     deliveries: Annotated[int, Meta(ge=1, le=2**31)]
     key: KeyHash | None
     options: TaskOptions = 0
@@ -244,7 +244,7 @@ class ReplayLetters(SubscriptionRequest[FreshLetters]):
     """
 
     api = Api.SUBSCRIPTION_REPLAY_LETTERS
-    session: Token
+    session: IdempotencyToken
     number: Number
     log: Log
     start: Number
@@ -265,26 +265,26 @@ class DismissLetters(SubscriptionRequest[FreshLetters]):
     """
 
     api = Api.SUBSCRIPTION_DISMISS_LETTERS
-    session: Token
+    session: IdempotencyToken
     number: Number
     log: Log
     start: Number
     letters: Annotated[tuple[WrittenLetter, ...], Meta(max_length=SUBSCRIPTION_DEAD_LETTERS_MAX)]
 
 
-class ResetSubscription(SubscriptionRequest[Nothing]):
+class ResetSubscription(SubscriptionRequest[EmptyReply]):
     """Resets a queue.
 
     keeps_others: logs without a start stay as they are; see `versions.SHARE_GROUPS`.
     """
 
     api = Api.SUBSCRIPTION_RESET
-    token: Token
-    starts: tuple[Start, ...]
+    token: IdempotencyToken
+    starts: tuple[StartOffset, ...]
     keeps_others: bool | UnsetType = UNSET
 
 
-class DeleteSubscription(SubscriptionRequest[Nothing]):
+class DeleteSubscription(SubscriptionRequest[EmptyReply]):
     api = Api.SUBSCRIPTION_DELETE
     knows_repeats = False
 
@@ -319,13 +319,13 @@ class AgedLog(Message):
     start: Number
 
 
-class Holds(Message):
+class RetentionHolds(Message):
     """The lowest offset that a queue still needs, for each log that has one."""
 
-    lowest: tuple[Start, ...]
+    lowest: tuple[StartOffset, ...]
 
 
-class AskHolds(ListRequest[Holds]):
+class AskRetentionHolds(ListRequest[RetentionHolds]):
     """Ask which records the queues in one partition of `__subscriptions` keep from retention."""
 
     api = Api.SUBSCRIPTION_HOLDS

@@ -26,15 +26,15 @@ from aegis_cluster.limits import (
     TASKS_AT_ONCE_MAX,
 )
 from aegis_cluster.wire.messages.base import (
+    CoordinatorRequest,
+    EmptyReply,
+    IdempotencyToken,
     Log,
     Message,
     Name,
-    Nothing,
     Number,
     ProducerEpoch,
     Text,
-    ToCoordinator,
-    Token,
     TopicName,
 )
 from aegis_cluster.wire.protocol import Api
@@ -48,11 +48,11 @@ Wanted = Annotated[int, Meta(ge=0, le=SUBSCRIPTION_IN_FLIGHT_MAX)]
 KeyHash = Annotated[int, Meta(ge=0, le=2**31)]
 KeyDigest = Annotated[bytes, Meta(max_length=KEY_DIGEST_BYTES)]
 
-OF_GATEWAY: Final = "kafka/"
+GATEWAY_PREFIX: Final = "kafka/"
 """Begins the names of a gateway's consumers, and the tokens of the queues that one has created."""
 
 
-class SubscriptionRequest(ToCoordinator[R]):
+class SubscriptionRequest(CoordinatorRequest[R]):
     home: ClassVar = SUBSCRIPTIONS_TOPIC
     topic: TopicName
     name: Name
@@ -66,7 +66,7 @@ class ConsumerRequest(SubscriptionRequest[R]):
     token: Text
 
 
-class Rules(Message):
+class QueueSettings(Message):
     """Settings that all consumers of a subscription share.
 
     max_deliveries: 0 for no limit.
@@ -83,8 +83,8 @@ class Rules(Message):
     ordered: bool
     limit: Number = 0
     limit_per_key: Number = 0
-    rate_limit: Token = ""
-    rate_limit_per_key: Token = ""
+    rate_limit: IdempotencyToken = ""
+    rate_limit_per_key: IdempotencyToken = ""
     result_ttl_ms: Annotated[int, Meta(ge=0, le=TASK_KEPT_MS_MAX)] = TASK_RESULT_MS_DEFAULT
     keep_unfinished: bool = False
     paused: bool = False
@@ -109,8 +109,8 @@ class Rules(Message):
         return self.ordered or self.strategy != "round_robin"
 
 
-class StoredRules(NamedTuple):
-    """`Rules` as the log of subscriptions has them: the same fields, which are not checked again.
+class StoredQueueSettings(NamedTuple):
+    """`QueueSettings` as the log of subscriptions has them: the same fields, which are not checked again.
 
     max_deliveries: the maximum number of attempts for one message; 0 means no limit.
     dead_letter: the topic for messages that have used up their tries; "" means that they are
@@ -147,7 +147,7 @@ class StoredRules(NamedTuple):
         """The fields to store, without those that release 0.4 or 0.5 lacks if they have their
         defaults."""
         for count in (5, 10):
-            if self == StoredRules(*self[:count]):  # type: ignore[arg-type]
+            if self == StoredQueueSettings(*self[:count]):  # type: ignore[arg-type]
                 return self[:count]
         return tuple(self)
 
@@ -157,7 +157,7 @@ class StoredRules(NamedTuple):
         return self.ordered or self.strategy == "pinned" or self.has_key_limits
 
 
-class Start(Message):
+class StartOffset(Message):
     """The first offset to deliver in one partition, or the offset of one message."""
 
     log: Log
@@ -175,7 +175,7 @@ class Period(NamedTuple):
     runs: tuple[tuple[Log, int, int], ...]
 
 
-class Opened(Message):
+class OpenReply(Message):
     """The reply to `OpenSubscription`.
 
     token: differs from that of an earlier subscription of the same name.
@@ -183,11 +183,11 @@ class Opened(Message):
     """
 
     token: Text
-    rules: Rules
+    rules: QueueSettings
     periods: tuple[Period, ...] = ()
 
 
-class OpenSubscription(SubscriptionRequest[Opened]):
+class OpenSubscription(SubscriptionRequest[OpenReply]):
     """Open a subscription.
 
     mode: `look` fails if it is missing, `have` creates it, `update` changes its rules.
@@ -197,15 +197,15 @@ class OpenSubscription(SubscriptionRequest[Opened]):
 
     api = Api.SUBSCRIPTION_OPEN
     mode: Literal["look", "have", "update"]
-    token: Token
-    rules: Rules | None
-    starts: tuple[Start, ...]
+    token: IdempotencyToken
+    rules: QueueSettings | None
+    starts: tuple[StartOffset, ...]
     given: bool
-    changed: tuple[Token, ...] | UnsetType = UNSET
+    changed: tuple[IdempotencyToken, ...] | UnsetType = UNSET
 
     def sets(self, rule: str) -> bool:
         """Whether the request's value of this rule may be stored."""
-        changed = Rules.__struct_fields__[:5] if self.changed is UNSET else self.changed
+        changed = QueueSettings.__struct_fields__[:5] if self.changed is UNSET else self.changed
         return self.mode != "update" or rule in changed
 
 
@@ -225,7 +225,7 @@ class DeliveredRun(Range):
     suspect: they may have ended their last consumer, so nothing should run beside one of them.
     replayed: they had failed, and an operator has asked for them, so they do not expire.
     lacks_keys: keys matter, and the coordinator knows none for them. The consumer releases those
-        that have one with a `Mark` that names it.
+        that have one with a `SettleRange` that names it.
     tries: the number of this attempt since a replay; 0 if there was no replay.
     """
 
@@ -243,7 +243,7 @@ class DeliveredRun(Range):
             self.deliveries = self.count
 
 
-class Letter(Start):
+class DeadLetterEntry(StartOffset):
     """A message that becomes a dead letter.
 
     count: see `DeliveredRun`.
@@ -252,7 +252,7 @@ class Letter(Start):
     count: Number
 
 
-class DeadLetter(Letter):
+class DeadLetter(DeadLetterEntry):
     """A message that this consumer moves to the dead letters.
 
     deliveries: see `DeliveredRun`.
@@ -268,7 +268,7 @@ class DeadLetter(Letter):
             self.deliveries = self.count
 
 
-class Polled(Message):
+class PollReply(Message):
     """The reply to `PollSubscription`.
 
     reading: partitions that this consumer reads ahead for all consumers.
@@ -278,7 +278,7 @@ class Polled(Message):
     scans: for each offer of the poll, where the next one begins, and whether it is needed now.
     has_tasks: the queue keeps the states of its topic's tasks.
     cancelled: tasks that the consumer must not begin, or has to interrupt; it confirms that with
-        `HEARD`.
+        `CANCELLATION_SEEN`.
     waited_ms: how long the poll has waited. Nodes before release 0.6 do not say so.
     """
 
@@ -286,8 +286,8 @@ class Polled(Message):
     runs: tuple[DeliveredRun, ...]
     dead_letters: tuple[DeadLetter, ...]
     delivery_epoch: Text
-    rules: Rules
-    limits: tuple[Token, ...] = ()
+    rules: QueueSettings
+    limits: tuple[IdempotencyToken, ...] = ()
     digest: Number = 0
     scans: tuple[tuple[Number, bool], ...] = ()
     has_tasks: bool = False
@@ -313,7 +313,7 @@ class Offer(Message):
     may_abort: bool = False
 
 
-class PollSubscription(ConsumerRequest[Polled]):
+class PollSubscription(ConsumerRequest[PollReply]):
     """Request up to `want` messages. The reply comes when there are some.
 
     number: a repeated request has the same number.
@@ -330,7 +330,7 @@ class PollSubscription(ConsumerRequest[Polled]):
     number: Number
     want: Wanted
     reading: tuple[Number, ...]
-    delivery_epoch: Token
+    delivery_epoch: IdempotencyToken
     asked: Annotated[int, Meta(ge=-1)] = -1
     at_once: bool = False
     digest: Number = 0
@@ -342,14 +342,14 @@ class PollSubscription(ConsumerRequest[Polled]):
             self.asked = self.want
 
 
-class Reported(Message):
+class ReportReply(Message):
     """The reply to `ReportMessages`.
 
     next_offset: where the next report begins.
     is_reader: whether this consumer should continue to read ahead.
     has_capacity: whether the coordinator accepts more.
     keyed: whether it needs the keys of messages.
-    has_tasks: see `Polled`.
+    has_tasks: see `PollReply`.
     needs_digests: whether it needs the digests of keys, too.
     """
 
@@ -361,7 +361,7 @@ class Reported(Message):
     needs_digests: bool = False
 
 
-class ReportMessages(ConsumerRequest[Reported]):
+class ReportMessages(ConsumerRequest[ReportReply]):
     """Report which offsets in [first, end) of a log hold messages.
 
     keys: a hash of 4 bytes for each message's key, if the coordinator needs them.
@@ -399,17 +399,17 @@ NO_RESULT: Final = (
 """The error of a dead letter whose consumer has not settled it."""
 LOST: Final = "lost"
 """The reason of an `ack` for messages that retention has removed."""
-GONE: Final = "gone"
+COMPACTED_AWAY: Final = "gone"
 """The reason for messages that compaction has replaced."""
 TOO_LATE: Final = "expired"
 """The reason for tasks that have expired."""
 POSTPONED: Final = "postponed"
 """The reason of a `release` by a handler, whose start counts for rate limits."""
-HEARD: Final = "cancelled"
+CANCELLATION_SEEN: Final = "cancelled"
 """The reason of an `extend` for cancelled tasks that are being interrupted."""
 
 
-class Mark(Message):
+class SettleRange(Message):
     """The outcome of the messages with offsets in [first, end).
 
     count: see `DeliveredRun`.
@@ -434,7 +434,7 @@ class Mark(Message):
     digest: KeyDigest = b""
 
 
-class Settled(Message):
+class SettleReply(Message):
     """The reply to `SettleMessages`.
 
     refused: messages that the consumer no longer holds, or that cannot be parked.
@@ -445,7 +445,7 @@ class Settled(Message):
     crowded: tuple[Range, ...] = ()
 
 
-class SettleMessages(ConsumerRequest[Settled]):
+class SettleMessages(ConsumerRequest[SettleReply]):
     """Acknowledge, return or park messages.
 
     number: rises with each request of a consumer; a repeated request has the same number. An
@@ -455,13 +455,13 @@ class SettleMessages(ConsumerRequest[Settled]):
     api = Api.SUBSCRIPTION_SETTLE
     consumer: Name
     number: Number
-    marks: tuple[Mark, ...]
+    marks: tuple[SettleRange, ...]
 
 
 class AllowedLetters(Message):
     """The messages whose dead letters this consumer may write."""
 
-    messages: tuple[Start, ...]
+    messages: tuple[StartOffset, ...]
 
 
 class SettleDeadLetters(ConsumerRequest[AllowedLetters]):
@@ -474,10 +474,10 @@ class SettleDeadLetters(ConsumerRequest[AllowedLetters]):
     consumer: Text
     producer: Number
     epoch: ProducerEpoch
-    letters: Annotated[tuple[Letter, ...], Meta(max_length=SUBSCRIPTION_DEAD_LETTERS_MAX)]
+    letters: Annotated[tuple[DeadLetterEntry, ...], Meta(max_length=SUBSCRIPTION_DEAD_LETTERS_MAX)]
     lost: Number = 0
 
 
-class LeaveSubscription(ConsumerRequest[Nothing]):
+class LeaveSubscription(ConsumerRequest[EmptyReply]):
     api = Api.SUBSCRIPTION_LEAVE
     consumer: Text

@@ -22,26 +22,26 @@ from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import LogId
 from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT, TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.messages.base import (
+    EmptyReply,
+    IdempotencyToken,
     Log,
     Message,
     Name,
-    Nothing,
     Number,
     Request,
     Text,
-    Token,
     TopicName,
 )
-from aegis_cluster.wire.messages.delayed import AboutLater
+from aegis_cluster.wire.messages.delayed import DelayedRequest
 from aegis_cluster.wire.messages.subscription_admin import TaskOptions
 from aegis_cluster.wire.messages.subscriptions import (
     ConsumerRequest,
     KeyDigest,
     KeyHash,
-    Start,
+    StartOffset,
     SubscriptionRequest,
 )
-from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX, Api, Part
+from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX, Api, WireBuffer
 
 R = TypeVar("R", bound=Message)
 T = TypeVar("T")
@@ -149,7 +149,7 @@ def in_chunks(data: bytes) -> list[bytes]:
     return [data[start : start + size] for start in range(0, len(data), size)]
 
 
-def read_part(decoder: "msgspec.msgpack.Decoder[T]", part: Part) -> T:
+def read_part(decoder: "msgspec.msgpack.Decoder[T]", part: WireBuffer) -> T:
     """Decode a raw part. Raises `PeerViolation`."""
     try:
         return decoder.decode(part)
@@ -187,19 +187,19 @@ class TaskRequest(SubscriptionRequest[R]):
     log: Log
 
 
-class UseTasks(TaskRequest[Nothing]):
+class UseTasks(TaskRequest[EmptyReply]):
     """Create the task table, by which a queue with a long backlog learns to look for tasks."""
 
     api = Api.TASK_USE
 
 
-class Holder(Message):
+class TaskTableOwner(Message):
     """The queue that has the task table; "" if none has."""
 
     name: Text
 
 
-class BindTasks(TaskRequest[Holder]):
+class BindTasks(TaskRequest[TaskTableOwner]):
     """Move the task table to this queue, unless another one has it.
 
     creates: also if there is none.
@@ -251,7 +251,7 @@ class EnqueueTasks(TaskRequest[Enqueued]):
     tasks: Annotated[tuple[NamedTask, ...], Meta(max_length=TASKS_AT_ONCE_MAX)]
 
 
-class Reach(Message):
+class QueueProgress(Message):
     """How far a queue is in a log: all below `first` is settled, and nothing from `end` on.
 
     open: the offsets of the last tasks that were delivered and are unsettled.
@@ -270,7 +270,7 @@ class TaskViews(Message):
     """
 
     views: tuple[TaskView, ...]
-    reach: tuple[Reach, ...] = ()
+    reach: tuple[QueueProgress, ...] = ()
     unsent: tuple[Number, ...] = ()
 
 
@@ -282,7 +282,7 @@ class AskTasks(TaskRequest[TaskViews]):
     keys: TaskKeys
 
 
-class Ended(Message):
+class EndTaskReply(Message):
     """The reply to `EndTask`.
 
     is_worker_notified: no worker holds the task without knowing of its end.
@@ -294,7 +294,7 @@ class Ended(Message):
     may_start_for_ms: Number = 0
 
 
-class EndTask(TaskRequest[Ended]):
+class EndTask(TaskRequest[EndTaskReply]):
     """Give a task this state, unless it has a final one. A running task does not expire."""
 
     api = Api.TASK_END
@@ -307,7 +307,7 @@ class CancelledTasks(Message):
 
     count: the tasks that were unfinished.
     placed: the keys under which some of the named tasks go on.
-    unconfirmed: the cancelled tasks that a worker may still begin; see `Ended`.
+    unconfirmed: the cancelled tasks that a worker may still begin; see `EndTaskReply`.
     """
 
     count: Number
@@ -340,7 +340,7 @@ class ResolveTask(TaskRequest[Resolved]):
     """
 
     api = Api.TASK_RESOLVE
-    position: Start
+    position: StartOffset
     attempts: Annotated[int, Meta(ge=0, le=2**31)]
     dismisses: bool
     lacks_letter: bool
@@ -378,7 +378,7 @@ class ListTasks(TaskRequest[Candidates]):
     count: ListedCount
 
 
-class ListOutcomes(AboutLater[Candidates]):
+class ListOutcomes(DelayedRequest[Candidates]):
     """Do as `ListTasks`, by flushed outcomes. A task without an outcome may have expired."""
 
     api = Api.TASK_OUTCOMES
@@ -399,7 +399,7 @@ class RemovedTasks(Message):
     now_ms: Number
 
 
-class ListRemoved(AboutLater[RemovedTasks]):
+class ListRemoved(DelayedRequest[RemovedTasks]):
     """List the next of these tasks behind a due time and offset."""
 
     api = Api.TASK_REMOVED
@@ -408,7 +408,7 @@ class ListRemoved(AboutLater[RemovedTasks]):
     count: ListedCount
 
 
-class Watched(Message):
+class WatchReply(Message):
     """The tasks that have a final state, or a place.
 
     is_lost: begin again as another watcher.
@@ -418,7 +418,7 @@ class Watched(Message):
     is_lost: bool = False
 
 
-class WatchTasks(TaskRequest[Watched]):
+class WatchTasks(TaskRequest[WatchReply]):
     """Change the tasks that a watcher waits for. The reply comes when one ends, or with the next
     request.
 
@@ -428,7 +428,7 @@ class WatchTasks(TaskRequest[Watched]):
 
     api = Api.TASK_WATCH
     is_read = True
-    watcher: Token
+    watcher: IdempotencyToken
     number: Number
     added: Annotated[tuple[tuple[TaskKey, Number], ...], Meta(max_length=TASKS_AT_ONCE_MAX)]
     removed: TaskKeys
@@ -443,7 +443,7 @@ class ValueChange(Message):
     kind: Annotated[str, Meta(pattern=r"\A(open|final|sealed|delete|count)\Z")]
     key: Annotated[str, Meta(pattern=r"(?s)\A\$.{1,255}\Z")]
     keep_ms: KeptMs
-    member: Token
+    member: IdempotencyToken
 
 
 class Counted(Message):
@@ -460,7 +460,7 @@ class ChangeValues(TaskRequest[Counted]):
 
 
 class Noted(Message):
-    """The reply to `NoteProgress`.
+    """The reply to `ReportProgress`.
 
     is_held: false if the consumer has lost its lock, and nothing was stored.
     """
@@ -468,7 +468,7 @@ class Noted(Message):
     is_held: bool
 
 
-class NoteProgress(ConsumerRequest[Noted]):
+class ReportProgress(ConsumerRequest[Noted]):
     """Store the raw part as the progress of a running task.
 
     count: the number of the delivery.
@@ -494,7 +494,7 @@ class AskLogStart(Request[LogStart]):
     log: Log
 
 
-class TransferTable(TaskRequest[Nothing]):
+class TransferTable(TaskRequest[EmptyReply]):
     """Take the next part of a task table, a command in the raw part.
 
     generation: counts its moves.
@@ -505,7 +505,7 @@ class TransferTable(TaskRequest[Nothing]):
     is_last: bool
 
 
-class FlushRows(Request[Nothing]):
+class FlushRows(Request[EmptyReply]):
     """Keep the batch in the raw part in a log of `__later+`.
 
     target: the topic's first log.

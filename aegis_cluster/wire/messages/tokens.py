@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from aegis_cluster.limits import TOKEN_NOTE_CHARS_MAX
 from aegis_cluster.wire.messages.base import Message, Request
-from aegis_cluster.wire.messages.records import Changed
+from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.messages.users import UserName
 from aegis_cluster.wire.protocol import Api
 
@@ -31,12 +31,12 @@ class Token(NamedTuple):
         return 0 < self.expires_ms <= now_ms
 
 
-class AddToken(Request[Changed]):
+class AddToken(Request[MetadataChanged]):
     api = Api.TOKEN_ADD
     token: Token
 
 
-class RemoveToken(Request[Changed]):
+class RemoveToken(Request[MetadataChanged]):
     api = Api.TOKEN_REMOVE
     id: TokenId
 

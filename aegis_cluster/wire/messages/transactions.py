@@ -13,20 +13,20 @@ from aegis_cluster.limits import (
     TRANSACTION_TIMEOUT_MS_MIN,
 )
 from aegis_cluster.wire.messages.base import (
+    CoordinatorRequest,
+    EmptyReply,
+    IdempotencyToken,
     ListRequest,
     Log,
     Message,
     Name,
-    Nothing,
     Number,
-    OfPartition,
+    PartitionItem,
     ProducerEpoch,
     Request,
     Results,
     Serial,
     Text,
-    ToCoordinator,
-    Token,
     TransactionalId,
 )
 from aegis_cluster.wire.protocol import Api
@@ -46,7 +46,7 @@ class Phase(IntEnum):
     ABORTING = 3
 
 
-class Identity(NamedTuple):
+class ProducerIdAndEpoch(NamedTuple):
     """A producer id and epoch, which identify one transaction."""
 
     producer: ProducerId
@@ -60,11 +60,11 @@ class Begun(Message):
     epoch: ProducerEpoch
 
     @property
-    def identity(self) -> Identity:
-        return Identity(ProducerId(self.producer), self.epoch)
+    def identity(self) -> ProducerIdAndEpoch:
+        return ProducerIdAndEpoch(ProducerId(self.producer), self.epoch)
 
 
-class TransactionRequest(ToCoordinator[R]):
+class TransactionRequest(CoordinatorRequest[R]):
     home: ClassVar = TRANSACTIONS_TOPIC
     transactional_id: TransactionalId
 
@@ -85,8 +85,8 @@ class BeginProducer(TransactionRequest[Begun]):
     api = Api.TRANSACTION_INIT
     timeout_ms: Annotated[int, Meta(ge=TRANSACTION_TIMEOUT_MS_MIN, le=TRANSACTION_TIMEOUT_MS_MAX)]
     client: Name
-    token: Token
-    known: Identity | None
+    token: IdempotencyToken
+    known: ProducerIdAndEpoch | None
     keeps_epoch: bool | UnsetType = UNSET
 
 
@@ -97,18 +97,18 @@ class IdentifiedRequest(TransactionRequest[R]):
     epoch: ProducerEpoch
 
     @property
-    def identity(self) -> Identity:
-        return Identity(ProducerId(self.producer), self.epoch)
+    def identity(self) -> ProducerIdAndEpoch:
+        return ProducerIdAndEpoch(ProducerId(self.producer), self.epoch)
 
 
-class JoinTransaction(IdentifiedRequest[Nothing]):
+class JoinTransaction(IdentifiedRequest[EmptyReply]):
     """Add partitions to the transaction; the first ones open it.
 
     least_index: the coordinator needs metadata at least this new to know the partitions.
     """
 
     api = Api.TRANSACTION_JOIN
-    partitions: Annotated[tuple[OfPartition, ...], Meta(max_length=TRANSACTION_PARTICIPANTS_MAX)]
+    partitions: Annotated[tuple[PartitionItem, ...], Meta(max_length=TRANSACTION_PARTICIPANTS_MAX)]
     least_index: Number
 
 
@@ -125,11 +125,11 @@ class EndResult(Message):
     next_epoch: Annotated[int, Meta(ge=REPLACED)]
 
     @property
-    def follower(self) -> Identity | None:
+    def follower(self) -> ProducerIdAndEpoch | None:
         """The identity for the next transaction; None if another producer took over."""
         if self.next_epoch == REPLACED:
             return None
-        return Identity(ProducerId(self.next_producer), self.next_epoch)
+        return ProducerIdAndEpoch(ProducerId(self.next_producer), self.next_epoch)
 
 
 class EndTransaction(IdentifiedRequest[EndResult]):
@@ -151,14 +151,14 @@ class EndTransaction(IdentifiedRequest[EndResult]):
         return not self.committed
 
 
-class AbortTransaction(IdentifiedRequest[Nothing]):
+class AbortTransaction(IdentifiedRequest[EmptyReply]):
     """Abort a transaction on behalf of its producer."""
 
     api = Api.TRANSACTION_ABORT
     knows_repeats = False
 
 
-class ReleaseProducer(IdentifiedRequest[Nothing]):
+class ReleaseProducer(IdentifiedRequest[EmptyReply]):
     """Delete a transactional id with its outcomes, if it is idle and still has this identity."""
 
     api = Api.TRANSACTION_RELEASE
@@ -184,29 +184,29 @@ class VerifyTransaction(IdentifiedRequest[Verified]):
     joins: bool | UnsetType = UNSET
 
 
-class Fate(Message):
+class KnownOutcome(Message):
     """The outcome of a transaction, as far as its coordinator knows.
 
     is_pending: it will send a marker for it.
     """
 
-    identity: Identity
+    identity: ProducerIdAndEpoch
     is_pending: bool = False
     committed: bool = False
     keeps_epoch: bool = False
 
 
-class Fates(Message):
-    fates: list[Fate]
+class KnownOutcomes(Message):
+    fates: list[KnownOutcome]
 
 
-class AskFates(ListRequest[Fates]):
+class AskOutcomes(ListRequest[KnownOutcomes]):
     """Ask, as the leader of a log, about the transactions that stay open in it after a recovery."""
 
     api = Api.TRANSACTION_FATES
     home = TRANSACTIONS_TOPIC
     log: Log
-    identities: list[Identity]
+    identities: list[ProducerIdAndEpoch]
 
 
 class Owner(Message):
@@ -226,7 +226,7 @@ class AskOwner(ListRequest[Owner]):
     producer: Number
 
 
-class PartInTransaction(OfPartition):
+class PartInTransaction(PartitionItem):
     """A partition in a transaction.
 
     ended: the coordinator knows that its marker was written.

@@ -7,7 +7,7 @@ from msgspec import Meta
 
 from aegis_cluster.limits import KEYS_PER_LIST_MAX, USER_NAME_CHARS_MAX, USERS_MAX
 from aegis_cluster.wire.messages.base import Message, Request, Text
-from aegis_cluster.wire.messages.records import Changed
+from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.protocol import Api
 
 UserName = Annotated[str, Meta(max_length=USER_NAME_CHARS_MAX)]
@@ -49,7 +49,7 @@ def user_to_fields(user: User) -> list[Any]:
     return [user.name, [list(credential) for credential in user.credentials]]
 
 
-class SetUser(Request[Changed]):
+class SetUser(Request[MetadataChanged]):
     """Add a user.
 
     replace: accept that it exists, and change its credentials.
@@ -60,7 +60,7 @@ class SetUser(Request[Changed]):
     replace: bool
 
 
-class RemoveUser(Request[Changed]):
+class RemoveUser(Request[MetadataChanged]):
     api = Api.USER_REMOVE
     name: UserName
 
@@ -107,7 +107,7 @@ class AskKeys(Request[Keys]):
     user: Text | None
 
 
-class RevokeKeys(Request[Changed]):
+class RevokeKeys(Request[MetadataChanged]):
     """Have all nodes reject these public keys for ever, whatever their files say."""
 
     api = Api.KEY_REVOKE
@@ -115,7 +115,7 @@ class RevokeKeys(Request[Changed]):
     keys: Annotated[list[_PublicKey], Meta(max_length=KEYS_PER_LIST_MAX)]
 
 
-class IssueKey(Request[Changed]):
+class IssueKey(Request[MetadataChanged]):
     """Have all nodes accept this public key, as one of this user."""
 
     api = Api.KEY_ISSUE

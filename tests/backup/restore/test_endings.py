@@ -27,7 +27,7 @@ from aegis_cluster.event import Event, EventStore
 from aegis_cluster.ids import HardState
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.machine import new_disk
-from aegis_cluster.wire.feed_writers import Restored
+from aegis_cluster.wire.feed_writers import RestoredPosition
 from aegis_cluster.wire.frame import FrameKind
 from aegis_cluster.wire.messages.transactions import Phase
 from chaos.backups.memory_archive import MemoryArchive
@@ -194,7 +194,7 @@ def test_a_feed_notes_the_restore_and_compaction_begins_again():
         FrameKind.POSITION, NO_AGREED_COMPACTION._replace(held=2, clean_to=3, expired_to=1).encode()
     )
     OpenWorkResolver(1).end(log)
-    writer = Restored(point.position, 3).with_writer("")
+    writer = RestoredPosition(point.position, 3).with_writer("")
     assert log.state.of(FeedTable).committed == point._replace(writer=writer)
     assert log.state.settled.committed == NO_AGREED_COMPACTION._replace(held=2)
 

@@ -19,7 +19,7 @@ from aegis_cluster.broker.delayed.planning import RoundInputs, Route, plan_round
 from aegis_cluster.broker.delayed.timetable import SENDING, WAITING, Timetable
 from aegis_cluster.broker.index_file import IndexDamaged
 from aegis_cluster.errors import OffsetOutOfRange
-from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelLater
+from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelDelayed
 from tests.broker.delayed.model import DAY_MS, Model, fitting, message
 
 SIZE = len(SCHEDULE.encode(message()))
@@ -99,7 +99,9 @@ class Play:
     def cancels(self):
         for topic, offset, stored_ms in self.some(self.receipts[-12:] * 2, 0.05):
             wrong = self.rng.choice(({}, {}, {}, {"topic": "other"}, {"stored_ms": 1}))
-            yield CancelLater(**{"topic": topic, "offset": offset, "stored_ms": stored_ms} | wrong)
+            yield CancelDelayed(
+                **{"topic": topic, "offset": offset, "stored_ms": stored_ms} | wrong
+            )
 
     def round(self):
         model = self.model

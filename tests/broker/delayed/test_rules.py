@@ -15,7 +15,7 @@ from aegis_cluster.broker.delayed.clock import DelayStateMachine, ElapsedClock, 
 from aegis_cluster.broker.delayed.commands import ClockReading, DelayAnnotation
 from aegis_cluster.broker.machine_clock import UTC
 from aegis_cluster.errors import NotLeader
-from aegis_cluster.wire.messages.delayed import Ship
+from aegis_cluster.wire.messages.delayed import ForwardBatch
 from tests.broker.delayed.model import message
 
 
@@ -120,7 +120,7 @@ def test_a_batch_is_appended_unless_a_search_of_the_log_finds_it_or_a_later_one(
             names = [note.arrived for note in log]
             is_new = all(other < name for other in names if other[0] == name[0])
             partition.state.of.return_value = arrivals
-            receive(partition, exchange, Ship(9, *name), append)
+            receive(partition, exchange, ForwardBatch(9, *name), append)
             assert [note.arrived for note in log] == names + [name] * is_new
             last = max(at for at, note in enumerate(log, 1) if note.arrived[0] == name[0])
             assert max(partition.on_commit.call_args.args[0], committed) == max(last, committed)

@@ -20,7 +20,7 @@ from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
 from aegis_cluster.broker.subscriptions import dispatcher, spilling
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import batch_header, encode_batch
-from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelLater, Ship
+from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelDelayed, ForwardBatch
 from tests.broker.delayed.model import batch_of, message
 from tests.broker.delayed.site import site_of
 
@@ -49,7 +49,7 @@ def rounds(monkeypatch):
 def cancel(site, receipt):
     """Hand a cancel to the scheduler, and return the exchange that gets the answer."""
     topic, offset, stored_ms = receipt.id.split(":")
-    request = CancelLater(topic=topic, offset=int(offset), stored_ms=int(stored_ms))
+    request = CancelDelayed(topic=topic, offset=int(offset), stored_ms=int(stored_ms))
     site.scheduler.cancel(exchange := Mock(), request)
     return exchange
 
@@ -256,7 +256,7 @@ def test_a_topic_that_this_node_does_not_know_yet_is_not_taken_for_deleted(site)
         site.shard.table.next_log_id,
     )
     site.scheduler.take(batch, batch_header(batch), DelayAnnotation(target=log_id, topic="new"))
-    BatchForwarder(site.shard.env).send(Ship(log_id, 1, 1, 1), batch, done := Mock())
+    BatchForwarder(site.shard.env).send(ForwardBatch(log_id, 1, 1, 1), batch, done := Mock())
     assert isinstance(done.call_args.args[0], errors.Unavailable)
     site.wait(2)
     site.do(lambda engine: engine.create_topic("new"))

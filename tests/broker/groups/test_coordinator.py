@@ -24,7 +24,7 @@ from aegis_cluster.broker.groups.table import GroupTable, StoredGroup
 from aegis_cluster.errors import MemberFenced, MemberInUse
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.messages import groups as messages
-from aegis_cluster.wire.messages.groups import Beat, numbers_by_topic, partitions_from
+from aegis_cluster.wire.messages.groups import GroupHeartbeat, numbers_by_topic, partitions_from
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import Partitions
@@ -36,9 +36,9 @@ NOTHING: Partitions = frozenset()
 
 def beat_of(
     name: str, seen: SeenState, *, session: str = "s", topics: tuple[str, ...] = ()
-) -> Beat:
+) -> GroupHeartbeat:
     about = False, topics or ("orders",), 10_000, "here"
-    return Beat("g", name, session, *about, seen.version, numbers_by_topic(seen.owned))
+    return GroupHeartbeat("g", name, session, *about, seen.version, numbers_by_topic(seen.owned))
 
 
 def commit_of(name: str, session: str, epoch: int, places: Partitions) -> messages.CommitOffsets:
@@ -70,7 +70,7 @@ class Coordinator:
         }
         return Topics(known, LogId(self.next_log))
 
-    def hear(self, beat: Beat) -> tuple[int, Partitions]:
+    def hear(self, beat: GroupHeartbeat) -> tuple[int, Partitions]:
         """Answers a heartbeat with the member's version and its assigned partitions."""
         seen = {beat.member: SeenState(beat.version, partitions_from(beat.owned))}
         decision = decisions.beat(
@@ -98,7 +98,7 @@ class Reader:
     owned: Partitions = NOTHING
     reported: Partitions = NOTHING
 
-    def says(self) -> Beat:
+    def says(self) -> GroupHeartbeat:
         return beat_of(self.name, SeenState(self.version, self.owned), session=self.session)
 
     def hears(self, version: int, places: Partitions) -> None:
@@ -322,7 +322,7 @@ def test_a_partition_never_has_two_readers(seed: int) -> None:
     rng = random.Random(seed)
     coordinator = Coordinator(topics={"orders": rng.randint(1, 9)})
     readers: dict[str, Reader] = {}
-    late: list[Beat] = []
+    late: list[GroupHeartbeat] = []
     for step in range(300):
         name = rng.choice("abcd")
         reader = readers.get(name)
@@ -349,7 +349,7 @@ def test_a_partition_never_has_two_readers(seed: int) -> None:
     _talk_until_settled(coordinator, readers)
 
 
-def _hear_late(coordinator: Coordinator, said: Beat) -> None:
+def _hear_late(coordinator: Coordinator, said: GroupHeartbeat) -> None:
     """Plays a heartbeat that arrives late; its reply is lost."""
     known = coordinator.group.members.get(said.member)
     if said.version == 0 and (known is None or known.session != said.session):

@@ -11,7 +11,7 @@ from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.broker.groups.commands import CODEC, ChangeMembers, MarkGroupEmpty
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.testing import simulated
-from aegis_cluster.wire.messages.hosted import Heading, MembersChange
+from aegis_cluster.wire.messages.hosted import GroupHeader, MembersChange
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -122,5 +122,5 @@ def test_the_note_is_in_snapshots_and_members_of_kafka_take_it_away():
         loaded.add(chunk)
     assert loaded.get("g") == table.get("g")
     assert loaded.get("g").unused_ms == 7
-    loaded.apply(ChangeMembers("g", "host", MembersChange(Heading(), (), ())), 8)
+    loaded.apply(ChangeMembers("g", "host", MembersChange(GroupHeader(), (), ())), 8)
     assert not loaded.get("g").unused_ms

@@ -15,7 +15,12 @@ from aegis_cluster.ids import TERM_LEAP, Member
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
 from aegis_cluster.wire.descriptions import NodeInfo, TopicSettings
 from aegis_cluster.wire.messages.recovery import Choice
-from aegis_cluster.wire.messages.transactions import AskFates, Fate, Identity, Phase
+from aegis_cluster.wire.messages.transactions import (
+    AskOutcomes,
+    KnownOutcome,
+    Phase,
+    ProducerIdAndEpoch,
+)
 
 NOW_MS = 1_800_000_000_000
 ME = Member(1, "i1")
@@ -77,12 +82,14 @@ def test_a_repeat_changes_nothing_and_an_outdated_choice_is_refused(old):
 def test_what_a_recovery_means_for_transactions():
     past = (EndedTransaction(7, 1, True, "", 0), EndedTransaction(7, 2, False, "why", 0))
     parts = (Participant("t", 0, 1),)
-    txn = Transaction("x", Identity(7, 3), 1, "", Phase.OPEN, parts, None, past, since_ms=100)
-    asked = [Identity(7, epoch) for epoch in range(4)]
-    assert recovered.known_outcomes([txn], AskFates(0, 1, asked)) == [
-        Fate(asked[1], committed=True),
-        Fate(asked[2]),
-        Fate(asked[3], is_pending=True),
+    txn = Transaction(
+        "x", ProducerIdAndEpoch(7, 3), 1, "", Phase.OPEN, parts, None, past, since_ms=100
+    )
+    asked = [ProducerIdAndEpoch(7, epoch) for epoch in range(4)]
+    assert recovered.known_outcomes([txn], AskOutcomes(0, 1, asked)) == [
+        KnownOutcome(asked[1], committed=True),
+        KnownOutcome(asked[2]),
+        KnownOutcome(asked[3], is_pending=True),
     ]
 
     def aborts(log_id, lost_ms, first_producer):

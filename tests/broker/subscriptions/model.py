@@ -265,11 +265,11 @@ class Model:
     ) -> Exchange:
         if number is None:
             number = self.settles[consumer] = self.settles.get(consumer, 0) + 1
-        mark = messages.Mark(kind, LOG, offset, offset + 1, count, delay_ms, "reason")
+        mark = messages.SettleRange(kind, LOG, offset, offset + 1, count, delay_ms, "reason")
         return self.settle_all(consumer, number, mark)
 
     def settle_all(
-        self, consumer: str, number: int, *marks: messages.Mark, over: str = ""
+        self, consumer: str, number: int, *marks: messages.SettleRange, over: str = ""
     ) -> Exchange:
         """over: another connection than that of the consumer's polls."""
         exchange = Exchange(SimpleNamespace(key=over or consumer))
@@ -282,7 +282,7 @@ class Model:
     ) -> Exchange:
         """letters: (offset, count)."""
         exchange = Exchange()
-        wanted = tuple(messages.Letter(LOG, *one) for one in letters)
+        wanted = tuple(messages.DeadLetterEntry(LOG, *one) for one in letters)
         request = messages.SettleDeadLetters(*KEY, TOKEN, consumer, PRODUCER, epoch, wanted)
         self.coordinator.known(KEY, TOKEN).settle_on_commit(exchange, request)
         return exchange

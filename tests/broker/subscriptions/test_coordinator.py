@@ -45,7 +45,12 @@ from aegis_cluster.wire.messages.subscription_admin import (
     ReplayParked,
     ResetSubscription,
 )
-from aegis_cluster.wire.messages.subscriptions import LeaveSubscription, Letter, Mark, Start
+from aegis_cluster.wire.messages.subscriptions import (
+    DeadLetterEntry,
+    LeaveSubscription,
+    SettleRange,
+    StartOffset,
+)
 from tests.broker.subscriptions.model import (
     KEY,
     LOG,
@@ -91,8 +96,8 @@ def test_an_acknowledgement_with_a_current_and_an_expired_lock_is_accepted(
     taken(model, "a", 2)
     model.pass_time(2 * TIMEOUT_MS)
     assert taken(model, "a", 2)[0] == 2
-    marks = [Mark("ack", LOG, 0, 1, count, 0, "") for count in (1, 2)]
-    marks = [*(marks if good_first else reversed(marks)), Mark("ack", LOG, 1, 2, 1, 0, "")]
+    marks = [SettleRange("ack", LOG, 0, 1, count, 0, "") for count in (1, 2)]
+    marks = [*(marks if good_first else reversed(marks)), SettleRange("ack", LOG, 1, 2, 1, 0, "")]
     exchange = model.settle_all("a", 1, *marks)
     model.partition.commit()
     assert exchange.answer == [[OffsetRun(LOG, 1, 2)], []]
@@ -128,7 +133,7 @@ def test_ranges_are_a_set(added: list[tuple[int, int]]) -> None:
             (Park(LOG, 5, "why"),),
             (),
         ),
-        SettleOnCommit(KEY, ProducerId(5), 3, (Letter(LOG, 1, 2),)),
+        SettleOnCommit(KEY, ProducerId(5), 3, (DeadLetterEntry(LOG, 1, 2),)),
         Reset(KEY, "u", ((LOG, 3),)),
         Replay(KEY, 9, ((LOG, 5),)),
     ],
@@ -472,14 +477,14 @@ def test_a_reset_starts_over_and_earlier_deliveries_settle_nothing() -> None:
     assert taken(model, "a", 2) == {0: 1, 1: 1}
     assert accepted(model, "a", "ack", 0, 1)
     reset, leave = model.coordinator.reset, model.coordinator.known(KEY).leave
-    begin = ResetSubscription(*KEY, "new", (Start(LOG, 0),))
+    begin = ResetSubscription(*KEY, "new", (StartOffset(LOG, 0),))
     reset(exchange := Exchange(), begin)
     assert isinstance(exchange.error, SubscriptionInUse)
     leave(Exchange(), LeaveSubscription(*KEY, "token", "a"))
     reset(exchange := Exchange(), begin)
     model.partition.commit()
     assert exchange.answer == []
-    reset(exchange := Exchange(), ResetSubscription(*KEY, "new", (Start(LOG, 2),)))
+    reset(exchange := Exchange(), ResetSubscription(*KEY, "new", (StartOffset(LOG, 2),)))
     assert exchange.answer == [], "a repeat changes nothing"
     with pytest.raises(SubscriptionNotFound):
         model.settle("a", "ack", 1, 1)  # the message was delivered before the reset

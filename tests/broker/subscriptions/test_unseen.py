@@ -14,7 +14,7 @@ from aegis_cluster.broker.subscriptions.repairs import FailedMessageRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionTable
 from aegis_cluster.errors import MessageTooLarge
 from aegis_cluster.wire.messages.subscription_admin import ReplayParked
-from aegis_cluster.wire.messages.subscriptions import Mark
+from aegis_cluster.wire.messages.subscriptions import SettleRange
 from aegis_cluster.wire.protocol import NUMBER_MAX
 from tests.broker.subscriptions.model import KEY, LOG, Exchange, Model, deliveries_in
 from tests.broker.subscriptions.test_coordinator import (
@@ -115,7 +115,7 @@ def test_a_blocked_worker_keeps_only_its_job_and_only_until_it_dies(
     model = filled(PLAIN._replace(ack_timeout_ms=3_600_000), count=2)
     handed(model, "a", asked=1)
     for _ in range(3):
-        model.settle_all("a", NUMBER_MAX, Mark("extend", LOG, 0, 1, 1, 0, ""), over="keeper")
+        model.settle_all("a", NUMBER_MAX, SettleRange("extend", LOG, 0, 1, 1, 0, ""), over="keeper")
         model.pass_time(7_500)
     assert handed(model, "b") == {1: (1, False)}
     for connection, was_silent in silent_ends.items():
@@ -184,7 +184,7 @@ def test_many_parked_messages_are_committed_in_several_batches(
     model = filled(count=7)
     taken(model, "a")
     frames = len(model.partition.frames)
-    exchange = model.settle_all("a", 1, Mark("park", LOG, 0, 7, 1, 0, "reason"))
+    exchange = model.settle_all("a", 1, SettleRange("park", LOG, 0, 7, 1, 0, "reason"))
     assert parked(model) == list(range(7))
     assert exchange.answer == [[], []]
     assert len(model.partition.frames) == frames + 4

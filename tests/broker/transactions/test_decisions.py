@@ -26,7 +26,7 @@ from aegis_cluster.broker.transactions.table import (
 from aegis_cluster.errors import NoOpenTransaction, ProducerFenced, TransactionAborted
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.limits import TRANSACTIONAL_ID_EXPIRY_MS
-from aegis_cluster.wire.messages.transactions import BeginProducer, Identity
+from aegis_cluster.wire.messages.transactions import BeginProducer, ProducerIdAndEpoch
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.transactions.commands import TransactionCommand
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 ONE = Participant("t", 0, LogId(5))
 TWO = Participant("t", 1, LogId(6))
 TIMEOUT_MS = 10_000
-NOBODY = Identity(ProducerId(0), 0)
+NOBODY = ProducerIdAndEpoch(ProducerId(0), 0)
 
 
 class Coordinator:
@@ -62,7 +62,7 @@ class Coordinator:
             assert CODEC.decode(CODEC.encode(command)) == command
             self.table.apply(command, self.now_ms)
 
-    def begin(self, token: str = "", known: Identity | None = None) -> Identity:
+    def begin(self, token: str = "", known: ProducerIdAndEpoch | None = None) -> ProducerIdAndEpoch:
         token = token or f"token-{next(self._tokens)}"
         while True:
             transaction = self.table.transactions.get("x")
@@ -76,11 +76,11 @@ class Coordinator:
             if not commands or isinstance(commands[-1], Begin):
                 return self.one.identity
 
-    def join(self, identity: Identity, *participants: Participant) -> None:
+    def join(self, identity: ProducerIdAndEpoch, *participants: Participant) -> None:
         transaction = self.table.transactions.get("x")
         self._apply(decisions.join("x", transaction, identity, participants))
 
-    def end(self, identity: Identity, *, committed: bool = True) -> EndedTransaction:
+    def end(self, identity: ProducerIdAndEpoch, *, committed: bool = True) -> EndedTransaction:
         transaction = self.table.transactions.get("x")
         commands, outcome = decisions.end(
             "x", transaction, identity, self.fresh_id, committed=committed
@@ -141,11 +141,11 @@ def test_a_successor_aborts_the_transaction_and_fences_the_old_producer() -> Non
     new = coordinator.begin()
     assert new.epoch > old.epoch + 1, "the marker uses the epoch in between"
     assert coordinator.end(old).reason == decisions.BY_SUCCESSOR
-    for identity in (old, Identity(old.producer, old.epoch + 1)):
+    for identity in (old, ProducerIdAndEpoch(old.producer, old.epoch + 1)):
         with pytest.raises(ProducerFenced):
             coordinator.join(identity, ONE)
     with pytest.raises(ProducerFenced):
-        coordinator.end(Identity(old.producer, old.epoch + 1))
+        coordinator.end(ProducerIdAndEpoch(old.producer, old.epoch + 1))
     coordinator.join(new, ONE)
 
 
@@ -224,7 +224,7 @@ def test_ending_an_empty_transaction_uses_up_its_epoch() -> None:
 
 def test_a_producer_gets_a_new_id_after_the_last_epoch() -> None:
     coordinator = Coordinator()
-    near = Identity(coordinator.fresh_id(), decisions.LAST_EPOCH - OUTCOMES_KEPT)
+    near = ProducerIdAndEpoch(coordinator.fresh_id(), decisions.LAST_EPOCH - OUTCOMES_KEPT)
     coordinator.table.apply(Begin("x", *near, TIMEOUT_MS, "here", "token"), coordinator.now_ms)
     for _ in range(OUTCOMES_KEPT):
         coordinator.end(coordinator.one.identity)

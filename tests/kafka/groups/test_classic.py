@@ -12,7 +12,7 @@ from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup, ClassicMember
 from aegis_cluster.kafka.groups.protocol import Client, Sender
 from aegis_cluster.kafka.messages import groups as m
-from aegis_cluster.wire.messages.hosted import Heading
+from aegis_cluster.wire.messages.hosted import GroupHeader
 
 SESSION_MS, REBALANCE_MS = 10_000, 30_000
 
@@ -28,7 +28,7 @@ def answers(group: ClassicGroup) -> dict:
 
 
 def stable(*members: ClassicMember) -> ClassicGroup:
-    group = ClassicGroup(Heading(), (), 0)
+    group = ClassicGroup(GroupHeader(), (), 0)
     for one in members:
         group.join(one.name, one, 0, is_new=True, gather_ms=1)
     group.tick(1)
@@ -46,7 +46,7 @@ def beat(group: ClassicGroup, name: str, now_ms: int, instance: str | None = Non
 
 
 def test_an_empty_group_waits_for_more_members_and_takes_the_protocol_that_most_prefer():
-    group = ClassicGroup(Heading(), (), 0)
+    group = ClassicGroup(GroupHeader(), (), 0)
     for at, (name, protocols) in enumerate([("a", "zxy"), ("b", "yx"), ("c", "zyx")]):
         group.tick(400 * at)
         group.join(name, member(name, None, protocols), 400 * at, is_new=True, gather_ms=500)
@@ -115,7 +115,7 @@ class GroupModel:
 
     def __init__(self, rng: random.Random) -> None:
         self.rng, self.now_ms, self.names = rng, 0, 0
-        self.group = ClassicGroup(Heading(), (), 0)
+        self.group = ClassicGroup(GroupHeader(), (), 0)
         self.processes = [Process(instance) for instance in (None, None, None, "s", "t")]
         self.received: defaultdict[int, set[str]] = defaultdict(set)
         self.dead: list[Process] = []

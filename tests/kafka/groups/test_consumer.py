@@ -19,7 +19,7 @@ from aegis_cluster.kafka.groups.consumer import (
 )
 from aegis_cluster.kafka.groups.protocol import Client, Sender
 from aegis_cluster.kafka.messages import groups as m
-from aegis_cluster.wire.messages.hosted import Heading
+from aegis_cluster.wire.messages.hosted import GroupHeader
 
 REBALANCE_MS = 60_000
 A, B = b"a" * 16, b"b" * 16
@@ -75,13 +75,16 @@ def settle(group, processes, topics=TOPICS, now_ms: int = 0) -> None:
 
 
 def test_the_range_assignor_gives_a_member_the_same_partitions_of_each_topic():
-    group, processes = ConsumerGroup(Heading(), (), 0), [Process(n, None, "range") for n in "xyz"]
+    group, processes = (
+        ConsumerGroup(GroupHeader(), (), 0),
+        [Process(n, None, "range") for n in "xyz"],
+    )
     settle(group, processes)
     assert processes[1].owned == {(A, 2), (A, 3), (B, 2), (B, 3)}
 
 
 def test_a_member_that_keeps_a_revoked_partition_is_removed_after_its_rebalance_timeout():
-    group, slow, other = ConsumerGroup(Heading(), (), 0), Process("slow"), Process("other")
+    group, slow, other = ConsumerGroup(GroupHeader(), (), 0), Process("slow"), Process("other")
     settle(group, [slow])
     for now_ms in (0, 1, 30_000, REBALANCE_MS):
         group.tick(now_ms)
@@ -93,7 +96,7 @@ def test_a_member_that_keeps_a_revoked_partition_is_removed_after_its_rebalance_
 
 
 def test_the_partitions_of_a_static_member_wait_for_its_next_process_for_one_session():
-    group = ConsumerGroup(Heading(), (), 0)
+    group = ConsumerGroup(GroupHeader(), (), 0)
     old, new, other = Process("old", "s"), Process("new", "s"), Process("other")
     settle(group, [old, other])
     assert new.beat(group) == ErrorCode.UNRELEASED_INSTANCE_ID
@@ -113,7 +116,7 @@ def test_the_partitions_of_a_static_member_wait_for_its_next_process_for_one_ses
 
 @pytest.mark.parametrize("seed", range(40))
 def test_no_partition_has_two_readers_and_all_get_one(seed):
-    rng, group, topics, now_ms = random.Random(seed), ConsumerGroup(Heading(), (), 0), TOPICS, 0
+    rng, group, topics, now_ms = random.Random(seed), ConsumerGroup(GroupHeader(), (), 0), TOPICS, 0
     assignor = rng.choice([None, "range"])
     processes = [Process(f"m{at}", f"s{at}" if at < 2 else None, assignor) for at in range(5)]
     for step in range(400):
@@ -164,7 +167,7 @@ def test_an_earlier_epoch_counts_only_since_a_partition_was_last_given():
                     found.add((topic_id, number))
         return found
 
-    group, first, second = ConsumerGroup(Heading(), (), 0), Process("first"), Process("second")
+    group, first, second = ConsumerGroup(GroupHeader(), (), 0), Process("first"), Process("second")
     settle(group, [first])
     alone, everything = first.epoch, first.owned
     settle(group, [first, second])

@@ -12,7 +12,7 @@ from aegis_cluster.broker.groups.commands import (
     OffsetToCommit,
 )
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup, ConsumerMember
-from aegis_cluster.wire.messages.hosted import Heading, MembersChange
+from aegis_cluster.wire.messages.hosted import GroupHeader, MembersChange
 from tests.kafka.groups.test_classic import member, stable
 from tests.kafka.groups.test_consumer import Process, settle
 
@@ -24,7 +24,7 @@ def golden(name: str) -> list[bytes]:
 
 
 def commands() -> list:
-    consumers = ConsumerGroup(Heading(), (), 0)
+    consumers = ConsumerGroup(GroupHeader(), (), 0)
     settle(consumers, [Process("m", "static", "range")])
     changes = [
         MembersChange(group.heading(), tuple(map(group.row_of, group.members.values())), ("left",))

@@ -16,7 +16,12 @@ from aegis_cluster.errors import AegisError, Forbidden
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.testing.simulator.network import Network
 from aegis_cluster.wire.messages.groups import DescribeGroups
-from aegis_cluster.wire.messages.hosted import Heading, KeepMembers, MembersChange, ShareSummary
+from aegis_cluster.wire.messages.hosted import (
+    GroupHeader,
+    MembersChange,
+    ShareSummary,
+    StoreMembers,
+)
 from aegis_cluster.wire.messages.moves import AskMoves, Assignment, Reassign
 from aegis_cluster.wire.protocol import Api
 from tests.security.acl import native
@@ -126,7 +131,7 @@ def test_no_reply_to_a_user_has_a_name_that_it_may_not_see(monkeypatch):
 def test_the_list_of_groups_lacks_the_topics_of_a_share_group():
     async def host(engine):
         state = msgspec.msgpack.encode(ShareSummary("share", topics=(SECRET,)))
-        request = KeepMembers("g", "gateway", "", 0, MembersChange(Heading(1, state=state)))
+        request = StoreMembers("g", "gateway", "", 0, MembersChange(GroupHeader(1, state=state)))
         await ask_coordinator(engine.cluster, request, engine.cluster.deadline_in(10))
 
     async def listed(engine):

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.task_dispatcher import EndedDelivery
     from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
-    from aegis_cluster.wire.messages.subscriptions import Mark
+    from aegis_cluster.wire.messages.subscriptions import SettleRange
     from aegis_cluster.wire.messages.tasks import Position
 
 OLD_WORKER: Final = (
@@ -91,7 +91,7 @@ class Deliveries:
 class ConsumerOutcomes(NamedTuple):
     """A consumer's marks on its messages, and the results of their handlers."""
 
-    marks: Sequence[Mark] = ()
+    marks: Sequence[SettleRange] = ()
     results: Mapping[Position, bytes] = {}
 
 
@@ -151,13 +151,13 @@ def finish_deliveries(
     return failures
 
 
-def _failure(mark: Mark | None, otherwise: str | None) -> Failure:
+def _failure(mark: SettleRange | None, otherwise: str | None) -> Failure:
     if mark is None:
         return Failure(otherwise or NO_RESULT)
     return Failure(mark.reason or "Its consumer has rejected it.", mark.trace, mark.error_class)
 
 
-def sparing_replays(state: Subscription, marks: Sequence[Mark]) -> Sequence[Mark]:
+def sparing_replays(state: Subscription, marks: Sequence[SettleRange]) -> Sequence[SettleRange]:
     """Return the marks, but park the replayed tasks that a worker wants to drop as expired."""
     if not any(mark.reason == TOO_LATE for mark in marks):
         return marks

@@ -16,7 +16,7 @@ from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
 from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
 from aegis_cluster.broker.subscriptions.tasks.watchers import Watchers
 from aegis_cluster.ids import NO_INDEX
-from aegis_cluster.wire.messages.tasks import Ended, State, TaskView, is_value, position_in
+from aegis_cluster.wire.messages.tasks import EndTaskReply, State, TaskView, is_value, position_in
 from aegis_cluster.wire.task_records import Slot
 
 if TYPE_CHECKING:
@@ -173,13 +173,13 @@ def view_of(key: str, status: TaskSnapshot, lookup: Lookup) -> TaskView:
     return TaskView(key, status.state, rows, status.attempts, status.worker, status.started_ms)
 
 
-def confirmation_of(view: TaskView, dispatcher: TaskDispatcher | None, now_ms: int) -> Ended:
+def confirmation_of(view: TaskView, dispatcher: TaskDispatcher | None, now_ms: int) -> EndTaskReply:
     """Return whether a worker may still begin a task that has ended."""
     position = position_in(view.key)
     if dispatcher is None or position is None:
-        return Ended(view)
+        return EndTaskReply(view)
     # `stopping` has the cancelled tasks whose workers do not know yet. `may_start_for_ms` is how long a
     # worker that has lost its lock may still begin.
-    return Ended(
+    return EndTaskReply(
         view, position not in dispatcher.stopping, dispatcher.may_start_for_ms(position, now_ms)
     )

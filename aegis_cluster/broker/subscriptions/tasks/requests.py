@@ -42,7 +42,7 @@ from aegis_cluster.limits import KIB, MIB, TASK_PROGRESS_BYTES_MAX, TASK_VALUE_B
 from aegis_cluster.wire.messages import tasks as messages
 from aegis_cluster.wire.messages.delayed import SCHEDULE
 from aegis_cluster.wire.messages.tasks import State, is_value, position_in, read_part
-from aegis_cluster.wire.protocol import take_part
+from aegis_cluster.wire.protocol import buffer_at
 from aegis_cluster.wire.task_records import TaskRecords
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class TaskRequests:
                 messages.ListTasks: self._list,
                 messages.WatchTasks: self._watch,
                 messages.ChangeValues: self._change_values,
-                messages.NoteProgress: self._note_progress,
+                messages.ReportProgress: self._note_progress,
             },
             peer_handlers={
                 messages.TransferTable: self._receive,
@@ -172,7 +172,7 @@ class TaskRequests:
 
     def _receive(self, exchange: Exchange, request: messages.TransferTable) -> None:
         coordinator, manager = self._any_manager(request)
-        transfer.receive(coordinator, manager, request, bytes(take_part(exchange.parts, 0, "page")))
+        transfer.receive(coordinator, manager, request, bytes(buffer_at(exchange.parts, 0, "page")))
         manager.answer(exchange, [])
 
     # ---- tasks
@@ -251,7 +251,7 @@ class TaskRequests:
             progress = {} if queue is None else queue.state.progress
             # How far the queue has come in each log.
             reach = [
-                messages.Reach(
+                messages.QueueProgress(
                     log,
                     min([of_log.position, *of_log.open]),
                     of_log.delivered_end,
@@ -362,9 +362,9 @@ class TaskRequests:
 
         self._with_rows(exchange, coordinator, manager, values.keys_of(request.changes), change)
 
-    def _note_progress(self, exchange: Exchange, request: messages.NoteProgress) -> None:
+    def _note_progress(self, exchange: Exchange, request: messages.ReportProgress) -> None:
         live = self._subscriptions.of(request).known(key_of(request), request.token)
-        progress = bytes(take_part(exchange.parts, 0, "value"))
+        progress = bytes(buffer_at(exchange.parts, 0, "value"))
         position = (request.log, request.offset)
         if len(progress) > TASK_PROGRESS_BYTES_MAX:
             raise MessageTooLarge(f"A progress of {len(progress)} bytes is too large.")

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.errors import AegisError, Throttled
 from aegis_cluster.limits import MIB, TASKS_AT_ONCE_MAX, TASKS_WATCHED_MAX
-from aegis_cluster.wire.messages.tasks import Watched
+from aegis_cluster.wire.messages.tasks import WatchReply
 from aegis_cluster.wire.task_records import Slot
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class Watchers:
     answer: sends a reply once all that it depends on is committed.
     """
 
-    def __init__(self, answer: Callable[[Exchange, Watched], None]) -> None:
+    def __init__(self, answer: Callable[[Exchange, WatchReply], None]) -> None:
         self._answer = answer
         self._watchers: dict[str, WaitingClient] = {}
         self.by_key: dict[str, list[WaitingClient]] = {}
@@ -67,7 +67,7 @@ class Watchers:
         watcher = watcher or WaitingClient(request.watcher, exchange.client.key)
         if request.number != watcher.number + 1:
             self.remove(watcher, None)
-            exchange.reply(Watched((), is_lost=True))
+            exchange.reply(WatchReply((), is_lost=True))
             return None
         if len(self.by_key) + len(request.added) > TASKS_WATCHED_MAX:
             raise Throttled(f"Clients wait for {len(self.by_key):,} tasks of {request.topic}.")
@@ -141,7 +141,7 @@ class Watchers:
         if exchange is not None and error is not None:
             exchange.refuse(error)
         elif exchange is not None:
-            exchange.reply(Watched((), is_lost=True))
+            exchange.reply(WatchReply((), is_lost=True))
 
     def _forget(self, watcher: WaitingClient, key: str) -> None:
         if key in watcher.keys:
@@ -158,4 +158,4 @@ class Watchers:
             del watcher.ready[:TASKS_AT_ONCE_MAX]
             watcher.size = watcher.size if watcher.ready else 0
             watcher.until_ms = now_ms + SILENCE_MS
-            self._answer(exchange, Watched(views))
+            self._answer(exchange, WatchReply(views))
