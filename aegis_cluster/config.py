@@ -504,8 +504,8 @@ def _unknown(written: RawSetting, key: str, kinds: Mapping[str, OptionKind]) -> 
     if close and kinds[close[0]] is HIDDEN:
         written = written._replace(value="…")
     return ConfigError(
-        f"{written.source}: `{written.key}` = {format_value(written.value)} is not a setting{guess}; "
-        f"allowed: {allowed}",
+        f"{written.source}: `{written.key}` = {format_value(written.value)} is not a setting"
+        f"{guess}; allowed: {allowed}",
         file=written.source,
         key=written.key,
         value=written.value,

@@ -221,7 +221,7 @@ class NodeConfig:
         return self.host if self.bind is None else self.bind
 
     @property
-    def kafka_advertised_address(self) -> HostPort | None:
+    def kafka_reached_at(self) -> HostPort | None:
         """The address at which Kafka clients reach it; None: it serves none."""
         return self.kafka and (self.kafka_advertised or self._default_advertised(self.kafka))
 

@@ -4,8 +4,8 @@ The idea: a release opens the data of all earlier ones and serves their clients,
 cluster can go back until somebody runs `aegis cluster finalize`. So this module lists, for each
 format, the release that first wrote each version. Readers accept every version that a release has
 written. Writers use the version of the release at which the cluster is finalized, however old that
-is: `Format.written`, `supports_feature`. Only nodes that run at the same time have to be of neighbouring
-releases.
+is: `Format.written`, `supports_feature`. Only nodes that run at the same time have to be of
+neighbouring releases.
 
 The rule it protects: nothing that an older release cannot read is written while a node may still go
 back to it. The page docs/internals/design/formats.md is made from these tables.

@@ -299,7 +299,7 @@ class TestGateways:
     def test_clients_of_kafka_hear_an_address_that_leads_to_the_node(
         self, tmp_path: Path, lines: str, reached_at: str
     ) -> None:
-        assert str(self.read(tmp_path, lines).kafka_advertised_address) == reached_at
+        assert str(self.read(tmp_path, lines).kafka_reached_at) == reached_at
 
     @pytest.mark.parametrize(
         ("lines", "also", "says"),
@@ -326,7 +326,7 @@ class TestGateways:
     def test_other_machines_may_use_kafka_over_tls_with_a_login(self, tmp_path: Path) -> None:
         node = self.read(tmp_path, 'kafka = "10.0.0.5:9092"\nkafka_users = true', TLS)
         assert node.tls.certificate == tmp_path / "c.pem"
-        assert node.kafka_advertised_address == config.HostPort("10.0.0.5", 9092)
+        assert node.kafka_reached_at == config.HostPort("10.0.0.5", 9092)
 
     def test_a_node_with_keys_names_those_of_its_gateways(self, tmp_path: Path) -> None:
         node = self.read(tmp_path, 'http = "127.0.0.1:8081"', f'{KEYS}gateway = "g.key"\n')

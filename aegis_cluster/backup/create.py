@@ -3,7 +3,8 @@
 A cut is a consistent point across all logs, whose data the nodes pin against deletion. Log entries
 (frames) are stored in runs of consecutive ones, each in a chunk: a file named by its hash. A state
 is a snapshot, sent as a header (package) and parts (slices) by the broker process (shard) that
-leads the log. An `ArchiveLockFile` is a heartbeat file that keeps removals out of the archive meanwhile.
+leads the log. An `ArchiveLockFile` is a heartbeat file that keeps removals out of the archive
+meanwhile.
 
 The idea: if the cluster loses a part of the cut meanwhile, as when a node restarts, a later cut is
 taken. What was copied counts towards it, just as an earlier backup does.
@@ -177,7 +178,6 @@ class _Copying:
             await self._progress(0)
             saved: list[SavedLog] = []
             left = iter(cut.logs)
-            # `background_tasks` runs coroutines as background tasks for the duration of a block.
             async with background_tasks(
                 *(self._copy_logs(cut, left, saved) for _ in range(LOGS_AT_ONCE))
             ) as workers:

@@ -94,7 +94,6 @@ class CutCoordinator:
                 await self._ask_all(self._pins(keep=True), PIN_S)
 
         try:
-            # `background_tasks` runs coroutines as background tasks for the duration of a block.
             async with background_tasks(renew()):
                 yield
         finally:
@@ -111,8 +110,8 @@ class CutCoordinator:
                 await pauses.wait()
                 if self.cluster.now() >= deadline - CONNECT_S:
                     raise RequestTimeout(
-                        f"No backup was taken. {error}{self.cluster.unreachable_hint()} `aegis cluster"
-                        " status` shows more."
+                        f"No backup was taken. {error}{self.cluster.unreachable_hint()} `aegis"
+                        " cluster status` shows more."
                     ) from error
             await self.cluster.refresh(None, deadline)
 

@@ -147,8 +147,8 @@ class FrameRunBuilder:
         return self.end.index == self._last.index
 
     def add(self, data: bytes, trusted_to: int) -> list[tuple[FrameRun, bytearray]]:
-        """Return the runs that these frames complete. Raises `LogDiverged`, `CutLost`. Up to the index
-        `trusted_to`, compaction has used nothing that came after the cut.
+        """Return the runs that these frames complete. Raises `LogDiverged`, `CutLost`. Up to the
+        index `trusted_to`, compaction has used nothing that came after the cut.
         """
         complete = []
         position = 0

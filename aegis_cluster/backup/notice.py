@@ -36,7 +36,6 @@ log = logging.getLogger(__name__)
 
 def holding_backup_lease(cluster: ClusterClient) -> AbstractAsyncContextManager[Any]:
     """Hold the lease during a block."""
-    # `background_tasks` runs coroutines as background tasks for the duration of a block.
     return background_tasks(_hold(cluster))
 
 
@@ -52,7 +51,6 @@ async def _hold(cluster: ClusterClient) -> None:
 
 async def note_finished(cluster: ClusterClient, manifest: Manifest, timeout_s: float) -> None:
     """Record a backup as the cluster's last one."""
-    # A feature may be written only once the cluster has irreversibly upgraded to its release.
     if versions.supports_feature(versions.LAST_BACKUP, manifest.release):
         request = NoteBackup(max(0, int(time.time() * 1_000) - manifest.time_ms))
         try:

@@ -66,7 +66,6 @@ class ArchiveLockFile:
             if not is_optional:
                 raise
             self.is_announced = False
-        # `background_tasks` runs coroutines as background tasks for the duration of a block.
         async with background_tasks(self._keep_renewing()) as (renewing,):
             try:
                 yield self

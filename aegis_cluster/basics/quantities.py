@@ -96,7 +96,8 @@ def parse_duration(value: object) -> int:
         return round(value / timedelta(milliseconds=1))
     if isinstance(value, str) and (match := _MONTHS_OR_MINUTES.fullmatch(value)):
         raise AmbiguousValue(
-            f'{format_value(value)} may be minutes or months; write "{match[1]}min", or the months in days'
+            f'{format_value(value)} may be minutes or months; write "{match[1]}min", or the months'
+            " in days"
         )
     total = 0
     longer = _QUANTITY_MAX

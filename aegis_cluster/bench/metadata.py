@@ -88,7 +88,7 @@ async def _connected(stage: Stage) -> AsyncIterator[tuple[Any, Any]]:
         from confluent_kafka.admin import AdminClient
     except ImportError as error:
         raise ConfigError("This scenario needs `pip install confluent-kafka`.") from error
-    at: dict[str, Any] = {"bootstrap.servers": str(stage.nodes[0].config.kafka_advertised_address)}
+    at: dict[str, Any] = {"bootstrap.servers": str(stage.nodes[0].config.kafka_reached_at)}
     await stage.make_topic("steady", NODES)
     at["log_level"] = 0
     member = Consumer({**at, "group.id": "steady", "group.protocol": "consumer"})

@@ -116,7 +116,7 @@ async def _librdkafka(stage: Stage, topic: str, partitions: int) -> AsyncIterato
     except ImportError as error:
         raise ConfigError("This scenario needs `pip install confluent-kafka`.") from error
     ends = await stage.engine.offsets(topic, timeout=WAIT_S)
-    servers = ",".join(str(node.config.kafka_advertised_address) for node in stage.nodes)
+    servers = ",".join(str(node.config.kafka_reached_at) for node in stage.nodes)
     settings = {"bootstrap.servers": servers, "group.id": topic, "enable.auto.commit": False}
     consumer = confluent_kafka.Consumer(settings)
 

@@ -89,7 +89,6 @@ class Audit:
         env = self._env
         if AUDIT_TOPIC not in env.table.topics:
             if env.controller == env.own_peer_key:
-                # Unfit nodes are unreachable, or have a full disk.
                 self._controller.submit(
                     lambda table: create_audit_topic(table, env.unreachable_or_full_nodes()),
                     lambda *_: None,
@@ -102,7 +101,6 @@ class Audit:
         env = self._env
         local = env.partitions.get(log_id)
         replicas = env.replicas_of(log_id)
-        # `connected_leader` is None unless the leader is known and connected.
         leader = (local and local.replica.connected_leader) or replicas[self._tries % len(replicas)]
         waited_ms = env.now_ms - self._taken_ms
         entries = [entry._replace(age_ms=entry.age_ms + waited_ms) for entry in self._entries]

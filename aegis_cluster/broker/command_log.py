@@ -164,7 +164,6 @@ class Coordinator(Generic[F]):
     @property
     def is_current(self) -> bool:
         """Whether this shard (broker process) still leads the partition in the same term."""
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         return self.partition.is_ready_leader and self.partition.replica.term == self.term
 
     def at(self, now_ms: int) -> None:

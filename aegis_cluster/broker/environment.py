@@ -54,7 +54,6 @@ class Environment:
     partitions: Mapping[LogId, Partition]
     registry: HandlerRegistry
     find_table: Callable[[], MetadataTable]
-    # A `WireBuffer` is no component, but one binary frame of a multipart message.
     handle_locally: Callable[[Api, list[Any], Done, Sequence[WireBuffer]], None]
     now_ms: int
     active_ms: int = 0
@@ -101,7 +100,6 @@ class Environment:
     def leader(self, log_id: LogId) -> Partition:
         """Return the local replica if it leads its partition. Raises `NotLeader`, `CorruptLog`."""
         partition = self.replica(log_id)
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         if not partition.is_ready_leader:
             raise partition.integrity.not_serving_error()
         return partition
@@ -199,7 +197,6 @@ class Environment:
     def controller(self) -> PeerKey | None:
         """The shard that leads `__cluster/0`. None if no local replica knows the leader."""
         partition = self.partitions.get(METADATA_LOG)
-        # `connected_leader` is None unless the leader is known and connected.
         leader = partition.replica.connected_leader if partition else None
         return PeerKey(leader.node, ShardId(0)) if leader else None
 

@@ -204,7 +204,7 @@ class Shard:
             transport=transport,
             links=self.links,
             partitions=partitions,
-            parts=HandlerRegistry(now_ms),
+            registry=HandlerRegistry(now_ms),
             find_table=lambda: self.metadata.table(),
             handle_locally=lambda *call: self.peer_api.handle_locally(*call),
             now_ms=now_ms,
@@ -303,9 +303,7 @@ class Shard:
         IdleEviction(env, (clients, self.peer_api))
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)
-        self.settling = CompactionAgreement(
-            env, self.compaction
-        )  # records how far all replicas are compacted
+        self.settling = CompactionAgreement(env, self.compaction)
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
         self.liveness = Liveness(env, self.raft, self.disks)
         self.manager.changes.on_unheard = self.liveness.note_unheard_majority
@@ -379,7 +377,6 @@ class Shard:
         for client_gone in self.env.registry.on_client_gone:
             client_gone((listener, origin), was_silent=was_silent)
 
-    # A `WireBuffer` is one binary frame of a multipart message.
     def link_message(self, key: PeerKey, message: Sequence[WireBuffer]) -> None:
         try:
             self.links.received(key, message)
@@ -415,7 +412,8 @@ class Shard:
             self.links.flush()
 
     def prepare_stop(self, *, maintains: bool) -> bool:
-        """Do a step of `HandlerRegistry.prepare_stop`, between two turns. Returns whether more follows."""
+        """Do a step of `HandlerRegistry.prepare_stop`, between two turns. Returns whether more
+        follows."""
         self.store.rounds.write_behind()  # the parts look at segments
         has_more = self.env.registry.prepare_stop(maintains=maintains)
         self.turn(self.env.now_ms)

@@ -101,7 +101,6 @@ def _as_in_feed(table: CatalogTable, source: ChangeSource, settings: TableSettin
         return replace(table, columns=(), obstacle="looks like the copy of a masked table")
     if (config := settings.of(source)) is None:
         return table
-    # `normalize_case` normalizes the case of a name as the source's database does.
     columns = {normalize_case(source, column.name): column for column in table.columns}
     masked = {normalize_case(source, name) for name in config.masks}
     names = [normalize_case(source, name) for name in config.columns or columns]

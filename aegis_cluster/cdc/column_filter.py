@@ -4,8 +4,8 @@ The settings are those of a subscription (`CDCConfig`). A change of a table with
 decoded, filtered and encoded again. Changes of other tables pass unchanged. Positions stay the
 same, so the change feed's order and completeness do not depend on this.
 
-A change `is_broadcast` if it concerns a whole table, as a truncate does. Its `before_and_after` are the rows
-before and after. Shadow copies that migration tools make of masked tables are left out.
+A change `is_broadcast` if it concerns a whole table, as a truncate does. Its `before_and_after` are
+the rows before and after. Shadow copies that migration tools make of masked tables are left out.
 """
 
 from __future__ import annotations
@@ -99,7 +99,6 @@ class ColumnFilter:
     @staticmethod
     def _key(event: ChangeEvent, settings: CDCConfig) -> _Row:
         """Return the key, masked like the row, since every reader sees it."""
-        # `normalize_case` normalizes the case of a name as the source's database does.
         masks = {normalize_case(event.source, name): mask for name, mask in settings.masks.items()}
         for name in event.key or ():
             if isinstance(masks.get(normalize_case(event.source, name)), str):

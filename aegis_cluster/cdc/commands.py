@@ -151,7 +151,6 @@ class ConnectorControl:
     async def run(self) -> None:
         """Run until cancelled, and retry after failures."""
         pauses = RetryDelays(Backoff(STATUS_S, STATUS_S))
-        # `background_tasks` runs coroutines as background tasks until the block ends.
         async with background_tasks(self._ask_source(), on_failure=self._connector.helpers.report):
             while True:
                 with contextlib.suppress(AegisError):

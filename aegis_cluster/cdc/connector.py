@@ -10,8 +10,9 @@ Changes in memory are bounded: one batch is being sent while the next ones are r
 that lost its lease stops. If it has not noticed the loss, the feed refuses its changes.
 
 For verifications, batches pass through `checkpoints`, which finds the points at which the feed has
-caught up, and `holds`, which pauses the feed. The `ColumnFilter` filters and masks columns. A batch's
-`mark` or `tail` is the source's resume state, and a wish is a reader's request for a snapshot.
+caught up, and `holds`, which pauses the feed. The `ColumnFilter` filters and masks columns. A
+batch's `mark` or `tail` is the source's resume state, and a wish is a reader's request for a
+snapshot.
 """
 
 from __future__ import annotations
@@ -219,7 +220,6 @@ class Connector:
         `SourceError` and `TopicNotFound`."""
         wishes = self.snapshots.grant_wishes(lambda: self.state.role == "running")
         helpers = self._tend(), wishes, self.snapshots.end_notes()
-        # `background_tasks` runs coroutines as background tasks until the block ends.
         async with background_tasks(*helpers, on_failure=self.helpers.report):
             await self._run()
 

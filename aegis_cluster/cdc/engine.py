@@ -1,8 +1,8 @@
 """Captures a database into its feed, and subscribes to the feed.
 
 The feed is the topic with the database's changes. Its followers are mirrors, which apply it to
-another database, and publishers to other topics. A `ColumnFilter` filters and masks columns. An engine
-`is_exclusive` if no other process can use its cluster, so it needs no status or commands.
+another database, and publishers to other topics. A `ColumnFilter` filters and masks columns. An
+engine `is_exclusive` if no other process can use its cluster, so it needs no status or commands.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from aegis_cluster.cdc.verify.config import VerifyConfig
 from aegis_cluster.cdc.verify.requests import ConnectorLink, Responder, digest_of
 from aegis_cluster.cdc.verify.schedule import verify_regularly
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
-from aegis_cluster.client.fixed_arguments import copies_arguments, shallow_copy
+from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.service import ScopedTask
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
@@ -80,7 +80,6 @@ Follower = TypeVar("Follower", bound="FeedFollower")
 log = logging.getLogger(__name__)
 
 
-# A `ScopedTask` runs a background task while its `async with` block runs.
 class CDCEngine(ScopedTask):
     """Captures one database into its feed, and reads the feed; an async context manager.
 
@@ -170,7 +169,6 @@ class CDCEngine(ScopedTask):
                 "streaming.cdc.enabled = false; set it to true, or use connector=False to read.",
                 key="streaming.cdc.enabled",
             )
-        # `with_acl_hint` adds to a permission error the command that grants the access.
         async with with_acl_hint(self._engine.cluster, "connector", self.feed):
             is_new = await self._make_feed()
             info = await self._engine.cluster.topic(self.feed, self._engine.deadline(None))
@@ -235,7 +233,7 @@ class CDCEngine(ScopedTask):
                 await pauses.wait()  # the connector is restarting
         await command(self._engine, self.feed, SNAPSHOT, table)
 
-    @copies_arguments(tables=shallow_copy, mirrors=shallow_copy)
+    @copies_args(tables=shallow_copy, mirrors=shallow_copy)
     async def verify(
         self,
         /,

@@ -32,7 +32,6 @@ LOOK_S: Final = 0.5
 RESTARTS: Final = Backoff(1.0, 1.0)
 
 
-# A `ScopedTask` runs a background task while its `async with` block runs.
 class FeedFollower(ScopedTask):
     """Follows a feed while its `async with` block runs. Subclasses implement `_follow`."""
 

@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.text.hints import hint as hint
-from aegis_cluster.basics.text.hints import similar_names
+from aegis_cluster.basics.text.hints import similar_names as similar_names
 from aegis_cluster.databases.address import quoted as quoted
 
 if TYPE_CHECKING:

@@ -194,7 +194,6 @@ class OutboxRouter(FeedPublisher):
 
     async def _make(self, topic: str) -> None:
         if topic not in self._topics:
-            # `with_acl_hint` adds to a permission error the command that grants the access.
             async with with_acl_hint(self._engine.cluster, "connector", self._feed, output=[topic]):
                 await self._engine.create_topic(topic, exist_ok=True)
             self._topics.add(topic)

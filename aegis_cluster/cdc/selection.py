@@ -102,7 +102,6 @@ class CDCConfig:
             return None
         if self.where is not None and not self._holds(self.where, change):
             return None
-        # The `before_and_after` are the row before and after the change.
         old, new = before_and_after(change)
         if not self.include_old_values:
             old = change.key if isinstance(change, Delete) else None
@@ -117,7 +116,6 @@ class CDCConfig:
     def _holds(where: Callable[[ChangeEvent], bool], change: ChangeEvent) -> bool:
         """Call `where`. Raises `ConfigError` if it reads a column that the row does not have."""
         try:
-            # `call_sync` calls a synchronous function; its first argument checks the result.
             return bool(call_sync(result_as_bool, where, change))
         except KeyError as error:
             there = {name for row in before_and_after(change) for name in row or ()}
@@ -131,7 +129,6 @@ class CDCConfig:
 
     def _row(self, source: ChangeSource, row: Row) -> Row:
         if self.columns is not None:
-            # `normalize_case` normalizes the case of a name as the source's database does.
             there = {normalize_case(source, name): name for name in row}
             wanted = [there.get(normalize_case(source, name)) for name in self.columns]
             row = {name: row[name] for name in wanted if name is not None}

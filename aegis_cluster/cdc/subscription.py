@@ -259,7 +259,6 @@ class ChangeSubscription:
 def _change_in(message: ReceivedMessage) -> ChangeEvent | None:
     """A program may change the arrays in a row, and then get the same message again."""
     change = change_from(message)
-    # The `before_and_after` are the row before and after the change.
     for row in () if change is None else before_and_after(change):
         if isinstance(row, dict):
             row.update(copy_value(row))

@@ -54,7 +54,6 @@ class TableChoice(NamedTuple):
         if self.tables is None:
             return True
         spellings = {source.full_name, source.table if source.schema == usual_schema else ""}
-        # `normalize_case` normalizes the case of a name as the source's database does.
         spellings = {normalize_case(source, name) for name in spellings}
         return any(
             is_table(source, [name])

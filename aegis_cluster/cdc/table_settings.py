@@ -8,8 +8,8 @@ Changes that are still to be captured may be older than the current names. Colum
 masked today under another name are left out (`outdated`). Rows whose columns were renamed are read
 again.
 
-`normalize_case` normalizes the case of a name as the database does. A copy is a shadow table that an
-online migration tool fills, and then swaps with the original.
+`normalize_case` normalizes the case of a name as the database does. A copy is a shadow table that
+an online migration tool fills, and then swaps with the original.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ class TableSettings:
         """The new columns of which it has warned."""
         self._names: dict[ChangeSource, str | None] = {}
         self._there: dict[ChangeSource, frozenset[str]] | None = None
-        """The columns of each table, in the form of `normalize_case`; None until the source has reported
-        them."""
+        """The columns of each table, in the form of `normalize_case`; None until the source has
+        reported them."""
         self._masked: frozenset[str] = frozenset()
         """Columns that are masked in any table."""
         self._left_out: frozenset[str] = frozenset()

@@ -18,8 +18,9 @@ from decimal import Decimal
 from typing import Any, Final
 
 from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.wire.types import TYPES, UNCHANGED_PLACEHOLDER, type_of
+from aegis_cluster.wire.types import TYPES, type_of
 from aegis_cluster.wire.types import UNCHANGED as UNCHANGED
+from aegis_cluster.wire.types import UNCHANGED_PLACEHOLDER as UNCHANGED_PLACEHOLDER
 from aegis_cluster.wire.types import Unchanged as Unchanged
 
 

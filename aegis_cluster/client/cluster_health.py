@@ -20,7 +20,6 @@ async def check_cluster(cluster: ClusterClient, topics: Iterable[str], seconds: 
     try:
         await _ask_controller(cluster, deadline)
     except AegisError as error:
-        # `unreachable_hint` is a sentence that names the unreachable nodes.
         raise Unavailable(
             "The cluster has no controller that answers, so most of its nodes are down or cut off,"
             f" or they are electing one.{cluster.unreachable_hint()}"

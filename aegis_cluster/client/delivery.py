@@ -75,7 +75,6 @@ class DeliveryTracker(Generic[T]):
         self.number = next(_READ_NUMBERS)
         self._last_error = _SYS.get("last_value")
         if self.is_blocking:
-            # `CALLING_THREAD` is the thread on whose behalf the event loop reads.
             self.reader = CALLING_THREAD.get(None)
             self._is_received = False
         elif (task := asyncio.current_task()) is not None:

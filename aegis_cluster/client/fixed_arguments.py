@@ -23,7 +23,7 @@ Fix = Callable[[Any], Any]
 _CONSTANT: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
-def copies_arguments(**fix_by_name: Fix) -> Callable[[Method], Method]:
+def copies_args(**fix_by_name: Fix) -> Callable[[Method], Method]:
     """Decorate an async method, so that calling it passes these arguments through a function."""
 
     def decorate(method: Method) -> Method:
@@ -68,12 +68,12 @@ as_copy: Final = _on_first_use("wire.copies", "copy_value")
 as_message: Final = _on_first_use("client.fixed_messages", "frozen_message")
 as_messages: Final = _on_first_use("client.fixed_messages", "fixed_messages")
 
-copies_messages: Final = copies_arguments(messages=as_messages, keys=shallow_copy)
+copies_messages: Final = copies_args(messages=as_messages, keys=shallow_copy)
 
 
 def copies_message(method: Method) -> Method:
-    """Do what `copies_arguments` does for a method with the signature of `publish`. Naming each keyword is
-    several times as fast as passing on `**keywords`."""
+    """Do what `copies_args` does for a method with the signature of `publish`. Naming each
+    keyword is several times as fast as passing on `**keywords`."""
 
     @functools.wraps(method)
     def call(

@@ -255,7 +255,6 @@ class PendingLease:
 
 def _late(cluster: ClusterClient, failures: FailedAttempts) -> AegisError:
     if failures.is_unsure:
-        # `unreachable_hint` is a sentence that names the unreachable nodes.
         why = f"{failures.best}{cluster.unreachable_hint()}"
         return OutcomeUnknown(f"No node could tell what became of the lease: {why}")
     if isinstance(failures.best, Unavailable):

@@ -123,7 +123,6 @@ class PortalLoop:
         self._closing.start(_logged(close))
 
     def _start_ending(self, caller: object) -> None:
-        # `CALLING_THREAD` is the thread on whose behalf the event loop works.
         CALLING_THREAD.set(caller)
         if not self.is_closed:
             self._ending.once("end", self._end)

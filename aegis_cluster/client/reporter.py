@@ -6,7 +6,8 @@ record.
 
 The rule it protects: no failure to report ever reaches a consumer, or makes it wait.
 
-A `ConsumerIdentity` names a consumer by kind, topic and name, and a `ReportedError` describes its last error.
+A `ConsumerIdentity` names a consumer by kind, topic and name, and a `ReportedError` describes its
+last error.
 """
 
 from __future__ import annotations
@@ -156,7 +157,6 @@ class Reporter:
         while self._consumers:
             is_last = self._closing.is_set()
             self._news.clear()
-            # `map_concurrently` calls the function for all items concurrently.
             await map_concurrently(self._send, list(self._consumers))
             if is_last:
                 return
@@ -198,11 +198,11 @@ class Reporter:
             self._is_cluster_unreachable = is_transient(error)
             if not self._is_cluster_unreachable:
                 is_usual = isinstance(error, Forbidden | UnsupportedVersion)
-                is_snapshot_useful = not is_usual and consumer.refused_until < 0
+                is_news = not is_usual and consumer.refused_until < 0
                 text = "The %s %s is missing in the monitoring. %s"
                 kind, topic, name = request.subject
                 log.log(
-                    logging.WARNING if is_snapshot_useful else logging.DEBUG,
+                    logging.WARNING if is_news else logging.DEBUG,
                     text,
                     kind,
                     name or topic,

@@ -78,7 +78,6 @@ class Service(BackgroundPart):
         return True
 
 
-# `BackgroundActivity` lets a test wait until the task is idle.
 class ScopedTask(BackgroundPart, BackgroundActivity):
     """Work that runs in a task of its own, while its `async with` block lasts."""
 
@@ -137,7 +136,6 @@ class _BlockService(Service):
     async def wait(self) -> None:
         failures = self._work._failures()
         crashes = (failure.happened.wait() for failure in failures)
-        # `background_tasks` runs the coroutines as tasks until the block ends.
         async with background_tasks(self._work.stopped(), *crashes) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for failure in failures:

@@ -30,7 +30,6 @@ USUAL_MAX: Final = 5
 
 def follows_size(table: MetadataTable) -> bool:
     """Whether the own logs may have more than three members, which release 0.2 does not expect."""
-    # A feature may be written only once the cluster has irreversibly upgraded to its release.
     return versions.supports_feature(versions.RESIZED_INTERNAL_LOGS, table.release)
 
 

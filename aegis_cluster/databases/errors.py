@@ -106,7 +106,7 @@ def error_line(error: BaseException) -> str:
     return ". ".join(" ".join(part.split()).rstrip(".") for part in parts if part)
 
 
-def translate_error(error: BaseException, database: str) -> SourceError | SourceUnavailable:
+def wrap_error(error: BaseException, database: str) -> SourceError | SourceUnavailable:
     """Return the error to raise for a driver's.
 
     database: its name, without a password.

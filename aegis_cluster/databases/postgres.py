@@ -1,6 +1,7 @@
 """Connections to PostgreSQL, whose driver is optional.
 
-A `ConnectionWatchdog` ends a connection that has died silently, by asking the server about slow statements.
+A `ConnectionWatchdog` ends a connection that has died silently, by asking the server about slow
+statements.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any, Final
 
 from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.databases.address import Address, quoted
-from aegis_cluster.databases.errors import error_line, is_unavailable, translate_error
+from aegis_cluster.databases.errors import error_line, is_unavailable, wrap_error
 from aegis_cluster.databases.values import converted, for_psycopg2
 from aegis_cluster.databases.watch import ConnectionWatchdog
 from aegis_cluster.errors import SourceError, SourceUnavailable
@@ -210,4 +211,4 @@ class Postgres:
         try:
             yield
         except (import_driver().Error, ValueError, OverflowError) as error:
-            raise translate_error(error, f"PostgreSQL {self.name}") from error
+            raise wrap_error(error, f"PostgreSQL {self.name}") from error

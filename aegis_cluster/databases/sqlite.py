@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from aegis_cluster.databases.errors import translate_error
+from aegis_cluster.databases.errors import wrap_error
 from aegis_cluster.errors import SourceUnavailable
 from aegis_cluster.host import owners
 
@@ -74,4 +74,4 @@ class SQLite:
         try:
             yield
         except (sqlite3.Error, ValueError, OverflowError) as error:
-            raise translate_error(error, f"SQLite {self.name}") from error
+            raise wrap_error(error, f"SQLite {self.name}") from error

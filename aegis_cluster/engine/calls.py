@@ -24,7 +24,7 @@ from aegis_cluster.client import tracing
 from aegis_cluster.client.fixed_arguments import (
     as_copy,
     as_message,
-    copies_arguments,
+    copies_args,
     copies_message,
     copies_messages,
     shallow_copy,
@@ -233,7 +233,7 @@ class EngineCalls:
             for partition, offsets in bounds.items()
         }
 
-    @copies_arguments(checkpoint=as_copy)
+    @copies_args(checkpoint=as_copy)
     async def check_checkpoint(
         self,
         topic: str,
@@ -348,7 +348,7 @@ class EngineCalls:
         with tracing.tracer.sending(topic):
             return await (await sending).receipt()
 
-    @copies_arguments(topics=shallow_copy, message=as_message, headers=as_copy)
+    @copies_args(topics=shallow_copy, message=as_message, headers=as_copy)
     async def publish_to_many(
         self,
         topics: Sequence[str],
@@ -435,7 +435,7 @@ class EngineCalls:
 
     # ---- tasks
 
-    @copies_arguments(message=as_message, headers=as_copy)
+    @copies_args(message=as_message, headers=as_copy)
     async def enqueue(
         self,
         topic: str,
@@ -821,7 +821,7 @@ class EngineCalls:
             lambda: Searcher(self.cluster, search, payloads(), deadline, report_progress).run()
         )
 
-    @copies_arguments(parameters=as_copy, types=as_copy)
+    @copies_args(parameters=as_copy, types=as_copy)
     async def sql(
         self,
         query: str,
@@ -849,7 +849,7 @@ class EngineCalls:
         )
         return with_remarks(*await asked)
 
-    @copies_arguments(columns=as_copy, types=as_copy)
+    @copies_args(columns=as_copy, types=as_copy)
     async def to_arrow(
         self,
         topic: str,

@@ -3,8 +3,8 @@
 The folder `shared` has the node's sockets, and two locks that the kernel releases when a process
 ends. Every process holds `users`. The one that holds `server` runs the node, and the others keep
 trying to get that lock. To a client, a takeover is a restart of its node at the same address.
-Each process announces a *rank* through `ServerElection`, and leaves the serving to a *better* one, of
-lower rank. Processes of the directory's owner come before root's (*guests*), and then those that
+Each process announces a *rank* through `ServerElection`, and leaves the serving to a *better* one,
+of lower rank. Processes of the directory's owner come before root's (*guests*), and then those that
 run fewer tasks.
 
 The rule it protects: a frozen server is never replaced, because it may write again at any moment.

@@ -39,7 +39,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.payload_types import NO_TYPE
-from aegis_cluster.client.fixed_arguments import copies_arguments, shallow_copy
+from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.home_loop import OwningLoop
 from aegis_cluster.client.session import (
     CALLING_THREAD,
@@ -442,7 +442,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             raise Misuse("This engine serves no Kafka clients; open it with `kafka=`.")
         return str(address)
 
-    @copies_arguments(topics=shallow_copy)
+    @copies_args(topics=shallow_copy)
     async def healthy(self, topics: str | Sequence[str] = (), *, timeout: Timeout = None) -> Health:
         """Whether the engine can work now, for a probe: it is open, the cluster has a majority, and
         all partitions of these topics have a leader. Otherwise the result is false, and has the

@@ -54,7 +54,6 @@ class AggregateRoot:
         if is_model(type(event.data)):
             event._decode_data(*event._encoded_data())
         kept = copy_event(event)
-        # `call_sync` calls a synchronous function, and `discard_result` discards its result.
         call_sync(discard_result, self.apply, copy_event(event))
         self.recorded.append(kept)
 

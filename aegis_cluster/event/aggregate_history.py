@@ -75,7 +75,6 @@ def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Ev
         "code": code_of(kind),
         **inputs.fields(),
     }
-    # `call_sync` calls a synchronous function, and `keep_result` takes its result uncopied.
     state = call_sync(keep_result, aggregate.snapshot)
     kept = packed(state, f"The state of {kind.__name__}")
     if isinstance(kept, str):

@@ -62,7 +62,6 @@ class AppendQueue:
         """The appends that are the first of their streams: without and with a transaction."""
         self._in_flight: tuple[dict[AppendGroup, float], ...] = ({}, {})
         self._is_woken = False
-        # A `DeadlineTimer` is a timer, and `fire_by` sets it unless it is due earlier.
         self._gathered = DeadlineTimer(self._loop, lambda _: self._wake())
         self._deadlines = DeadlineTimer(self._loop, self._expire)
         self._tasks = Tasks()
@@ -175,7 +174,6 @@ class AppendQueue:
                 self._remove(call)
 
     def _too_late(self) -> RequestTimeout:
-        # `unreachable_hint` names the nodes that do not answer.
         return RequestTimeout(
             f"An append to {self.link.topic} waited for earlier ones until its deadline."
             f"{self._cluster.unreachable_hint()}"

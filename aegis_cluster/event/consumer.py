@@ -22,7 +22,7 @@ from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.client.delivery import AsyncItemIterator
-from aegis_cluster.client.fixed_arguments import copies_arguments, shallow_copy
+from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig, lose, put_back
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.event.model import Event
@@ -157,14 +157,13 @@ class EventConsumer:
                 # come.
                 return events if self.delivery.is_blocking else self.delivery.tracked(events)
 
-    # `copies_arguments` copies the argument at the call, before the coroutine runs.
-    @copies_arguments(events=shallow_copy)
+    @copies_args(events=shallow_copy)
     async def ack(self, events: Sequence[LeasedEvent], *, timeout: Timeout = None) -> None:
         """Mark events as handled. Many events together cost little more than one. Raises
         `LockLost`."""
         await self.subscription.ack(_messages(events), timeout=timeout)
 
-    @copies_arguments(events=shallow_copy)
+    @copies_args(events=shallow_copy)
     async def nack(
         self,
         events: Sequence[LeasedEvent],
@@ -175,14 +174,14 @@ class EventConsumer:
         """See `LeasedEvent.nack`."""
         await self.subscription.nack(_messages(events), delay, timeout=timeout)
 
-    @copies_arguments(events=shallow_copy)
+    @copies_args(events=shallow_copy)
     async def park(
         self, events: Sequence[LeasedEvent], reason: str = "", *, timeout: Timeout = None
     ) -> None:
         """See `LeasedEvent.park`."""
         await self.subscription.park(_messages(events), reason, timeout=timeout)
 
-    @copies_arguments(events=shallow_copy)
+    @copies_args(events=shallow_copy)
     async def extend(self, events: Sequence[LeasedEvent], *, timeout: Timeout = None) -> None:
         """See `LeasedEvent.extend`."""
         await self.subscription.extend(_messages(events), timeout=timeout)

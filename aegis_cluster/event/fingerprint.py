@@ -1,9 +1,9 @@
 """Decides whether a snapshot was made from the aggregate's present attributes and upcasters.
 
-A *fingerprint* is a hash of that code; `FingerprintScope` says how far it follows dependencies. A snapshot of
-a release up to 0.5 has only a legacy digest, which overlooks some edits. The first load that meets
-such a digest *adopts* it: it records today's fingerprint for it in the event store. So an upgrade
-keeps all snapshots, and any later edit invalidates them.
+A *fingerprint* is a hash of that code; `FingerprintScope` says how far it follows dependencies. A
+snapshot of a release up to 0.5 has only a legacy digest, which overlooks some edits. The first load
+that meets such a digest *adopts* it: it records today's fingerprint for it in the event store. So
+an upgrade keeps all snapshots, and any later edit invalidates them.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ def frozen_events(events: Any) -> Any:
     return OwnedEvents(copies) if isinstance(events, Collection) else copies
 
 
-def frozen_events_by_stream(events: Any) -> Any:
+def frozen_by_stream(events: Any) -> Any:
     if not isinstance(events, dict | Mapping):
         return events
     return {stream: frozen_events(given) for stream, given in events.items()}

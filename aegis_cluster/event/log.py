@@ -278,7 +278,6 @@ class EventLog:
             stored = event
             earlier = getattr(stored, "_upcast_from", ())
             try:
-                # `call_sync` calls a synchronous function, and `keep_result` takes its result uncopied.
                 event = call_sync(keep_result, upcaster, event)
             except Exception as error:
                 place = f"version {stored.version} of stream {stored.aggregate_id!r}"

@@ -55,7 +55,8 @@ def encoded(messages: Outgoing | Iterable[Outgoing]) -> list[Encoded]:
         arguments.instance(outgoing, Outgoing, "publish", 'give [Outgoing("topic", message), …]')
         is_now = outgoing.delay is None and outgoing.at is None
         when = None if is_now else delayed.DeliveryTime.of(outgoing.delay, outgoing.at)
-        # A delayed message is `TIMESTAMP_AT_DELIVERY`, and gets its timestamp when it arrives in its topic.
+        # A delayed message is `TIMESTAMP_AT_DELIVERY`, and gets its timestamp when it arrives in
+        # its topic.
         time_ms = now_ms() if is_now else delayed.TIMESTAMP_AT_DELIVERY
         row = to_row(outgoing.message, time_ms, outgoing.key, outgoing.headers)
         listed.append(Encoded(arguments.name(outgoing.topic), row, when))

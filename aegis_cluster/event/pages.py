@@ -50,7 +50,6 @@ class StreamPage(NamedTuple):
     head: StreamRead
     records: list[tuple[int, Record]]
     following: int | None
-    # A `BatchSpan` has a batch's offsets and fingerprint.
     batches: Sequence[BatchSpan] = ()
 
 

@@ -7,8 +7,8 @@ The rules it protects: tables and position change in one transaction, which a pr
 And a rebuild writes nothing outside its schema, or events would be applied twice there.
 
 *Notes* are extra rows in the table of positions. The note "layout" describes the tables as the
-projection has created them, and "decoding" the upcasters and keys in use. `CannotPreserve` is raised if a
-rebuild would destroy something that others have added to the tables.
+projection has created them, and "decoding" the upcasters and keys in use. `CannotPreserve` is
+raised if a rebuild would destroy something that others have added to the tables.
 """
 
 from __future__ import annotations
@@ -325,7 +325,6 @@ class PostgresTarget(BuiltinTarget):
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
         name = projection.name
         revision = projection.revision
-        # `call_sync` calls a synchronous function, and `discard_result` discards its result.
         create = partial(call_sync, discard_result, projection.create, db)
         if self._staged:
             create()
@@ -363,7 +362,8 @@ class PostgresTarget(BuiltinTarget):
         return True
 
     def rehearse(self, name: str, revision: int, drop: Callable[[Any], None]) -> None:
-        """Try the switch, and undo it. If it fails, give the rebuild up, and raise `CannotPreserve`."""
+        """Try the switch, and undo it. If it fails, give the rebuild up, and raise
+        `CannotPreserve`."""
         lost = None
         with self.transaction() as db:
             if self.progress(name) is None or not self._staged:
@@ -439,7 +439,6 @@ class PostgresTarget(BuiltinTarget):
 
     def _check_writes(self) -> None:
         if self._others:
-            # `WRITTEN_TABLES_SQL` selects the tables that this transaction has locked for writing.
             for (table,) in self._execute(WRITTEN_TABLES_SQL).fetchall():
                 if table in self._others:
                     raise _outside(f"it changes {self._others[table]}")

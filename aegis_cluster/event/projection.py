@@ -251,7 +251,6 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         try:
             return self._target.query(sql, parameters)
         except SourceUnavailable as error:
-            # `with_driver_class` adds the class of the driver's error, which programs may catch.
             raise with_driver_class(error.__cause__, error) from error.__cause__
 
     def live(self, sql: str, parameters: Any = ()) -> AsyncGenerator[list[tuple[Any, ...]]]:

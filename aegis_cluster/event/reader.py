@@ -52,7 +52,6 @@ class EventChunk:
     partition is in two chunks; in the global order, no append at all."""
 
     events: list[Event] = field(default_factory=list)
-    # A `BatchSpan` has a batch's offsets, and a checksum that reveals a replaced log.
     spans: dict[int, list[BatchSpan]] = field(default_factory=dict)
 
 
@@ -298,7 +297,6 @@ class MergingReader(EventReader):
     ) -> None:
         super().__init__(store, info, chosen, bounds, min(buffer_bytes, MERGE_BYTES))
         self._held = _MergeBuffer()
-        # `TimestampMerge` releases the frames whose stamp all partitions have passed.
         self._merge = TimestampMerge(self._held, dict.fromkeys(range(len(info.partitions)), 0))
         # For each sealed partition, the offset at which it has reached the wanted stamp.
         self._ends = SourceEnds[int]()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.fixed_arguments import copies_arguments
+from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.user_functions import call_sync, discard_result
@@ -48,7 +48,7 @@ from aegis_cluster.event.fingerprint import (
     SnapshotInputs,
     SnapshotValidator,
 )
-from aegis_cluster.event.fixed_events import frozen_events, frozen_events_by_stream, frozen_outgoing
+from aegis_cluster.event.fixed_events import frozen_by_stream, frozen_events, frozen_outgoing
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, optional_non_negative
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion, OwnedEvents
 from aegis_cluster.event.names import Filter, check_stream
@@ -135,7 +135,7 @@ class EventStore(EventLog):
 
     # ---- appending
 
-    @copies_arguments(events=frozen_events, publish=frozen_outgoing)
+    @copies_args(events=frozen_events, publish=frozen_outgoing)
     async def append(
         self,
         stream: str,
@@ -170,9 +170,7 @@ class EventStore(EventLog):
         messages = () if publish == () else encoded(publish)
         return (await queue.append([write], messages, len(info.partitions), deadline))[0]
 
-    @copies_arguments(
-        events=frozen_events_by_stream, expected_versions=copy_value, publish=frozen_outgoing
-    )
+    @copies_args(events=frozen_by_stream, expected_versions=copy_value, publish=frozen_outgoing)
     async def append_many(
         self,
         events: Mapping[str, Event | Iterable[Event]],
@@ -467,7 +465,7 @@ class EventStore(EventLog):
         events = [self.decode(stream, v, partition, record) for v, record in records if v >= first]
         return AggregateHistory(snapshot, events, missing_versions(events, first, head.last))
 
-    @copies_arguments(publish=frozen_outgoing)
+    @copies_args(publish=frozen_outgoing)
     async def save(
         self,
         stream: str,

@@ -97,7 +97,6 @@ class EventSubscription(BackgroundActivity):
         self._start = Checkpoint.of(start.as_dict()) if isinstance(start, Position) else start
         self._points = dict(self._start.points if self._start else {})
         """The checkpoint before the events in `_ready`."""
-        # A `BatchSpan` has a batch's offsets and fingerprint.
         self._spans: Mapping[int, Sequence[BatchSpan]] = {}
         """The batches of the events in `_ready`."""
         self._from_now = from_now
@@ -197,8 +196,6 @@ class EventSubscription(BackgroundActivity):
 
     def next_without_waiting(self) -> Event | None:
         """Return the next event of a running loop if it is ready and nothing comes before it."""
-        # `is_single_uninterrupted`: the last read gave one event, whose handling was neither interrupted nor
-        # failed.
         if self._again or not self.delivery.is_single_uninterrupted:
             return None
         event = self._next_ready()
@@ -345,7 +342,6 @@ class EventSubscription(BackgroundActivity):
     async def close(self) -> None:
         """Stop reading, and end calls that wait for an event."""
         self._closed = True
-        # `IS_HANDLING_EXCEPTION` says that a blocking caller's thread is handling an exception.
         if sys.exception() is not None or IS_HANDLING_EXCEPTION.get():
             self.delivery.fail()
         self.delivery.close()

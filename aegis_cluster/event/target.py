@@ -19,7 +19,7 @@ from typing import Any, Final, Literal, Protocol, Self
 
 from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.databases.address import Address, HasAddress
-from aegis_cluster.databases.errors import is_unavailable, translate_error
+from aegis_cluster.databases.errors import is_unavailable, wrap_error
 from aegis_cluster.databases.sqlite import SQLite
 from aegis_cluster.databases.values import converted, for_sqlite
 from aegis_cluster.errors import Misuse, SourceError, SourceUnavailable
@@ -272,7 +272,6 @@ class SQLiteTarget(BuiltinTarget):
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
         name = projection.name
         revision = projection.revision
-        # `call_sync` calls a synchronous function, and `discard_result` discards its result.
         layout = sqlite_rebuild.rebuild(
             db,
             (lambda: None)
@@ -350,4 +349,4 @@ class SQLiteTarget(BuiltinTarget):
                 raise SourceUnavailable(f"{self._database.name} has lost its positions.") from error
             if not is_unavailable(error):
                 raise
-            raise translate_error(error, f"SQLite {self._database.name}") from error
+            raise wrap_error(error, f"SQLite {self._database.name}") from error

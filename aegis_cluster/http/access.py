@@ -1,7 +1,8 @@
 """The permissions that each route needs, and the gate that every request passes before its handler.
 
 The rule it protects: a gateway has only routes that say what they need. The gateway reads with its
-own key and keeps what it has read for all users, so a handler shows only what its `RequestAccess` permits.
+own key and keeps what it has read for all users, so a handler shows only what its `RequestAccess`
+permits.
 
 A `Permission` is a permission: an operation on a resource.
 """

@@ -1,8 +1,8 @@
 """Builds the ASGI application of an HTTP listener: all routes, and the form of errors.
 
 Each feature is a module or package that returns its routes, with their permissions; add a new one
-in `routes`. A `GatewayListener` holds a listener's access control, and the `SchemaJobRunner` parses and
-compares schemas for the registry.
+in `routes`. A `GatewayListener` holds a listener's access control, and the `SchemaJobRunner` parses
+and compares schemas for the registry.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Runs the HTTP gateway's application in uvicorn, with limits for connections.
 
 The `AccessControl` checks logins and ACLs, for each listening address (`GatewayListener`). The
-`SchemaJobRunner` parses schemas in worker processes, the `ClusterMonitor` collects the dashboard's figures, and the
-`ShardHeartbeats` shows which of the node's processes have stalled.
+`SchemaJobRunner` parses schemas in worker processes, the `ClusterMonitor` collects the dashboard's
+figures, and the `ShardHeartbeats` shows which of the node's processes have stalled.
 """
 
 from __future__ import annotations
@@ -132,9 +132,8 @@ class HttpGateway:
         watch = ClusterMonitor(session)
         watch.start_recording()
         self._close.append(watch.close)
-        self._routes[:0] = page_routes(
-            AccessLevel.TO_USERS
-        )  # so a browser asks for the login at once
+        # So a browser asks for the login at once.
+        self._routes[:0] = page_routes(AccessLevel.TO_USERS)
         return dashboard_routes(watch)
 
     async def close(self) -> None:

@@ -239,7 +239,7 @@ def _steps(
 
 
 def _split(hint: Any) -> tuple[Any, tuple[Any, ...]]:
-    """Return the type and what `AnnotatedPayload` adds to it."""
+    """Return the type and what `Annotated` adds to it."""
     if get_origin(hint) is Annotated:
         kind, *notes = get_args(hint)
         return kind, tuple(notes)

@@ -214,7 +214,6 @@ def _partition(
     gateway: Gateway, topic: TopicInfo, info: PartitionInfo, lead: LeaderAndTerm | None
 ) -> MetadataResponsePartition:
     replicas = gateway.cluster.metadata.nodes_of(topic, info.partition)
-    # A `LeaderAndTerm` is the partition's Raft leader with its term.
     leader = None if lead is None else lead.node
     down = [node for node in replicas if gateway.brokers.is_down(node) and node != leader]
     up = [node for node in replicas if node not in down]

@@ -3,9 +3,9 @@
 Every step has a short deadline, because the result matters most while a part of the cluster is
 down. Consumers that were known before and cannot be listed now stay, in the state `unknown`.
 
-A `ConsumerIdentity` identifies a consumer by kind, topic and name. Consumers send status reports to a
-coordinator (`ReportedConsumer`), and `StallTracker` tracks how long they have made no progress. A feed is
-the topic of a CDC connector, and a mirror applies a feed to another database.
+A `ConsumerIdentity` identifies a consumer by kind, topic and name. Consumers send status reports to
+a coordinator (`ReportedConsumer`), and `StallTracker` tracks how long they have made no progress. A
+feed is the topic of a CDC connector, and a mirror applies a feed to another database.
 """
 
 from __future__ import annotations
@@ -187,7 +187,6 @@ class ConsumerCollector:
         """Show a group as the processor or other consumer that uses it. The queues of a share group
         stand for it.
         """
-        # `GROUP_BASED_KINDS` has the kinds of consumers that are named after their consumer group.
         subjects = [
             subject
             for subject in rows

@@ -1,7 +1,7 @@
 """Finds one consumer by its name, to explain its state or to remove it from the monitoring.
 
-A `ConsumerIdentity` identifies a consumer by kind, topic and name, also in the status reports that it sends.
-The topic of a CDC connector is its feed.
+A `ConsumerIdentity` identifies a consumer by kind, topic and name, also in the status reports that
+it sends. The topic of a CDC connector is its feed.
 """
 
 from __future__ import annotations
@@ -138,7 +138,6 @@ async def with_monitoring_state(
     if explained.kind == "topic":
         return _with_readers(explained, found).as_json()
     if explained.kind == "group":
-        # `GROUP_BASED_KINDS` has the kinds of consumers that are named after their consumer group.
         matching = (
             summary
             for of, summary in found.items()

@@ -1,9 +1,9 @@
 """Measures the lag of consumer groups, of queues, and of readers that store their own offsets.
 
-A `ConsumerIdentity` identifies a consumer, and `ReportedConsumer` has its last status report. `PartitionBacklog` is its lag in
-one partition: `still_s` is the time without progress, and `is_overtaken` means that retention has
-deleted its position. A queue's `ahead` counts the tasks that are done beyond its position, and a
-parked task has failed and is kept for a replay.
+A `ConsumerIdentity` identifies a consumer, and `ReportedConsumer` has its last status report.
+`PartitionBacklog` is its lag in one partition: `still_s` is the time without progress, and
+`is_overtaken` means that retention has deleted its position. A queue's `ahead` counts the tasks
+that are done beyond its position, and a parked task has failed and is kept for a replay.
 """
 
 from __future__ import annotations

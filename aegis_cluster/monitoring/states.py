@@ -1,8 +1,8 @@
 """Decides the state of a consumer, by the same rules for all kinds.
 
-The inputs are the consumer's own status report and its lag in each partition (`PartitionBacklog`), where
-`still_s` is the time without progress. A parked task has failed and is kept for a replay, and a
-tick is one due run of a schedule.
+The inputs are the consumer's own status report and its lag in each partition (`PartitionBacklog`),
+where `still_s` is the time without progress. A parked task has failed and is kept for a replay, and
+a tick is one due run of a schedule.
 """
 
 from __future__ import annotations

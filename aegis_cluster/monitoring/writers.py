@@ -1,7 +1,8 @@
 """Measures the lag of the sources of records: schedules and CDC connectors.
 
-A tick is one due run of a schedule, and a feed is a connector's topic. A `ConsumerIdentity` identifies the
-source, `ReportedConsumer` has its last status report, and `PartitionBacklog` is its lag in records and seconds.
+A tick is one due run of a schedule, and a feed is a connector's topic. A `ConsumerIdentity`
+identifies the source, `ReportedConsumer` has its last status report, and `PartitionBacklog` is its
+lag in records and seconds.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ def gateways_of(config: NodeConfig) -> list[Gateway]:
         others = tuple(
             (name, address, advertised[name]) for name, address, _ in config.kafka_listeners
         )
-        reached_at = config.kafka_advertised_address
+        reached_at = config.kafka_reached_at
         users = config.kafka_users
         gateways.append(Gateway("kafka", KAFKA_MODULE, config.kafka, reached_at, users, others))
     if first := config.http or config.http_metrics:

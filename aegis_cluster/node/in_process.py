@@ -183,8 +183,6 @@ class InProcessNode:
             make_directory(disk, directory)
             self._lock = lock_directory(disk, directory)
         except NotReady as error:
-            # `running_process` identifies the live process in the directory's pid file, if there is
-            # one.
             if running_process(self._directory) is None:
                 raise
             raise NotReady(

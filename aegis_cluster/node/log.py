@@ -183,7 +183,6 @@ class NodeLog:
 
 
 def _as_text(at: str, source: str, text: str) -> str:
-    # `escape_controls` escapes control characters.
     return f"{at} {source}: {escape_controls(text)}"
 
 

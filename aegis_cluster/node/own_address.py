@@ -61,7 +61,6 @@ def _require_address(config: NodeConfig) -> None:
 
 def _last_address(config: NodeConfig) -> NodeAddress | None:
     book = read_address_book(config.data)  # the addresses stored by the last run
-    # `with_stored_node_id` adds the node id that the data directory stores.
     return None if book is None else book.nodes.get(with_stored_node_id(config).node_id)
 
 

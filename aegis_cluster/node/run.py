@@ -108,7 +108,6 @@ def run_node(
     system.require_nodes()
     written = written or own_node_config(config_file)
     _pin(written)
-    # `with_stored_node_id` adds the node id that the data directory stores.
     config = with_stored_node_id(written)
     disk = RealDisk()
     directory = str(config.data)

@@ -165,10 +165,10 @@ def open_shard(
 
 def listeners_of(config: NodeConfig) -> tuple[descriptions.Listener, ...]:
     """Return the addresses that are advertised to Kafka clients for this node."""
-    if config.kafka_advertised_address is None:
+    if config.kafka_reached_at is None:
         return ()
     advertised = {
-        descriptions.FIRST_LISTENER: config.kafka_advertised_address,
+        descriptions.FIRST_LISTENER: config.kafka_reached_at,
         **config.advertised_listeners,
     }
     return tuple(descriptions.Listener(name, *address) for name, address in advertised.items())
@@ -253,7 +253,6 @@ def main(arguments: list[str] | None = None) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     system.raise_open_files_limit()  # each partition keeps segments open
     try:
-        # `with_stored_node_id` adds the node id that the data directory stores.
         config = with_stored_node_id(own_node_config(options.config))
         board = None if options.board_fd is None else ShardHeartbeats(options.board_fd)
         if board is not None:  # "auto" may mean another number by now

@@ -285,7 +285,9 @@ def exit_reason(code: int) -> str:
         EXIT_STORAGE: "ended because its disk failed",
         EXIT_NO_SPACE: "ended because its disk has no room even for its own files",
         EXIT_NO_DESCRIPTORS: "ended because it may open no more files",
-        EXIT_DISK_ROLLBACK: "ended because its directory is an old copy; the node became a new member",
+        EXIT_DISK_ROLLBACK: (
+            "ended because its directory is an old copy; the node became a new member"
+        ),
     }
     if code >= 0:
         return known.get(code, f"ended with code {code}")

@@ -94,7 +94,7 @@ class ViewHost:
             "host": config.host,
             "base_port": config.base_port,
             # For the gateways of a cluster that is not finalized for `versions.BROKER_ADDRESSES`:
-            "kafka": config.kafka_advertised_address and tuple(config.kafka_advertised_address),
+            "kafka": config.kafka_reached_at and tuple(config.kafka_reached_at),
         }
         if listeners := config.advertised_listeners:
             self._who["kafka_listeners"] = {name: tuple(at) for name, at in listeners.items()}
@@ -280,7 +280,6 @@ def main() -> None:
     given = parser.parse_args()
     log_to_parent()
     _leave_out_cryptography()
-    # `with_stored_node_id` adds the node id that the data directory stores.
     config = with_stored_node_id(replace(own_node_config(given.config), id=given.node))
     host = ViewHost(
         HostedNode(config, given.node, given.cluster_id, given.boot_id, given.since_ms),

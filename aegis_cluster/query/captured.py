@@ -3,7 +3,8 @@ has had a value for.
 
 A feed is a CDC topic, and its catalog has the definitions of the database's tables. A table's
 `parts` store its rows: itself, its partitions, or its inheritance children (heirs). Its `obstacle`
-says why it is not captured. `DeclaredTypes` is the name of a type, or a nested structure of such names.
+says why it is not captured. `DeclaredTypes` is the name of a type, or a nested structure of such
+names.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ def check_tables(records: Records, names: Collection[str]) -> None:
             if not found:
                 there = (table.name for table in catalog.tables)
                 raise Misuse(
-                    f"Feed {records.info.name} has no table {name!r}; {hint_with_choices(name, there)}"
+                    f"Feed {records.info.name} has no table {name!r};"
+                    f" {hint_with_choices(name, there)}"
                 )
             problem = (
                 found[0].obstacle or f"has its rows in partitions. {_advice(catalog, found[0])}"

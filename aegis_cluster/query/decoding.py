@@ -1,7 +1,7 @@
 """Makes JSON of a topic's payloads, and finds the types that they declare.
 
-Types (`DeclaredTypes`) come from a header, the schema registry, or the Debezium envelopes of a CDC topic
-(a feed). `NulledValues` counts the payloads that cannot be decoded.
+Types (`DeclaredTypes`) come from a header, the schema registry, or the Debezium envelopes of a CDC
+topic (a feed). `NulledValues` counts the payloads that cannot be decoded.
 """
 
 from __future__ import annotations

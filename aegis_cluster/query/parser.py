@@ -2,8 +2,9 @@
 
 The rule it protects: it gives the values that `shapes.to_arrow_value` gives, or none at all.
 
-An `InferredType` is a field's inferred type: a Python type, a declared `Scalar`, or a list, tuple or dict
-of shapes for an array, map or object. `CONVERSION_ERRORS` are the errors of a value that does not fit.
+An `InferredType` is a field's inferred type: a Python type, a declared `Scalar`, or a list, tuple
+or dict of shapes for an array, map or object. `CONVERSION_ERRORS` are the errors of a value that
+does not fit.
 """
 
 from __future__ import annotations

@@ -88,7 +88,8 @@ class Scalar:
         return _TYPES[self.name] if self.name in ("boolean", "integer", "float") else pa.string()
 
     def grown(self, value: Any) -> Scalar:
-        """The type that also holds this value. Raises one of `CONVERSION_ERRORS` if there is none."""
+        """The type that also holds this value. Raises one of `CONVERSION_ERRORS` if there is
+        none."""
         grown = self
         if self.is_forced and (self.name != "decimal" or self.precision):
             pass
@@ -177,7 +178,8 @@ class Scalar:
         return micros if abs(micros) < _MICROS_MAX else _NEVER if micros > 0 else -_NEVER
 
     def column(self, array: Any) -> Any:
-        """Convert an array of `json_type`. Raises one of `CONVERSION_ERRORS` if the type would grow."""
+        """Convert an array of `json_type`. Raises one of `CONVERSION_ERRORS` if the type would
+        grow."""
         if not self.has_values:
             raise ValueError("nothing is known of its values")
         if array.type == self.arrow_type:

@@ -604,9 +604,8 @@ class Leadership:
             return
         if progress.state is REPLICATE:
             progress.probe(progress.next_index)  # the log no longer has the entries that follow
-        elif (
-            progress.state is ReplicationState.CATCH_UP
-        ):  # copies of megabytes make a slow member slower
+        # Copies of megabytes make a slow member slower.
+        elif progress.state is ReplicationState.CATCH_UP:
             progress.resends = min(progress.resends + 1, RAFT_RESEND_DOUBLINGS_MAX)
         progress.waiting = False
         self._replicate(progress)

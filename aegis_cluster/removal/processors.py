@@ -17,7 +17,7 @@ from urllib.parse import unquote
 
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.drivers import Connector
-from aegis_cluster.databases.errors import is_driver_error, is_unavailable, translate_error
+from aegis_cluster.databases.errors import is_driver_error, is_unavailable, wrap_error
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import GroupNotEmpty
 from aegis_cluster.host.loop_thread import in_thread_to_end
@@ -194,4 +194,4 @@ def _connected(database: Address | Callable[[], Any]) -> Iterator[Connector]:
     except Exception as error:
         if not is_driver_error(error):
             raise
-        raise translate_error(error, name_of(database)) from error
+        raise wrap_error(error, name_of(database)) from error

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check, has_lost_records
 from aegis_cluster.client.user_functions import call_sync, discard_result
-from aegis_cluster.databases.errors import error_line, is_driver_error, translate_error
+from aegis_cluster.databases.errors import error_line, is_driver_error, wrap_error
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.event import TOPIC, PostgresTarget
 from aegis_cluster.event.projections.decoding import Decoding
@@ -99,8 +99,8 @@ def _plan_target(
             if not (is_driver_error(error) or isinstance(error, NotImplementedError)):
                 raise
             removal.obstacles.append(
-                f"Projection {name!r} cannot drop its tables: {error_line(error)}. Remove the cause,"
-                " or add --keep-tables."
+                f"Projection {name!r} cannot drop its tables: {error_line(error)}. Remove the"
+                " cause, or add --keep-tables."
             )
             return None
     if not address.is_postgres:
@@ -124,7 +124,7 @@ def _delete(projection: Projection, address: Address, drops: bool) -> None:
     except Exception as error:
         if not is_driver_error(error):
             raise
-        raise translate_error(error, name_of(address)) from error
+        raise wrap_error(error, name_of(address)) from error
 
 
 def _delete_in(target: BuiltinTarget, db: object, projection: Projection, drops: bool) -> None:

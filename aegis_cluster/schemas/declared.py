@@ -110,10 +110,8 @@ def of_envelope(envelope: Any) -> DeclaredTypes:
             if kind.startswith("interval"):
                 row[name] = ["duration"] if kind.endswith("[]") else "duration"
         for name, value in (envelope["after"] or envelope["before"]).items():
-            # `UNCHANGED_PLACEHOLDER` stands for a TOAST value that PostgreSQL has not sent.
-            if (
-                isinstance(value, str) and value != UNCHANGED_PLACEHOLDER
-            ):  # another table may have a number
+            # Another table may have a number.
+            if isinstance(value, str) and value != UNCHANGED_PLACEHOLDER:
                 row.setdefault(name, "string")
     return {"before": row, "after": row} if row else None
 

@@ -56,7 +56,6 @@ class Codec(Protocol):
     def name(self, data: bytes) -> str:
         """The name of the record or message, if it has one."""
 
-    # `DeclaredTypes` is a tree of type names with the shape of the value.
     def declared(self, data: bytes) -> DeclaredTypes:
         """The types of the bare value; the same object each time."""
 

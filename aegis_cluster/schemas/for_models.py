@@ -93,7 +93,6 @@ def _is_json(value: bytes) -> bool:
 
 
 def _mismatch(model: Model, error: Exception) -> CorruptRecord:
-    # `escape_controls` escapes control characters.
     return CorruptRecord(
         f"the payload does not fit {model.name}: {escape_controls(str(error).rstrip('.'))}"
     )
@@ -110,8 +109,8 @@ def _with_branches(value: Any, declared: DeclaredTypes, name: str = "") -> Any:
     if not isinstance(value, dict):
         return float(value) if isinstance(value, float) else value
     fields = {key: _with_branches(item, nested_type(declared, key)) for key, item in value.items()}
-    # `declared` is a tree of type names, with a tuple for a map. The field `UNION_BRANCH_FIELD` names a
-    # record's type within a union.
+    # `declared` is a tree of type names, with a tuple for a map. The field `UNION_BRANCH_FIELD`
+    # names a record's type within a union.
     if type(declared) is not tuple and isinstance(fields.get(UNION_BRANCH_FIELD), str):
         name = fields.pop(UNION_BRANCH_FIELD)
     return Branch(name, fields) if name else fields

@@ -52,7 +52,6 @@ class Payloads(Decoder):
 
     async def decoded(self, message: ReceivedMessage) -> ReceivedMessage:
         """The message with the JSON value of its payload, and that of its key as text."""
-        # `_init_arguments` returns the arguments that construct an equal message.
         key, payload, *rest = message._init_arguments()
         has_key = names_a_schema(key)
         has_payload = isinstance(payload, bytes)

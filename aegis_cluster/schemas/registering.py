@@ -1,8 +1,9 @@
 """Registers the schema of a program's type, for `engine.register_schema`.
 
-Without an address, the client itself checks compatibility (by a `SchemaJobRunner`), assigns the version,
-and writes to the registry's topic. That needs no HTTP server, but all permissions on the topic.
-With an address, a node's HTTP gateway does this work, and checks the permissions on one subject.
+Without an address, the client itself checks compatibility (by a `SchemaJobRunner`), assigns the
+version, and writes to the registry's topic. That needs no HTTP server, but all permissions on the
+topic. With an address, a node's HTTP gateway does this work, and checks the permissions on one
+subject.
 """
 
 from __future__ import annotations
@@ -73,7 +74,6 @@ async def _in_topic(session: Session, subject: str, text: str, deadline: float) 
     posted = decisions.SubmittedSchema(Schema(text, JSON))
     until = session.cluster.delays.moving(deadline)  # extended by the throttling of quotas
     try:
-        # `with_acl_hint` adds to a permission error the command that grants the access.
         async with with_acl_hint(session.cluster, "registry"):
             version = await SchemaJobRunner(in_this_process).run(
                 lambda ask: store.change(
@@ -104,7 +104,6 @@ async def _by_http(address: str, subject: str, text: str, timeout: float) -> int
         case {"id": int(schema_id)} if status == 200:
             return schema_id
         case {"message": str(message)} if status >= 400:
-            # `escape_controls` escapes control characters.
             raise RegistryError(status, escape_controls(message[:2000]))
     raise Refused(f"The server at registry= is no schema registry: it answers with {status}.")
 

@@ -325,8 +325,8 @@ class KeyList:
             stats = [(file, file.stat()) for file in files]
         except FileNotFoundError:
             # A removed list accepts no key. If only a file was removed, the next call sees that.
-            is_snapshot_useful = not self.path.exists() and known != _MISSING
-            return KeyListContents(_MISSING, {}, ()) if is_snapshot_useful else None
+            is_news = not self.path.exists() and known != _MISSING
+            return KeyListContents(_MISSING, {}, ()) if is_news else None
         except OSError:
             return None
         signature = tuple((str(file), s.st_mtime_ns, s.st_size, s.st_ino) for file, s in stats)

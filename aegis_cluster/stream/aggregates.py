@@ -100,7 +100,6 @@ class _By(Aggregator):
 
     def _term_of(self, value: Any) -> Any:
         by = self._by
-        # `call_sync` calls a user's synchronous function, and `copy_result` copies its result.
         return call_sync(copy_result, by, value) if callable(by) else self._read(value)
 
     def _fields_read(self, role: str) -> dict[str, str]:

@@ -38,7 +38,6 @@ class DatabaseSink:
         `Record`.
     """
 
-    # A `DatabaseLocation` is the location of a database, such as a path or a URL.
     connect: Callable[[], Any] | DatabaseLocation = field(repr=False)
     statement: str
     row: Callable[..., Sequence[Any]]

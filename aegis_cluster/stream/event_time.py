@@ -44,7 +44,6 @@ def time_reader(timestamp: object) -> Callable[[Any], int] | None:
         return _field_reader(timestamp)
     if callable(timestamp) and not is_async(timestamp):
         function: Callable[[Any], Any] = timestamp
-        # `call_sync` calls a user's synchronous function, and `keep_result` takes its result uncopied.
         return lambda value: milliseconds(
             call_sync(keep_result, function, value), "what timestamp() returned"
         )

@@ -3,7 +3,8 @@
 Each call adds a node and returns its output. Nothing runs before `start()`. Wrong arguments are
 refused at once.
 
-A `NodeOutput` is one output of a node. A live table is a materialized table that follows updates and
+A `NodeOutput` is one output of a node. A live table is a materialized table that follows updates
+and
 deletes: a database's table that is read from its CDC topic (its feed), or a join, group or view of
 such tables. To fill a step is to backfill its state from earlier records.
 """
@@ -259,7 +260,6 @@ class StreamProcessor(BackgroundPart):
 
     def describe(self, style: str = "text") -> str:
         """Return the topology as text, or as a diagram for Mermaid (`style="mermaid"`)."""
-        # `with_repartitions` adds the repartitions that live tables need.
         return describe.described(with_repartitions(self.topology, {}), style)
 
     async def start(

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from aegis_cluster.basics.names import bounded_name
-from aegis_cluster.client.fixed_arguments import copies_arguments
+from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.service import Service
 from aegis_cluster.host import system
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
@@ -41,8 +41,7 @@ class Running(StreamWorker):
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
-    # `copies_arguments` copies the argument at the call, before the coroutine runs.
-    @copies_arguments(key=copy_value)
+    @copies_args(key=copy_value)
     async def query(
         self, key: Any, step: str | None = None, *, timeout: Timeout = None
     ) -> dict[str, Any]:
@@ -60,7 +59,7 @@ class Running(StreamWorker):
             results |= part
         return results
 
-    @copies_arguments(low=copy_value, high=copy_value)
+    @copies_args(low=copy_value, high=copy_value)
     async def range(
         self,
         low: Any = None,

@@ -24,8 +24,7 @@ from aegis_cluster.client.portal import (
 )
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import process_end
-from aegis_cluster.sync.engine import StreamingEngine
-from aegis_cluster.sync.engine import portal_and_engine as parts_of
+from aegis_cluster.sync.engine import StreamingEngine, portal_and_engine
 from aegis_cluster.sync.queues import PersistentSubscription
 
 if TYPE_CHECKING:
@@ -81,7 +80,7 @@ class Background(BlockingJob[background.Background]):
         restart: bool = False,
         grace: Seconds = "20s",
     ) -> None:
-        portal, inner = parts_of(engine)
+        portal, inner = portal_and_engine(engine)
         block = background.Background(
             inner, inner_parts(portal, parts), restart=restart, grace=grace
         )

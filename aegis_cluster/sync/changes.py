@@ -1,8 +1,8 @@
 """Change data capture for code that blocks.
 
-Each class wraps its asyncio namesake (`_inner`). `blocking`, `blocking_health_check` (health checks) and
-`blocking_close` make methods that run on the engine's event loop thread, through its *portal*, and wait.
-`_recreate` recreates an object in a forked process.
+Each class wraps its asyncio namesake (`_inner`). `blocking`, `blocking_health_check` (health
+checks) and `blocking_close` make methods that run on the engine's event loop thread, through its
+*portal*, and wait. `_recreate` recreates an object in a forked process.
 """
 
 from __future__ import annotations

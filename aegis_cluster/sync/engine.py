@@ -1,8 +1,9 @@
 """Engines and channels for code that blocks. What their calls return is imported on first use.
 
 A *portal* runs coroutines on the engine's event loop thread, and waits for them. `blocking` and
-`loop_property` wrap a method or property of the asyncio object (`_inner`) in that way; `blocking_wrapped` also
-wraps the result. `_current_portal` is the current portal, and `_recreate` recreates an object after a fork.
+`loop_property` wrap a method or property of the asyncio object (`_inner`) in that way;
+`blocking_wrapped` also wraps the result. `_current_portal` is the current portal, and `_recreate`
+recreates an object after a fork.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Event stores and projections for code that blocks.
 
 Each class wraps its asyncio namesake (`_inner`), which it calls on the engine's event loop thread
-through a *portal*. `blocking` wraps a coroutine method, `on_event_loop` an ordinary one, `loop_property` a
-property, `blocking_iterator` an async iterator and `blocking_health_check` a health check. `_recreate` recreates an object
-after a fork.
+through a *portal*. `blocking` wraps a coroutine method, `on_event_loop` an ordinary one,
+`loop_property` a property, `blocking_iterator` an async iterator and `blocking_health_check` a
+health check. `_recreate` recreates an object after a fork.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Stream processors for code that blocks.
 
 The asyncio objects (`inner`) live on the engine's event loop thread. A *portal* runs calls there
-and waits; `blocking`, `on_event_loop`, `blocking_health_check` and `blocking_close` make such methods. A *branch* is the portal
-of one object, and `keep` holds the engine open for it.
+and waits; `blocking`, `on_event_loop`, `blocking_health_check` and `blocking_close` make such
+methods. A *branch* is the portal of one object, and `keep` holds the engine open for it.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ The idea: a call of the event loop's thread, through the *portal*, takes a hundr
 decoding a message. So after the first message of a fetched batch, the reading thread takes the
 others by itself, as a *run*. The event loop ends the run whenever it needs the positions.
 
-`Loop` watches the application's `for` statement, so that `DeliveryTracker` does not count a message as
-handled if the loop's body has raised.
+`Loop` watches the application's `for` statement, so that `DeliveryTracker` does not count a message
+as handled if the loop's body has raised.
 """
 
 from __future__ import annotations

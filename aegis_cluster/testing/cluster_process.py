@@ -3,8 +3,8 @@
 The rule it protects: no node outlives the test's process. However that ends, the input of this one
 ends with it.
 
-`ClusterOptions` holds the requested settings of the nodes, and `running_process` identifies a node's running
-process, if it has one.
+`ClusterOptions` holds the requested settings of the nodes, and `running_process` identifies a
+node's running process, if it has one.
 """
 
 from __future__ import annotations

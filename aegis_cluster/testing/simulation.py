@@ -7,8 +7,9 @@ end, new ones must be stored, all replicas must agree, and everything must be re
 The rule it protects: a seed always gives the same run. All random numbers come from generators made
 from the seed, and `Report.trace` is a hash of everything that was delivered.
 
-The `FaultScheduler` injects the faults of the `Plan`, and `ReplicaWatch` checks Raft's invariants. An
-`OffsetClient` polls end offsets, and `ShortLivedTopic` creates and deletes a topic again and again.
+The `FaultScheduler` injects the faults of the `Plan`, and `ReplicaWatch` checks Raft's invariants.
+An `OffsetClient` polls end offsets, and `ShortLivedTopic` creates and deletes a topic again and
+again.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The header that makes a message a task, and the *label* by which a queue schedules it.
 
 The header begins with a label's options, which are all that a queue needs before the delivery. The
-`ExecutionOptions` follow only if there are any, so the headers of most tasks are equal, and quick to read.
+`ExecutionOptions` follow only if there are any, so the headers of most tasks are equal, and quick
+to read.
 
     label: 32 bits for the hash of the key, 2 for the priority, 16 for `max_deliveries`
 """

@@ -107,9 +107,8 @@ GROUPS = {
     f"9601ae636f6d6d69745f6f666673657473a167a17309{POSITIONS_HEX}": groups.CommitOffsets(
         "g", "s", 9, POSITIONS
     ),
-    f"9801ac70656e645f6f666673657473a167a17309ce0001117003{POSITIONS_HEX}": groups.AddPendingOffsets(
-        "g", "s", 9, *ONE, POSITIONS
-    ),
+    "9801ac70656e645f6f666673657473a167a17309ce0001117003"
+    f"{POSITIONS_HEX}": groups.AddPendingOffsets("g", "s", 9, *ONE, POSITIONS),
     "9301aa64726f705f67726f7570a167": groups.DropGroup("g"),
 }
 CASES = [

@@ -283,9 +283,8 @@ def test_an_initial_member_starts_a_partition_that_has_been_placed_elsewhere(
     cluster.registered()
     away = next(host for host in cluster.alive if host is not cluster.elect())
     cluster.kill(away)
-    monkeypatch.setattr(
-        Environment, "unreachable_or_full_nodes", lambda _: ()
-    )  # it seemed to be up a moment ago
+    # It seemed to be up a moment ago.
+    monkeypatch.setattr(Environment, "unreachable_or_full_nodes", lambda _: ())
     controller = Client(cluster, cluster.elect())
     assert controller.ask(Api.CREATE_TOPIC, topic_fields("t", partitions=3, replicas=2)).code == 0
     assert controller.ask(Api.ALTER_TOPIC, ["t", None, {}, 1]).code == 0

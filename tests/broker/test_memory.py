@@ -35,7 +35,7 @@ TICKS = 1_300
 LOGS = frozenset(
     {
         *("Tail._metas", "Tail._frames", "Tail._view[]", "TailCache._by_age"),
-        *("RaftLog._ends", "RaftLog._run_starts", "RaftLog._run_terms", "Landmarks.terms"),
+        *("RaftLog._ends", "RaftLog._run_starts", "RaftLog._run_terms", "LogMetadata.terms"),
         "ProducerTable.aborted_ranges",
     }
 )

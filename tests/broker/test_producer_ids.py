@@ -45,7 +45,7 @@ def at(links: Links) -> Environment:
         transport=anything,
         links=there,
         partitions={},
-        parts=SimpleNamespace(register=lambda **_: None),  # type: ignore[arg-type]
+        registry=SimpleNamespace(register=lambda **_: None),  # type: ignore[arg-type]
         find_table=lambda: SimpleNamespace(nodes={}),  # type: ignore[arg-type,return-value]
         handle_locally=anything,
         now_ms=0,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.replica.partition import Partition
-from aegis_cluster.broker.replica.settled import AgreedCompaction
+from aegis_cluster.broker.replica.settled import CleanPoint
 from aegis_cluster.storage.compaction.rules import AbortedTransactions
 from aegis_cluster.storage.recovery import log as recovery
 
@@ -31,7 +31,7 @@ def a_member_says_that_it_is_as_far_as_its_leader(patch):
 
 def tombstones_go_at_their_first_pass(patch):
     patch.setattr(
-        AgreedCompaction, "timed", lambda self, *_: self._replace(expired_to=self.clean_to + 100)
+        CleanPoint, "timed", lambda self, *_: self._replace(expired_to=self.clean_to + 100)
     )
 
 

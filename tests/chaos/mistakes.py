@@ -199,7 +199,7 @@ def stale_read_from_an_old_leader(patch: pytest.MonkeyPatch) -> None:
 def reads_before_its_noop(patch: pytest.MonkeyPatch) -> None:
     """A new leader answers reads before it has committed an entry of its own term."""
     patch.setattr(Leadership, "_is_established", lambda self: True)
-    patch.setattr(Partition, "serving", property(lambda self: self.leads))
+    patch.setattr(Partition, "is_ready_leader", property(lambda self: self.leads))
 
 
 def quiet_log_never_wakes(patch: pytest.MonkeyPatch) -> None:

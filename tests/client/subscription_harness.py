@@ -126,7 +126,7 @@ class SubscriptionHarness:
         self.model = Model(rules)
         self.count = count
         self._report()
-        env = SimpleNamespace(now_ms=0, parts=HandlerRegistry(0))
+        env = SimpleNamespace(now_ms=0, registry=HandlerRegistry(0))
         self._requests = SubscriptionRequests(env)  # type: ignore[arg-type]
         self._requests.of = self._coordinator  # type: ignore[assignment]
         self._env = env
@@ -247,7 +247,7 @@ class _Calls(SubscriptionCalls):
     def __init__(self, world: SubscriptionHarness, consumer: Consumer) -> None:
         metadata = SimpleNamespace(topics={})
         cluster: Any = SimpleNamespace(
-            metadata=metadata, absent=str, delays=QuotaDelays(), queue_consumers=0
+            metadata=metadata, unreachable_hint=str, delays=QuotaDelays(), queue_consumers=0
         )
         super().__init__(cluster, *KEY)
         self._world = world

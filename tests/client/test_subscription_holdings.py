@@ -1,4 +1,5 @@
-"""`LockedMessages` decides what a consumer fetches ahead and gives back, and which locks it extends."""
+"""`LockedMessages` decides what a consumer fetches ahead and gives back, and which locks it
+extends."""
 
 from __future__ import annotations
 

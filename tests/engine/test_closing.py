@@ -214,7 +214,7 @@ def test_a_cancelled_close_ends_soon(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.client.session.LEAVE_S", 0.1)
+    monkeypatch.setattr("aegis_cluster.client.session.CLOSE_TIMEOUT_S", 0.1)
 
     async def test() -> None:
         async with fake_node(topic_info()) as node:

@@ -49,7 +49,7 @@ def test_listeners_advertise_their_own_addresses_unless_they_say_others(tmp_path
 
 def test_a_listener_of_ipv4_is_not_advertised_at_an_address_of_ipv6(tmp_path):
     config = loaded(tmp_path, 'insecure = true\nkafka = "0.0.0.0:9092"\n', "::1")
-    assert config.kafka_advertised_address == ("127.0.0.1", 9092)
+    assert config.kafka_reached_at == ("127.0.0.1", 9092)
 
 
 @pytest.mark.parametrize(

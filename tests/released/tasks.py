@@ -25,9 +25,12 @@ from django.tasks import default_task_backend, task
 from aegis_cluster import sync, versions
 from aegis_cluster.client.portal import result_of
 from aegis_cluster.integrations.django import TaskBackend, workers
-from aegis_cluster.sync.engine import portal_and_engine
+from aegis_cluster.sync import engine as sync_engine
 from tests.released.dates import SOON, STORED, booted_at
 from tests.waiting import wait_until
+
+# Earlier releases, which run this program too, have the second name.
+portal_and_engine = getattr(sync_engine, "portal_and_engine", None) or sync_engine.parts
 
 if not settings.configured:
     settings.configure(
@@ -136,9 +139,8 @@ def work_on() -> None:
 
 def ask() -> None:
     environment = os.environ | {"PYTHONPATH": Path("path of the release").read_text()}
-    portal, engine = portal_and_engine(
-        default_task_backend.engine
-    )  # the first process serves the directory
+    # The first process serves the directory.
+    portal, engine = portal_and_engine(default_task_backend.engine)
     command = [sys.executable, "-P", "-m", "tests.released.tasks", "work", "."]
     with Popen(command, env=environment, stdin=PIPE, stdout=PIPE) as worker:
         assert worker.stdout.readline()

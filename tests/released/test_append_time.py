@@ -42,7 +42,7 @@ def test_it_writes_and_reads_the_times_that_a_client_of_today_reads(tmp_path):
 
     async def both_clients():
         async with running_stage(tmp_path, "fsync", 1, probe=cluster_status, kafka=True) as stage:
-            with Wire(str(stage.nodes[0].config.kafka_advertised_address)) as wire:
+            with Wire(str(stage.nodes[0].config.kafka_reached_at)) as wire:
                 request = create("stamped", configs={"message.timestamp.type": "LogAppendTime"})
                 assert wire.ask(request).topics[0].error_code == 0
             await stage.engine.publish("stamped", "new")

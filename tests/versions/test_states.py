@@ -39,10 +39,10 @@ class Last(StateProjection):
 def with_others(monkeypatch):
     """Act as a cluster of several nodes, which only its operator can finalize."""
 
-    async def may_write(self, addition, deadline) -> bool:
+    async def supports_feature(self, addition, deadline) -> bool:
         return versions.supports_feature(addition, self.metadata.release)
 
-    monkeypatch.setattr(ClusterClient, "may_write", may_write)
+    monkeypatch.setattr(ClusterClient, "supports_feature", supports_feature)
 
 
 async def projected(upgraded, *kinds):

@@ -11,7 +11,7 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.replica.settled import AgreedCompaction
+from aegis_cluster.broker.replica.settled import CleanPoint
 from aegis_cluster.errors import NotLeader
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.codes import error_to_reply
@@ -38,7 +38,7 @@ GOLDEN_KINDS = [
     FrameKind.LOG_START,
     FrameKind.DATA,
 ]
-GOLDEN_SETTLED = AgreedCompaction(90, 70, (1, 2, 3), ((60, 1_700_000_000_000),), 40)
+GOLDEN_SETTLED = CleanPoint(90, 70, (1, 2, 3), ((60, 1_700_000_000_000),), 40)
 GOLDEN_HELLO = Hello(1, "peer", "c1f2", 2, "inc-7", "boot-9", 1, 2, "0.2.0")
 GOLDEN_PAYLOADS: list[Payload] = [
     None,

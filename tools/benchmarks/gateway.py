@@ -37,6 +37,6 @@ class Gateways(KafkaClient, OurNodes):
     """A cluster and its client."""
 
     def __init__(self, stage: Stage, settings: dict[str, str]) -> None:
-        addresses = (str(node.config.kafka_advertised_address) for node in stage.nodes)
+        addresses = (str(node.config.kafka_reached_at) for node in stage.nodes)
         KafkaClient.__init__(self, ",".join(addresses), **settings)
         OurNodes.__init__(self, stage)

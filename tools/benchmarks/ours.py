@@ -15,7 +15,7 @@ from aegis_cluster.bench.figures import FSYNC, MEMORY
 from aegis_cluster.bench.stage import family, running_stage
 from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.errors import OutcomeUnknown, Refused
-from aegis_cluster.node.local_cluster.node_files import ClusterOptions
+from aegis_cluster.node.local_cluster import node_files
 from aegis_cluster.versions import PROGRAM
 from tools.benchmarks.system import LINGER_MS, SUMMED
 
@@ -81,7 +81,9 @@ class OurNodes:
         return process_group(self.stage, leaders[0])
 
     async def restart(self) -> None:
-        await asyncio.to_thread(self.stage.cluster.up, ClusterOptions())
+        # An earlier release, which runs this module too, has the second name.
+        options = getattr(node_files, "ClusterOptions", None) or vars(node_files)["Wanted"]
+        await asyncio.to_thread(self.stage.cluster.up, options())
 
 
 class Ours(OurNodes):

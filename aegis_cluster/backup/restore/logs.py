@@ -4,8 +4,8 @@ Users' logs keep their entries (frames). The cluster's own logs (table topics) k
 of their state, so a replica that joins later copies that state, and never applies a command about
 the old cluster.
 
-A `Replay` computes the state of one saved log, and `OpenWorkResolver` ends its open transactions. An event
-store keeps its table of streams in sorted files (runs), which every replica gets.
+A `Replay` computes the state of one saved log, and `OpenWorkResolver` ends its open transactions.
+An event store keeps its table of streams in sorted files (runs), which every replica gets.
 """
 
 from __future__ import annotations

@@ -34,7 +34,6 @@ DOWNLOADS: Final = "downloads"
 # An embedded engine is a single node inside an application's process.
 _STARTS: Final = (NODES_DIRECTORY, IDENTITY_NAME)
 """The entries that mark a directory as a cluster's, or as an embedded engine's."""
-# `FILE_SYSTEM_ENTRIES` has the names that an empty volume may contain, such as `lost+found`.
 _HARMLESS: Final = {RESTORE_NAME, LOCK_NAME, *FILE_SYSTEM_ENTRIES}
 
 

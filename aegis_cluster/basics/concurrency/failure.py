@@ -110,14 +110,14 @@ def caused_by(crash: BaseException, error: AegisError) -> AegisError:
 def suppress_failure_logs(log: logging.Logger) -> Iterator[None]:
     """Keep failures out of a log, for a command that ends with the error of its work."""
 
-    def is_snapshot_useful(record: logging.LogRecord) -> bool:
+    def is_news(record: logging.LogRecord) -> bool:
         return not getattr(record, "is_raised", False)
 
-    log.addFilter(is_snapshot_useful)
+    log.addFilter(is_news)
     try:
         yield
     finally:
-        log.removeFilter(is_snapshot_useful)
+        log.removeFilter(is_news)
 
 
 def raise_unreported(raised: object, *failures: FirstError) -> None:

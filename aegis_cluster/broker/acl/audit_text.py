@@ -50,10 +50,8 @@ def changes_of(request: Request[Any], reply: list[Any]) -> list[AuditedChange]:
             for stream in append.streams
             if result[0] == 0 and stream.hides_events
         ]
-    # `CancelDelayed` cancels a delayed message; the reply says whether that was in time.
     if getattr(request, "dry_run", False) or (isinstance(request, CancelDelayed) and not reply[0]):
         return []
-    # `REQUEST_PERMISSIONS` has the permissions that each type of request needs.
     permission, name = next(
         (permission, name)
         for permission in REQUEST_PERMISSIONS[type(request)].needs

@@ -7,8 +7,8 @@ another, so all are trusted.
 
 The rule it protects: no handler gets a request whose needs are not declared and met.
 
-A `Permission` is a required permission, and `ResourcePermission` finds the resources for one in a request. A client's
-`proof` is the authenticated identity of its key.
+A `Permission` is a required permission, and `ResourcePermission` finds the resources for one in a
+request. A client's `proof` is the authenticated identity of its key.
 
 A shard is one of a node's broker processes.
 """
@@ -241,7 +241,6 @@ class Authorization:
     def _require_rules(self, repairs: bool) -> None:
         """Raise `NotReady`, because the rules may have changed while this process was down."""
         env = self._env
-        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if not versions.supports_feature(
             versions.ACLS, max(env.context.finalized, env.table.release)
         ):

@@ -49,7 +49,6 @@ class KeyRequests:
     def _issue(self, exchange: Exchange, request: IssueKey) -> None:
         if not is_key_name(request.user):
             raise Refused(f"{request.user!r} cannot name a key.")
-        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: issue_key(table, request.user, request.public),
             reply_with_log_index(exchange),

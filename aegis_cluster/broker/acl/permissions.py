@@ -127,7 +127,7 @@ def _queue(
     return _on(operation, Kind.QUEUE, "name"), _topic(on_topic, "topic")
 
 
-# `GroupHeartbeat` is a group heartbeat. `without_reader` drops the entry of its topics that names the user.
+# `without_reader` drops the entry of its topics that names the user.
 def _named_topics(request: groups.GroupHeartbeat) -> Iterable[str]:
     return (topic for topic in without_reader(request.topics) if not is_pattern(topic))
 
@@ -168,7 +168,7 @@ def _logs_with_deletions(append: events.Append) -> list[int]:
 
 
 def _consumer(
-    on_own: Operation, after_read_index: Operation, on_written: Operation
+    on_own: Operation, on_read: Operation, on_written: Operation
 ) -> tuple[ResourcePermission, ...]:
     """The needs on a reporting consumer's group or queue, and on its topic."""
 
@@ -186,7 +186,7 @@ def _consumer(
     return (
         ResourcePermission(on_own, Kind.GROUP, of(reports.GROUP_BASED_KINDS, "name")),
         ResourcePermission(on_own, Kind.QUEUE, of(("queue",), "name")),
-        ResourcePermission(after_read_index, Kind.TOPIC, read),
+        ResourcePermission(on_read, Kind.TOPIC, read),
         ResourcePermission(on_written, Kind.TOPIC, of(reports.WRITERS, "topic")),
     )
 
@@ -237,7 +237,8 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
         )
     ),
     records.Produce: RequestPermissions((_id(WRITE),), "batches", (_topic(WRITE, "log_id"),)),
-    records.Fetch: RequestPermissions(),  # it asks `Authorization.check_read` at each look at a partition
+    # It asks `Authorization.check_read` at each look at a partition.
+    records.Fetch: RequestPermissions(),
     records.ListOffsets: RequestPermissions(
         (), "logs", (ResourcePermission(DESCRIBE, Kind.TOPIC, lambda log: [log]),)
     ),
@@ -383,7 +384,8 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     transactions.DescribeTransaction: RequestPermissions(
         (_id(DESCRIBE),), reply_filter=reply_filters.transaction
     ),
-    transactions.ListTransactions: RequestPermissions(),  # its handler makes pages of what is not hidden
+    # Its handler makes pages of what is not hidden.
+    transactions.ListTransactions: RequestPermissions(),
     # ---- the cluster
     records.AskStatus: RequestPermissions(reply_filter=reply_filters.status, repairs=True),
     records.AskNodeState: RequestPermissions(repairs=True),

@@ -60,7 +60,6 @@ class AclRequests:
         added = request.added
         removed = request.removed
         key_users = self._key_users(exchange.client)
-        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: decisions.change_rules(table, added, removed, key_users),
             reply_with_log_index(exchange),

@@ -61,7 +61,6 @@ class _Listeners(ABC):
         self._handlers = handlers
         self._violations = violations
 
-    # A `WireBuffer` is one binary frame of a multipart message.
     def _take(self, client: Client, message: Sequence[WireBuffer]) -> None:
         """Pass one message to its handler, or reply with an error."""
         try:

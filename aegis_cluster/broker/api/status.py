@@ -90,7 +90,6 @@ class StatusRequests:
         }
         asked = map(env.partitions.get, sorted(env.partitions if logs is None else set(logs)))
         replicas = list(
-            # `REPLICA_REMOVED` marks a replica that was removed from its partition.
             self._reports(
                 p for p in asked if p is not None and p.integrity.damage != REPLICA_REMOVED
             )
@@ -108,7 +107,6 @@ class StatusRequests:
             timeline = partition.applier.timeline
             state = partition.state
             end = report.high_watermark
-            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
             is_read = (
                 partition.is_ready_leader
                 and not partition.is_internal

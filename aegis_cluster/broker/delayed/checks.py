@@ -80,7 +80,6 @@ def admit(env: Environment, partition: Partition, batch: bytes) -> DelayAnnotati
 
 
 def _check_staged(env: Environment, topic: TopicInfo, schedule: Schedule) -> None:
-    # A feature may be written only once the cluster has irreversibly upgraded to its release.
     if not versions.supports_feature(versions.STAGED_TASKS, env.table.release):
         raise NotReady("This node has not heard yet that the cluster is finalized.")
     try:

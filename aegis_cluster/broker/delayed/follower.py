@@ -64,7 +64,6 @@ class TimetableReplica:
     @property
     def _is_intact(self) -> bool:
         partition = self.partition
-        # `is_being_replaced`: a snapshot is replacing the log.
         return (
             self._env.has(partition)
             and partition.integrity.is_usable
@@ -148,7 +147,6 @@ class TimetableReplica:
         if isinstance(error, IndexDamaged):
             log.info("The timetable of %s is built again from its log: %s.", name, error)
             self.reached = 0
-            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
             if isinstance(error, HoldsDeleted) and self.partition.is_ready_leader:
                 self.dropped = [*(self.dropped or ()), *error.targets]
         else:

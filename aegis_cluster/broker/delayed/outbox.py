@@ -60,7 +60,6 @@ class OutboxSender:
 
     def _create(self) -> None:
         env = self._env
-        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if env.now_ms >= self._create_ms and versions.supports_feature(
             versions.DELAYED_MESSAGES, env.table.release
         ):

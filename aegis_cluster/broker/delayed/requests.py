@@ -1,9 +1,10 @@
 """Handles the requests about delayed messages, which `wire.messages.delayed` declares.
 
-Delayed messages wait in the internal topic `__later+`. Each replica has a `TimetableReplica` that indexes
-them by due time in a timetable (SQLite), on the monotonic clock `lived_ms`. The timetable also
-stores task rows: the states and results that coordinators have flushed. `ForwardBatch` delivers a batch
-from one log to another exactly once, and a `DelayAnnotation` is the metadata of a log entry.
+Delayed messages wait in the internal topic `__later+`. Each replica has a `TimetableReplica` that
+indexes them by due time in a timetable (SQLite), on the monotonic clock `lived_ms`. The timetable
+also stores task rows: the states and results that coordinators have flushed. `ForwardBatch`
+delivers a batch from one log to another exactly once, and a `DelayAnnotation` is the metadata of a
+log entry.
 
 A shard is one of a node's broker processes.
 """
@@ -263,7 +264,6 @@ def _answer(scheduler: Scheduler, exchange: Exchange, read: Callable[[Timetable]
         else:
             exchange.reply(reply)
 
-    # `after_read_index` first confirms the leadership (Raft's read index).
     scheduler.partition.after_read_index(
         partial(scheduler.follower.run, read, done), exchange.refuse
     )

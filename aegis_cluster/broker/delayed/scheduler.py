@@ -138,7 +138,6 @@ class Scheduler(Coordinator[Any]):
 
         if (decision := self._may_delete(exchange, request)).rule and not decision.is_allowed:
             self._env.authorizer.require(exchange.client.caller, request.api.name, _need(request))
-        # `after_read_index` first confirms the leadership (Raft's read index).
         self.partition.after_read_index(confirmed, exchange.refuse)
 
     def _may_delete(self, exchange: Exchange, request: CancelDelayed) -> AclDecision:
@@ -184,7 +183,6 @@ class Scheduler(Coordinator[Any]):
             self._begin_round()
         if self._targets and self.clock.is_note_due:
             with suppress(Refused):  # the next tick tries again
-                # A position entry has no records, only data for the state machines.
                 self.partition.append_state_entry(DelayAnnotation(self.clock.note()).encode())
 
     def hurry(self) -> None:

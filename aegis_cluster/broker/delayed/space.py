@@ -1,8 +1,8 @@
 """Decides when a log of delayed messages (the topic `__later+`) deletes its old segments.
 
 The idea: segments go as soon as no message needs them. If a few messages for next year keep a log
-at more than twice the size of what waits, they are copied to its end first (`CopyForward`). So each byte
-is copied about once for each byte that is freed.
+at more than twice the size of what waits, they are copied to its end first (`CopyForward`). So each
+byte is copied about once for each byte that is freed.
 """
 
 from __future__ import annotations

@@ -15,9 +15,10 @@ lost, damaged or from another log is built again.
 Only the shard's helper thread uses it. All calls raise `IndexDamaged` and `IndexUnavailable`.
 
 A target is a destination topic, `spread` the hash that selects a partition, and `lived_ms` the
-log's monotonic clock. A `DelayAnnotation` is a frame's metadata, and `CopyForward` copies a message to the log's end.
-`STAGED` entries are tasks of transactions, and `FILED` ones store task results. If the leader's
-clock seemed wrong, `doubted` is the requested time of day, and `least` the earliest due time.
+log's monotonic clock. A `DelayAnnotation` is a frame's metadata, and `CopyForward` copies a message
+to the log's end. `STAGED` entries are tasks of transactions, and `FILED` ones store task results.
+If the leader's clock seemed wrong, `doubted` is the requested time of day, and `least` the earliest
+due time.
 
 A shard is one of a node's broker processes.
 """

@@ -1,7 +1,7 @@
 """Flushes and merges the LSM trees of event stores in the background.
 
-The trees hold the versions and settings of streams. A `TableStorage` connects those of one partition to
-their runs (SSTables), and to the shard's memory budget.
+The trees hold the versions and settings of streams. A `TableStorage` connects those of one
+partition to their runs (SSTables), and to the shard's memory budget.
 
 A shard is one of a node's broker processes.
 """

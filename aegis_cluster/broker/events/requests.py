@@ -153,7 +153,6 @@ class EventRequests:
         return self._env.leader(log_id), settings.max_message_bytes
 
     def _lead(self, partition: Partition) -> _LeaderState:
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         if not partition.is_ready_leader:
             raise partition.integrity.not_serving_error()
         led = self._led.get(partition.log_id)
@@ -208,7 +207,6 @@ class EventRequests:
                 if item.stamp:
                     self._lead(partition).sequencer.seal(item.stamp, answer, refuse)
                 else:
-                    # `after_read_index` first confirms the leadership (Raft's read index).
                     partition.after_read_index(answer, refuse)
             except AegisError as error:
                 refuse(error)
@@ -229,7 +227,6 @@ class EventRequests:
             except AegisError as error:
                 call.refuse(slot, error)
 
-    # A `WireBuffer` is one buffer of a multipart network message.
     def _admit_append(self, call: ProduceCall, slot: int, item: Append, part: WireBuffer) -> None:
         partition, largest = self._partition(item.log)
         batch = bytes(part)

@@ -71,7 +71,6 @@ class Sequencer:
     @property
     def is_current(self) -> bool:
         partition = self.partition
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         return partition.is_ready_leader and partition.replica.term == self._term
 
     def _now(self) -> int:
@@ -167,7 +166,6 @@ class Sequencer:
         self, stamp: int, answer: Callable[[], None], refuse: Callable[[AegisError], None]
     ) -> None:
         if stamp > self._written + LEAD:
-            # A position entry has no records, only data for the state machines.
             self.written(stamp, self.partition.append_state_entry(encode_seal(stamp)))
         self._closed = max(self._closed, stamp)
         self.partition.on_commit(self._written_at, answer, refuse, is_proposer=False)

@@ -51,7 +51,6 @@ class FeedRequests:
     def _read(self, exchange: Exchange, request: ReadFeed) -> None:
         partition, _ = self._of(request.log)
         feed = partition.state.of(FeedTable)
-        # `after_read_index` first confirms the leadership (Raft's read index).
         partition.after_read_index(lambda: exchange.reply(feed.committed), exchange.refuse)
 
     def _fence(self, exchange: Exchange, request: FenceFeed) -> None:
@@ -63,7 +62,6 @@ class FeedRequests:
             _refuse(partition, feed, exchange, refusal)
             return
         if point is not None:
-            # A position entry has no records, only data for the state machines.
             feed.appended(point, partition.append_state_entry(point.encode()))
         partition.on_commit(
             feed.ahead_index,

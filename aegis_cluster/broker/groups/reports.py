@@ -6,8 +6,8 @@ consumer that never returns stays known, and the next coordinator knows for how 
 
 The rule it protects: a process counts as running only while it says so.
 
-A `ConsumerIdentity` identifies a consumer, and its anchor is the group or topic name that selects its
-coordinator. A `ReportedError` is its last error, and `outputs` are the topics that it writes.
+A `ConsumerIdentity` identifies a consumer, and its anchor is the group or topic name that selects
+its coordinator. A `ReportedError` is its last error, and `outputs` are the topics that it writes.
 """
 
 from __future__ import annotations

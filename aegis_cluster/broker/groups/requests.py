@@ -102,7 +102,6 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def tick(self) -> None:
         super().tick()
-        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if versions.supports_feature(versions.FORGOTTEN_TOPICS, self._env.table.release):
             for coordinator in self:
                 coordinator.forgetting.tick(self._env.now_ms, self._is_gone)

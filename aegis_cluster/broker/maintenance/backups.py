@@ -128,7 +128,6 @@ class Backups:
         command: Command = NoteFailedBackup()
         if not request.has_failed:
             command = SetLastBackup(max(1, self._replicas.clock.wall_ms() - request.age_ms))
-        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: command if command.version <= table.release else None,
             reply_with_log_index(exchange),
@@ -204,15 +203,12 @@ class Backups:
         cut = ShardCut(env.context.me, table.index, table.release, [], {}, [])
         # Until replicas agree on their compaction progress ("settling"), a leader removes
         # tombstones whose older values its followers still have.
-        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         are_alike = versions.supports_feature(versions.AGREED_COMPACTION, table.release)
         for log_id, partition in env.partitions.items():
-            # `is_being_replaced`: a snapshot is replacing the log.
             if not partition.integrity.is_usable or partition.log.is_being_replaced:
                 continue
             # Followers report their terms too: a majority of them proves who the leader is.
             cut.terms[log_id] = partition.replica.term
-            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
             if are_alike or partition.is_ready_leader:
                 pin.trusted[log_id] = (partition, self._installs(log_id), partition.applied)
             if partition.is_ready_leader:

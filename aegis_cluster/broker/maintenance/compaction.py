@@ -58,9 +58,9 @@ from aegis_cluster.wire.kafka_configs import (
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.broker.replica.settled import AgreedCompaction
+    from aegis_cluster.broker.replica.settled import CleanPoint
     from aegis_cluster.ids import LogId
-    from aegis_cluster.storage.compaction.job import RewrittenSegment, SegmentSpec
+    from aegis_cluster.storage.compaction.job import NewSegment, SegmentSpec
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.descriptions import TopicSettings
@@ -110,7 +110,7 @@ class _Pass:
     job: CompactionJob
     segments: dict[LogIndex, Segment]
     hidden_events: int
-    settled: AgreedCompaction
+    settled: CleanPoint
 
 
 class Compaction:
@@ -371,11 +371,7 @@ class Compaction:
         return bool(specs)
 
     def _start(
-        self,
-        partition: Partition,
-        state: CompactionState,
-        job: CompactionJob,
-        settled: AgreedCompaction,
+        self, partition: Partition, state: CompactionState, job: CompactionJob, settled: CleanPoint
     ) -> None:
         segments = {segment.base_index: segment for segment in partition.log.segments}
         hidden_events = partition.state.of(EventStateMachine).hidden_events
@@ -388,7 +384,7 @@ class Compaction:
         partition: Partition,
         settings: TopicSettings,
         specs: tuple[SegmentSpec, ...],
-        settled: AgreedCompaction,
+        settled: CleanPoint,
     ) -> CompactionJob:
         self._count += 1
         scavenges = not settings.compacts
@@ -414,7 +410,7 @@ class Compaction:
         )
 
     def _shrinking(
-        self, partition: Partition, settings: TopicSettings, settled: AgreedCompaction
+        self, partition: Partition, settings: TopicSettings, settled: CleanPoint
     ) -> ShrinkSettings:
         most = self._env.store.limits.segment_bytes
         kept_ms = settings.retention_ms if settings.deletes else None
@@ -430,7 +426,7 @@ class Compaction:
         state: CompactionState,
         settings: TopicSettings,
         specs: tuple[SegmentSpec, ...],
-        settled: AgreedCompaction,
+        settled: CleanPoint,
     ) -> bool:
         last = state.last
         total = sum(spec.end for spec in specs)
@@ -445,15 +441,10 @@ class Compaction:
             return True
         waited_ms = self._waited_ms(partition, state, specs[-1].after.offset)
         if not settings.compacts:
-            closed = ClosedSegments(
-                total, dirty, partition.log.end_offset - partition.log_start_offset
-            )
-            return is_worth_a_pass(
-                partition.state.of(EventStateMachine),
-                closed,
-                seen=state.hidden_events,
-                waited_ms=waited_ms,
-            )
+            offsets = partition.log.end_offset - partition.log_start_offset
+            closed = ClosedSegments(total, dirty, offsets)
+            events = partition.state.of(EventStateMachine)
+            return is_worth_a_pass(events, closed, seen=state.hidden_events, waited_ms=waited_ms)
         is_much = dirty >= total * at_most(settings, DIRTY_RATIO, 0.5)
         is_late = waited_ms >= at_most(settings, COMPACTION_LAG_MS, WAITED_MS)
         return last is None or (dirty > 0 and (is_much or is_late))
@@ -525,9 +516,7 @@ class Compaction:
             under_way.state.not_before_ms = self._env.now_ms + AGAIN_MS
         self._discard(under_way.job)  # a process that was killed has left its files
 
-    def _put(
-        self, under_way: _Pass, result: CompactionResult, left: Iterator[RewrittenSegment]
-    ) -> None:
+    def _put(self, under_way: _Pass, result: CompactionResult, left: Iterator[NewSegment]) -> None:
         """Replace the next segments, and continue once that is durable."""
         store = self._env.store
         job = under_way.job

@@ -2,9 +2,9 @@
 
 `compaction` schedules and runs the passes by this state.
 
-`AgreedCompaction` is what the log records about all replicas: the frames (log entries) that they hold, how
-far they have compacted, and which tombstones have expired. A cluster writes it only once its
-upgrade is finalized.
+`CleanPoint` is what the log records about all replicas: the frames (log entries) that they
+hold, how far they have compacted, and which tombstones have expired. A cluster writes it only once
+its upgrade is finalized.
 
 A shard is one of a node's broker processes.
 """
@@ -17,7 +17,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.replica.ages import all_older
-from aegis_cluster.broker.replica.settled import NO_AGREED_COMPACTION, AgreedCompaction
+from aegis_cluster.broker.replica.settled import NO_CLEAN_POINT, CleanPoint
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.wire.kafka_configs import (
@@ -40,7 +40,7 @@ class LastPass(NamedTuple):
     clean_to: RecordOffset
     last_tombstone: int | None
     unsettled_bytes: int
-    settled: AgreedCompaction
+    settled: CleanPoint
     """The settled state at the beginning of the pass."""
     last_index: LogIndex
     """The end of the segments that it could rewrite."""
@@ -64,9 +64,9 @@ class CompactionState:
     """The number of logically deleted events in an event store at the last pass."""
     wanted_to: int = 0
     """The offset up to which the leader has compacted."""
-    awaited: tuple[LogIndex, AgreedCompaction] | None = None
+    awaited: tuple[LogIndex, CleanPoint] | None = None
     """The index of the snapshot that a due pass waits for, and what is settled in it."""
-    own: AgreedCompaction = NO_AGREED_COMPACTION
+    own: CleanPoint = NO_CLEAN_POINT
     """The times of tombstones by this process alone, while the log cannot have them."""
     quiet: tuple[int, int] = (0, 0)
     """The log's end, and since when it is there."""
@@ -85,7 +85,7 @@ def has_old_terms(partition: Partition) -> bool:
 
 def settled_alone(
     partition: Partition, state: CompactionState, settings: TopicSettings
-) -> AgreedCompaction:
+) -> CleanPoint:
     """Return the tombstones that may go in a cluster that is not finalized.
 
     Only a leader removes them then, and only while every member has them. Otherwise, a member
@@ -93,30 +93,29 @@ def settled_alone(
     """
     last = state.last
     if last is None:
-        return NO_AGREED_COMPACTION
+        return NO_CLEAN_POINT
     # `timed` starts the retention of new tombstones, and lets old ones expire.
     state.own = state.own._replace(clean_to=last.clean_to).timed(
         last.last_tombstone, partition.time, settings.tombstone_retention_ms
     )
     closed = partition.log.segments[-1].header.before.index
-    return state.own if all_hold(partition, closed) else NO_AGREED_COMPACTION
+    return state.own if all_hold(partition, closed) else NO_CLEAN_POINT
 
 
 def all_hold(partition: Partition, index: LogIndex) -> bool:
     """Whether this replica leads, and knows that every member has the frames up to `index`."""
     others = partition.replica.progress.values()
-    # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
     return partition.is_ready_leader and all(progress.matched >= index for progress in others)
 
 
-def frees_more(last: LastPass, settled: AgreedCompaction, total: int) -> bool:
+def frees_more(last: LastPass, settled: CleanPoint, total: int) -> bool:
     """Whether what was settled since the last pass is worth another one."""
     if frees_tombstones(last, settled):
         return True
     return settled.held > last.settled.held and last.unsettled_bytes * UNSETTLED_SHARE >= total
 
 
-def frees_tombstones(last: LastPass, settled: AgreedCompaction) -> bool:
+def frees_tombstones(last: LastPass, settled: CleanPoint) -> bool:
     return settled.expired_to > last.settled.expired_to and last.last_tombstone is not None
 
 

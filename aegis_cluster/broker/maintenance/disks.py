@@ -195,12 +195,8 @@ class Disks:
         full = [member for member in replica.progress if self.is_full(member, partition)]
         lost = [member for member, progress in replica.progress.items() if progress.link_lost]
         voters = replica.membership.voters
-        retry_with_reserve = [
-            member for member in voters if member not in full and member not in lost
-        ]
-        are_needed = 2 * len(retry_with_reserve) <= len(voters) and any(
-            voter in full for voter in voters
-        )
+        with_space = [member for member in voters if member not in full and member not in lost]
+        are_needed = 2 * len(with_space) <= len(voters) and any(voter in full for voter in voters)
         partition.admission.others_are_full = are_needed
         # Once all records have expired, a follower needs the next entry to delete its last segment.
         has_records = partition.log.begin.offset < partition.log.end.offset

@@ -73,7 +73,6 @@ class HoldChecker:
         """Whether the cluster may have a queue that holds records."""
         table = self._env.table
         has_queues = SUBSCRIPTIONS_TOPIC in table.topics
-        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         return has_queues and versions.supports_feature(versions.QUEUE_CONTROLS, table.release)
 
     def add(self, partition: Partition) -> None:

@@ -79,7 +79,6 @@ class Leadership:
         everyone = is_full or is_slow or is_lossy or is_drained
         also = {*self._steady_since_ms, *table.moves}
         for partition in self._rotation.due(everyone=everyone, also=also):
-            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
             if not partition.is_ready_leader:
                 self._steady_since_ms.pop(partition.log_id, None)
             elif partition.admission.lacks_space:

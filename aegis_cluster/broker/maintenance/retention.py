@@ -65,7 +65,6 @@ class Retention:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = StaggeredCheck(env.partitions)
         self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         self._starts = 0
@@ -96,7 +95,6 @@ class Retention:
         self._reserve_space()
 
     def _check(self, partition: Partition) -> None:
-        # `is_being_replaced`: a snapshot is replacing the log.
         if partition.replica.damaged or partition.log.is_being_replaced:
             return
         try:
@@ -150,7 +148,6 @@ class Retention:
     def prepare(self, partition: Partition) -> None:
         """Set the segment limits of a replica that was opened, before its first append."""
         topic = self._env.topic_of(partition.log_id)
-        # `forbids_removal`: nothing may be removed, as in the schema registry's topic.
         if topic is not None and not partition.is_internal and not topic.role.forbids_removal:
             _set_rolls(partition, topic.settings)
 
@@ -159,7 +156,6 @@ class Retention:
         if partition.is_internal:
             if not partition.is_table:  # its scheduler moves its start
                 partition.log.roll_bytes = compaction.SEGMENT_BYTES
-            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
             elif partition.is_ready_leader:
                 self._cut_to_snapshot(partition)
         elif topic is not None and not topic.role.forbids_removal:
@@ -266,7 +262,6 @@ class Retention:
 
     def _ask_leader(self, partition: Partition) -> None:
         env = self._env
-        # `connected_leader` is None unless the leader is known and connected.
         leader = partition.replica.connected_leader
 
         def answered(reply: Reply | AegisError) -> None:

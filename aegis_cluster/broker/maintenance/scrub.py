@@ -180,7 +180,6 @@ class Scrub:
 def _last(partition: Partition) -> LogIndex:
     """Return the last durable, committed frame that is in a file, or 0 for a damaged replica."""
     log_ = partition.log
-    # `is_being_replaced`: a snapshot is replacing the log.
     if (
         partition.replica.damaged
         or partition.integrity.damage is not None

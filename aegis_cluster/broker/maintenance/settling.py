@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.maintenance.compaction_state import LastPass
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.broker.replica.settled import AgreedCompaction
+    from aegis_cluster.broker.replica.settled import CleanPoint
     from aegis_cluster.ids import LogId, Member, Term
     from aegis_cluster.wire.protocol import Reply
 
@@ -75,10 +75,8 @@ class CompactionAgreement:
 
     def tick(self) -> None:
         env = self._env
-        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if not versions.supports_feature(versions.AGREED_COMPACTION, env.table.release):
             return
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         led = {
             partition.log_id: (partition, local_pass)
             for partition, local_pass in self._compaction.passed()
@@ -99,9 +97,7 @@ class CompactionAgreement:
             elif self._may_ask(partition):
                 self._ask(partition, last_pass)
 
-    def _timed(
-        self, partition: Partition, settled: AgreedCompaction, local_pass: LastPass
-    ) -> AgreedCompaction:
+    def _timed(self, partition: Partition, settled: CleanPoint, local_pass: LastPass) -> CleanPoint:
         topic = self._env.topic_of(partition.log_id)
         if topic is None:
             return settled
@@ -182,9 +178,8 @@ class CompactionAgreement:
                 partition, new if local_pass is None else self._timed(partition, new, local_pass)
             )
 
-    def _write(self, partition: Partition, settled: AgreedCompaction) -> None:
+    def _write(self, partition: Partition, settled: CleanPoint) -> None:
         try:
-            # A position entry has no records, only data for the state machines.
             index = partition.append_state_entry(settled.encode())
         except AegisError:
             return  # the next check tries again

@@ -35,7 +35,6 @@ class Controller:
     def pending_logs(self) -> int:
         """Return the number of new partitions whose commands are not committed yet."""
         partition = self._env.partitions.get(METADATA_LOG)
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         if partition is None or not partition.is_ready_leader:
             return 0
         state_machine = partition.state.of(MetadataStateMachine)

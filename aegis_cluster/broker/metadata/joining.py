@@ -69,7 +69,6 @@ class JoinRequests:
                 raise NotReady(f"Node {info.node} runs at {known.host}:{known.base_port}.")
             return controller.register_node(table, info)
 
-        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(decide, reply_with_log_index(exchange))
 
     def _add(self, exchange: Exchange, request: AddNode) -> None:
@@ -122,13 +121,11 @@ class JoinRequests:
         env = self._env
         partition = env.partitions.get(METADATA_LOG)
         table = env.table
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         if partition is None or not partition.is_ready_leader or table.index == self._sized_at:
             return
         if next(internal_logs.to_resize(table), None) is None:
             self._sized_at = table.index
             return
-        # Unfit nodes are unreachable, or have a full disk.
         down = (table.nodes.keys() - self._running()) | env.unreachable_or_full_nodes()
         self._controller.submit(partial(internal_logs.resized, down=down), _ignore)
 

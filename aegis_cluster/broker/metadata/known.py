@@ -157,7 +157,6 @@ class Metadata:
         partition = self._env.partitions.get(METADATA_LOG)
         if self.is_fresh or self.reader is not None or partition is None:
             return  # the reader reports this itself
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         if partition.is_ready_leader or (
             self._needed is not None and partition.high_watermark >= self._needed
         ):

@@ -146,10 +146,8 @@ class MetadataRequests:
         is_limited = not caller.is_trusted
         listed, wanted = to_list(table, request, table.acls.version if is_limited else 0)
         hidden = []
-        # `DELAYED_TOPIC` is the internal topic of delayed messages.
-        if (
-            exchange.client.release < versions.DELAYED_MESSAGES.since
-        ):  # it would take it for a user's topic
+        # It would take it for a user's topic.
+        if exchange.client.release < versions.DELAYED_MESSAGES.since:
             wanted = [name for name in wanted if name != DELAYED_TOPIC]
         if is_limited:
             wanted = [name for name in wanted if authorizer.sees_topic(caller, name)]
@@ -195,7 +193,6 @@ class MetadataRequests:
     def _leader_of(self, log_id: LogId) -> tuple[int, int]:
         """Return the node that leads the log, and its term; zeros if this shard knows neither."""
         partition = self._env.partitions.get(log_id)
-        # `connected_leader` is None unless the leader is known and connected.
         leader = partition.replica.connected_leader if partition else None
         return (leader.node, partition.replica.term) if partition and leader else (0, 0)
 
@@ -205,7 +202,6 @@ class MetadataRequests:
         name, partitions, replicas, fields, token = request
         settings = settings_from_fields(fields)
         initial_size = len(self._env.context.initial_members)
-        # Unfit nodes are unreachable, or have a full disk.
         down = self._env.unreachable_or_full_nodes()
         self._require_files(name, partitions or 1, replicas)
         self._allow_folders(name, 0, partitions or 1)

@@ -39,7 +39,6 @@ class UserRequests:
         )
 
     def _set(self, exchange: Exchange, request: SetUser) -> None:
-        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: users.set_user(table, request.user, replace=request.replace),
             reply_with_log_index(exchange),

@@ -1,7 +1,7 @@
 """Reports a shard's partitions and free space to the controller, which plans replica moves.
 
-`LeaderReport` describes a partition that is led here. A `NodeDependency` is a reason why a node cannot be drained or
-removed yet.
+`LeaderReport` describes a partition that is led here. A `NodeDependency` is a reason why a node
+cannot be drained or removed yet.
 
 A shard is one of a node's broker processes.
 """
@@ -44,7 +44,6 @@ class LeaderReporter:
         partitions = self._env.partitions
         logs = partitions if request.logs is None else request.logs
         asked = (partitions[log_id] for log_id in logs if log_id in partitions)
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         led = [self._led(partition) for partition in asked if partition.is_ready_leader]
         chunks = [led[start : start + ROWS_MAX] for start in range(0, len(led), ROWS_MAX)]
         ties = [*self._members_among(set(request.leaving))]

@@ -67,7 +67,6 @@ class Mover:
     @property
     def is_controller(self) -> bool:
         partition = self._env.partitions.get(METADATA_LOG)
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         return partition is not None and partition.is_ready_leader
 
     def tick(self) -> None:

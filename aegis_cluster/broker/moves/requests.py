@@ -218,7 +218,6 @@ class MoveRequests:
 
     def _limit(self, exchange: Exchange, request: LimitMoves) -> None:
         self._table()
-        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             partial(moves.set_rate, rate=request.rate), reply_with_log_index(exchange)
         )
@@ -228,7 +227,6 @@ class MoveRequests:
     def _ask_moves(self, exchange: Exchange, request: AskMoves) -> None:
         def collected(reports: ShardReports) -> None:
             # A deposed controller would say that nothing moves.
-            # `after_read_index` first confirms the leadership (Raft's read index).
             self._env.leader(METADATA_LOG).after_read_index(
                 lambda: exchange.reply(self._moves(reports)), exchange.refuse
             )

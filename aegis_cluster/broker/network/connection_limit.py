@@ -57,7 +57,6 @@ class ConnectionLimit:
             log.error("New clients are turned away. %s", self._why())
         return False
 
-    # A `WireBuffer` is one binary frame of a multipart message.
     def refusal(self) -> list[WireBuffer]:
         """The answer to the greeting of a client that may not stay."""
         code, fields = error_to_reply(Unavailable(self._why()))

@@ -36,7 +36,6 @@ class Exchange:
         self.request = request
         self.client = client
         self._on_answer: tuple[Callable[[], object], ...] = ()
-        # A `WireBuffer` is one binary frame of a multipart message.
         self.hold: Callable[[Exchange, list[WireBuffer]], None] | None = None
         """Sends a reply in the place of this object, when a quota allows it."""
         self.edit: Callable[[list[Any]], Iterable[Any]] | None = None

@@ -80,7 +80,6 @@ class PeerLink:
     hello: Hello | None = None
     """The last hello from the other end. While the link is down, it may be out of date."""
     raft: list[list[Any]] = field(default_factory=list)
-    # A `WireBuffer` is one buffer of a multipart network message.
     parts: list[WireBuffer] = field(default_factory=list)
     parts_bytes: int = 0
     calls: dict[int, PeerCall] = field(default_factory=dict)

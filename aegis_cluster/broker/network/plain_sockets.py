@@ -82,7 +82,6 @@ class _SocketState:
         self.queue = queue
         self.who = who
         self.fd = link.fileno()
-        # A `WireBuffer` is one binary frame of a multipart message.
         self.messages: deque[list[WireBuffer]] = deque()
         self.is_queued = False
         self.is_blocked = False

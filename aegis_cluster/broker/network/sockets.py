@@ -176,7 +176,6 @@ class Sockets(ABC):
 
     # ---- messages
 
-    # A `WireBuffer` is one binary frame of a multipart message.
     @abstractmethod
     def send_peer(self, key: PeerKey, message: Sequence[WireBuffer]) -> bool:
         """Send a message to a peer. Returns False if it never will be."""

@@ -180,7 +180,6 @@ class ZeroMQSockets(Sockets):
     def _has_news(self, link: LinkSocket) -> bool:
         return link.monitor in self._ready
 
-    # A `WireBuffer` is one binary frame of a multipart message.
     def send_peer(self, key: PeerKey, message: Sequence[WireBuffer]) -> bool:
         peer = self._peers.get(key)
         if peer is None or peer.socket is None:

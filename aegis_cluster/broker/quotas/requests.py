@@ -58,7 +58,6 @@ class QuotaRequests:
         )
 
     def _change(self, exchange: Exchange, request: ChangeQuotas) -> None:
-        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: change_quotas(table, request.changes), reply_with_log_index(exchange)
         )

@@ -128,7 +128,6 @@ class MemberReconciler:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = StaggeredCheck(env.partitions)
         self._look_at_ms = env.now_ms
         self._seen_index = LogIndex(0)
@@ -157,7 +156,6 @@ class MemberReconciler:
             urgent.update(self._logged, env.table.moves)  # a move may have a new leader here
             looked_at = self._rotation.due(everyone=changed is None, also=urgent)
             self._log_problems(looked_at)
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         self._moving = {
             partition.log_id
             for partition in looked_at
@@ -299,7 +297,6 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
         return _about_conflict(partition)
     if partition.replica.leader is not None:
         return None
-    # `predates_forced_recovery`: its log is from before a forced recovery from a lost majority.
     if partition.replica.predates_forced_recovery:
         return (
             f"{partition.name} waits for the replica that a recovery has chosen. If that is lost"

@@ -134,7 +134,6 @@ class Repairs:
         self._repairs: dict[LogId, Repair] = {}
         self._due_ms = env.now_ms
         self._look_at_ms = env.now_ms
-        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = StaggeredCheck(env.partitions)
         self._damaged: list[LogId] = []
         self._handing_over: dict[LogId, tuple[LogIndex, float]] = {}
@@ -217,10 +216,8 @@ class Repairs:
         return now_ms < until_ms
 
     def _move_on(self, log_id: LogId, partition: Partition) -> None:
-        # `REPLICA_REMOVED` marks a replica that was removed from its partition.
         if partition.integrity.damage == REPLICA_REMOVED and is_elsewhere(self._env, log_id):
             return  # a late message has named a leader, but nobody wants this replica back
-        # `predates_forced_recovery`: its log is from before a forced recovery from a lost majority.
         if partition.integrity.damage is None and partition.replica.predates_forced_recovery:
             partition.integrity.damage = (
                 "it has frames that were given up when the partition was recovered"
@@ -391,7 +388,6 @@ class Repairs:
         )
 
 
-# A `WireBuffer` is one buffer of a multipart network message.
 def _checked(partition: Partition, data: WireBuffer) -> list[bytes]:
     """Return the frames in `data`, after checking that each follows the previous one."""
     chain = partition.log.last_chain  # the log's running hash

@@ -50,7 +50,6 @@ class ReplicaReconciler:
 
     def __init__(self, env: Environment, replicas: ReplicaManager, copies: SnapshotCopies) -> None:
         self._env = env
-        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = StaggeredCheck(env.partitions)
         self._replicas = replicas
         self._copies = copies

@@ -9,8 +9,8 @@ Snapshots are requested by followers to which their leader has offered one (Raft
 gap (a placeholder for compacted entries), by damaged replicas that are being rebuilt, and by shards
 (broker processes) that read `__cluster/0` and whose offset was deleted.
 
-Chunk 0 is a `SnapshotTransferHeader`, the snapshot's header. The others are the slices of the state, each a block
-with a checksum.
+Chunk 0 is a `SnapshotTransferHeader`, the snapshot's header. The others are the slices of the
+state, each a block with a checksum.
 """
 
 from __future__ import annotations
@@ -141,7 +141,6 @@ class SnapshotServer:
     def begin(self, partition: Partition, exchange: Exchange) -> None:
         """Capture the current state, and send chunk 0."""
         package, slices = partition.capture()
-        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if not versions.supports_feature(versions.AGREED_COMPACTION, self._env.table.release):
             # Older releases cannot read the settings of the log's clock.
             package = package._replace(marks=None)
@@ -408,7 +407,6 @@ class SnapshotCopies:
         """
         log_id = partition.log_id
         env = self._env
-        # `is_being_replaced`: a snapshot is replacing the log.
         if log_id in self._installing or partition.log.is_being_replaced:
             return
         self._installing.add(log_id)

@@ -482,7 +482,6 @@ class Fetches:
         def done(results: dict[int, ReadResult | AegisError]) -> None:
             self._clients.set_aside(call.client, -size)
             fields = [answer.fields for answer in answers]
-            # A `WireBuffer` is one buffer of a multipart network message.
             parts: list[WireBuffer] = [answer.data or b"" for answer in answers]
             for slot, result in results.items():
                 if isinstance(result, AegisError) and not self._env.has(partitions[slot]):

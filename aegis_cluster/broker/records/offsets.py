@@ -71,7 +71,6 @@ class Offsets:
         self, call: ResultCollector, slot: int, partition: Partition, find: Callable[[], list[Any]]
     ) -> None:
         """Read on the shard's own thread, because the index leads to one short part of a file."""
-        # `is_being_replaced`: a snapshot is replacing the log.
         if (
             not self._env.has(partition)
             or not partition.integrity.is_usable

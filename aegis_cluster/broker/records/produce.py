@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     # Continues an append once its transaction is verified, or gets the error.
     Go = Callable[[AegisError | None], None]
     Admit = Callable[[Partition, BatchHeader, str | None, Go, bool], None]
-    # Appends delayed messages. An `AppendPosition` is the index, offset and time of an appended batch.
+    # Appends delayed messages.
     TakeLater = Callable[[Partition, bytes, BatchHeader], AppendPosition]
 
 OWN_IDS_FROM: Final = 2**62
@@ -107,7 +107,6 @@ class ProduceCall(ResultCollector):
 
         stamps: its records get the time of the append.
         """
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         if not partition.is_ready_leader:
             raise partition.integrity.not_serving_error()
         if self.place is not None:
@@ -243,7 +242,6 @@ class Produce:
 
     def _settings(self, partition: Partition) -> TopicSettings:
         """Return the topic's settings. Raises `InvalidTopic` if clients can't publish to it."""
-        # `DELAYED_TOPIC` holds delayed messages.
         if partition.is_internal and partition.name.topic != DELAYED_TOPIC:
             raise _belongs_to_cluster(partition.name.topic)
         settings = self._env.settings_of(partition.log_id)

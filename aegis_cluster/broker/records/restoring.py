@@ -41,7 +41,6 @@ def restore_batches(
     # Event stores and change feeds (CDC topics) cannot be restored this way.
     is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
     role = role_by_name(partition.name.topic)
-    # `forbids_removal`: nothing may be removed, as in the schema registry's topic.
     if not is_plain or role.forbids_removal or not role.is_writable:
         raise InvalidTopic(f"Only a topic of messages can be restored, and not {partition.name}.")
     # The release whose formats the cluster has irreversibly upgraded to ("finalized").

@@ -8,8 +8,8 @@ it, the leader writes the marker: a commit if one remembers that, and else an ab
 The rule it protects: a transaction is only ended here if it was open before every coordinator was
 asked, and is still the same one. A coordinator gives up a transaction only after its markers.
 
-A coordinator's answer about one transaction is its `KnownOutcome`. A `ProducerIdAndEpoch` is a producer id and
-epoch, and the serial numbers the transactions of a producer that keeps its epoch.
+A coordinator's answer about one transaction is its `KnownOutcome`. A `ProducerIdAndEpoch` is a
+producer id and epoch, and the serial numbers the transactions of a producer that keeps its epoch.
 """
 
 from __future__ import annotations
@@ -75,7 +75,6 @@ class HangingTransactions:
         if not any(recovery.lost_ms for recovery in env.table.recoveries.values()):
             return
         for log_id, partition in env.partitions.items():
-            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
             if partition.is_ready_leader and (now := _open_in(partition)):
                 self._open[log_id] = now
                 if lasting := now & before.get(log_id, set()):

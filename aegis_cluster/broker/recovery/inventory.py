@@ -102,7 +102,6 @@ def _inventory_of(env: Environment, partition: Partition) -> ReplicaInventory:
     replica = partition.replica
     log = partition.log
     is_vacated = is_incomplete(partition) and log.last_index < log.first_index
-    # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
     return ReplicaInventory(
         *partition.name,
         partition.log_id,

@@ -82,7 +82,6 @@ class RecoveryRequests:
         if command is not None:  # finalizing ends downgrades; the operator has agreed to this, too
             finalize = partial(missing_finalize_command, release=versions.RECOVERIES.since)
             self._controller.submit(finalize, lambda *_: None)
-        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: command and recovery.recover(table, request.choices, now_ms),
             reply_with_log_index(exchange),
@@ -92,7 +91,6 @@ class RecoveryRequests:
         env = self._env
         # `factors` has the replication factors that topics had before they lost nodes.
         if env.table.factors and env.controller == env.own_peer_key:
-            # Unfit nodes are unreachable, or have a full disk.
             down = env.unreachable_or_full_nodes()
             for name in list(env.table.factors):
                 decide = partial(recovery.restore_replication, name=name, down=down)

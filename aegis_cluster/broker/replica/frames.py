@@ -97,7 +97,6 @@ class PendingFrames:
         self._next_offset = RecordOffset(stamp.base_offset + offsets)
         return stamp
 
-    # A `WireBuffer` is one binary frame of a multipart message.
     def with_entries(self, message: AppendRequest, frames: WireBuffer) -> AppendRequest:
         """Check and keep the frames of a request, and add their entries for the core. Raises
         `CorruptRecord`."""

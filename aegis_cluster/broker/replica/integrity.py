@@ -19,7 +19,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.storage.types import ReadResult
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.settled import AgreedCompaction
+    from aegis_cluster.broker.replica.settled import CleanPoint
     from aegis_cluster.ids import (
         TopicPartition,
     )
@@ -74,7 +74,6 @@ class Integrity:
     def is_alone(self) -> bool:
         """Whether no other replica could repair this one."""
         replica = self._replica
-        # `predates_forced_recovery`: its log is from before a forced recovery from a lost majority.
         return (
             set(replica.membership.voters) <= {replica.me} and not replica.predates_forced_recovery
         )
@@ -118,7 +117,7 @@ class Integrity:
         self.record_corruption(error)
         return error if self.is_alone else not_leader(self._name, self._replica)
 
-    def check_settled(self, now: AgreedCompaction, before: AgreedCompaction) -> None:
+    def check_settled(self, now: CleanPoint, before: CleanPoint) -> None:
         """Start over if the members have recorded ("settled") a compaction without this one."""
         if now.passes_over(self._replica.me.node, before) and not self.is_alone:
             self.start_over()
@@ -149,7 +148,6 @@ class Integrity:
 
 def not_leader(name: TopicPartition, replica: Replica) -> NotLeader:
     """Return the error that sends a client to the leader, if another replica is known to lead."""
-    # `connected_leader` is None unless the leader is known and connected.
     leader = replica.connected_leader
     return NotLeader(
         f"This node does not lead {name}; ask the leader.",

@@ -15,8 +15,8 @@ applied here. If this replica stops leading before that, the producer learns tha
 unknown.
 
 A frame is an encoded entry, and its chain the log's running hash. A gap replaces compacted frames.
-A snapshot has a header (`SnapshotTransferHeader`, stored as `SnapshotBody`) and slices of state. A recovery from a lost
-majority raises the term by a leap, far more than elections do.
+A snapshot has a header (`SnapshotTransferHeader`, stored as `SnapshotBody`) and slices of state. A
+recovery from a lost majority raises the term by a leap, far more than elections do.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.replica.leader_changes import LeaderChanges
     from aegis_cluster.broker.replica.move_throttle import MoveThrottle
-    from aegis_cluster.broker.replica.settled import AgreedCompaction
+    from aegis_cluster.broker.replica.settled import CleanPoint
     from aegis_cluster.broker.replica.snapshots import ReceivedSnapshot, SnapshotBody
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.effects import Effects, SnapshotInstall
@@ -216,7 +216,6 @@ class Partition:
         replica = self.replica
         if replica.transferring:
             return True
-        # `connected_leader` is None unless the leader is known and connected.
         is_led = replica.is_ready_leader or (
             not self.leads and replica.connected_leader is not None
         )
@@ -239,7 +238,7 @@ class Partition:
         return max(stable, self.log_start_offset)
 
     @property
-    def settled(self) -> AgreedCompaction:
+    def settled(self) -> CleanPoint:
         """How far all members are compacted."""
         return self.state.settled.committed
 
@@ -311,7 +310,6 @@ class Partition:
         """Process this replica in the current turn."""
         self._manager.due(self)
 
-    # A `WireBuffer` is one binary frame of a multipart message.
     def receive(self, sender: Member, message: RaftMessage, frames: WireBuffer | None) -> None:
         """Handle one Raft message.
 
@@ -348,7 +346,6 @@ class Partition:
         elif not (
             self.admission.lacks_space_for(request) or self._lacks_state_for(leader, request)
         ):
-            # `predates_forced_recovery`: its log is from before a forced recovery from a lost majority.
             if (
                 self.applier.loaded > self.replica.commit_index
                 and self.replica.predates_forced_recovery

@@ -92,7 +92,6 @@ class ReplicaManager:
         self.pace = MoveThrottle()  # throttles the copying of moving partitions
         self.changes = LeaderChanges()
         self._has_long_timeouts = False
-        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = StaggeredCheck(self.partitions)
         self._due: dict[LogId, Partition] = {}
         self._awake: dict[LogId, Partition] = {}

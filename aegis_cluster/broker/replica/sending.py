@@ -58,7 +58,8 @@ class RaftSender:
                 self._send_append(to, message)
 
     def is_paced(self, to: Member, first: int) -> bool:
-        """Whether the frames from `first` on copy a moving partition, which `MoveThrottle` throttles."""
+        """Whether the frames from `first` on copy a moving partition, which `MoveThrottle`
+        throttles."""
         replica = self._replica
         is_old = to in replica.membership.learners and first < replica.membership_index
         return is_old and self._pace.moves(self._log_id)

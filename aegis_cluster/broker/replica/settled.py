@@ -35,7 +35,7 @@ STEPS: Final = 4
 """Tombstones expire in at most this many sets per retention time, since each costs a pass."""
 
 
-class AgreedCompaction(NamedTuple):
+class CleanPoint(NamedTuple):
     """The progress of compaction that holds for every member of a partition.
 
     held: each has applied the frames up to this index, and has them on disk.
@@ -55,7 +55,7 @@ class AgreedCompaction(NamedTuple):
         """Return the payload of its frame."""
         return bytes(msgpack.packb({SETTLED: self}))
 
-    def timed(self, last_tombstone: int | None, time: LogClock, kept_ms: int) -> AgreedCompaction:
+    def timed(self, last_tombstone: int | None, time: LogClock, kept_ms: int) -> CleanPoint:
         """Return a copy in which new tombstones begin their retention, and old ones expire."""
         waiting = self.waiting
         expired_to = self.expired_to
@@ -69,22 +69,20 @@ class AgreedCompaction(NamedTuple):
             waiting = (*waiting, (self.clean_to, time.now()))
         return self._replace(waiting=waiting, expired_to=expired_to)
 
-    def passes_over(self, node: int, before: AgreedCompaction) -> bool:
+    def passes_over(self, node: int, before: CleanPoint) -> bool:
         """Whether it says more than `before` about the members, without having asked this one."""
-        is_snapshot_useful = self.held != before.held or self.clean_to != before.clean_to
-        return is_snapshot_useful and node not in self.nodes
+        is_news = self.held != before.held or self.clean_to != before.clean_to
+        return is_news and node not in self.nodes
 
 
-NO_AGREED_COMPACTION: Final = AgreedCompaction(
-    LogIndex(0), RecordOffset(0), (), (), RecordOffset(0)
-)
+NO_CLEAN_POINT: Final = CleanPoint(LogIndex(0), RecordOffset(0), (), (), RecordOffset(0))
 
 
 class CompactionStateMachine:
     """Keeps the newest of these frames; see `StateMachine`."""
 
     def __init__(self, producers: ProducerTable) -> None:
-        self.committed = NO_AGREED_COMPACTION
+        self.committed = NO_CLEAN_POINT
         self._producers = producers
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
@@ -105,27 +103,27 @@ class CompactionStateMachine:
     def restored(self, restore: Restore) -> bytes | None:
         """Compact again: a backup may have records that the old replicas had removed. Their
         tombstones stay until the new replicas have removed them, too."""
-        again = NO_AGREED_COMPACTION._replace(held=self.committed.held)
-        return None if self.committed == NO_AGREED_COMPACTION else again.encode()
+        again = NO_CLEAN_POINT._replace(held=self.committed.held)
+        return None if self.committed == NO_CLEAN_POINT else again.encode()
 
     def slices(self) -> Iterator[list[Any]]:
-        return iter([] if self.committed == NO_AGREED_COMPACTION else [list(self.committed)])
+        return iter([] if self.committed == NO_CLEAN_POINT else [list(self.committed)])
 
     def loader(self) -> SliceLoader:
-        loaded = [NO_AGREED_COMPACTION]
+        loaded = [NO_CLEAN_POINT]
         return SliceLoader(
             lambda chunk: loaded.append(settled_from(chunk)), partial(self._replace, loaded)
         )
 
-    def _replace(self, loaded: list[AgreedCompaction]) -> None:
+    def _replace(self, loaded: list[CleanPoint]) -> None:
         self.committed = loaded[-1]
 
 
-def settled_from(values: Any) -> AgreedCompaction:
+def settled_from(values: Any) -> CleanPoint:
     """Decode what compaction has settled. Raises `CorruptLog`."""
     try:
         held, clean_to, nodes, waiting, expired_to = values
-        return AgreedCompaction(
+        return CleanPoint(
             LogIndex(int(held)),
             RecordOffset(int(clean_to)),
             tuple(int(node) for node in nodes),

@@ -382,7 +382,6 @@ class Dispatcher:
             self._unanswered.discard((log, offset))
         if counted and (is_final or self._is_used_up(delivery)):
             parked = self._give_up(log, offset, delivery, now_ms, error)
-            # `DelayedRetry` records the earliest time of the next delivery.
             return parked or DelayedRetry(log, offset, log_ms, 0)
         if delay_ms:
             heappush(self._delayed, (now_ms + delay_ms, log, offset))

@@ -4,7 +4,8 @@ Dead letters survive both. A *period* begins when a subscription is created or r
 the message of an older letter again, which then has nothing to replay.
 
 Each period has the subscription's token (its incarnation id), and the runs (offset ranges) that it
-has covered. The `MarkLettersResolved` command stores them, with the letters that were replayed (`taken_back`).
+has covered. The `MarkLettersResolved` command stores them, with the letters that were replayed
+(`taken_back`).
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ The coordinator never reads the topic. Instead, each partition's reader sends *r
 announce the offsets that have messages. A Kafka gateway sends the same as an *offer* with its poll.
 Reports wait here while the coordinator has no capacity for more messages.
 
-The choice is by rendezvous hashing (`rendezvous_score` is the score) among the active consumers, so a change of
-one only moves its own partitions. A poll and its reply name them only when they have changed;
-otherwise a digest stands for them.
+The choice is by rendezvous hashing (`rendezvous_score` is the score) among the active consumers, so
+a change of one only moves its own partitions. A poll and its reply name them only when they have
+changed; otherwise a digest stands for them.
 """
 
 from __future__ import annotations

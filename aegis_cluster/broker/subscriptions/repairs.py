@@ -75,8 +75,6 @@ class FailedMessageRequests:
         commands: list[SubscriptionCommand] = [Settle(live.state.key, done=tuple(runs))]
         # Messages with long retry delays, which wait on disk.
         if spilled := sum(progress.spill_set.messages for progress in live.state.progress.values()):
-            # A feature may be written only once the cluster has irreversibly upgraded to its
-            # release.
             if not versions.supports_feature(versions.PURGES, coordinator.release()):
                 what = "Purges of queues with many postponed messages"
                 raise versions.not_finalized(what, coordinator.release())

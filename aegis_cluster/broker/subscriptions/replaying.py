@@ -1,9 +1,9 @@
 """Decides which dead letters go back into their subscription.
 
 The idea: the message of a letter is usually still in its topic, so it is just opened again (made
-deliverable), and no other reader of the topic notices. The same command, `RedeliverDeadLetters`, notes the
-letter as replayed. A letter whose message is gone is published again by the client, and noted when
-that transaction is committed.
+deliverable), and no other reader of the topic notices. The same command, `RedeliverDeadLetters`,
+notes the letter as replayed. A letter whose message is gone is published again by the client, and
+noted when that transaction is committed.
 
 The rule it protects: a letter is replayed once, however often and by whomever it is asked for.
 """

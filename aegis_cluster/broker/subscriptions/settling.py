@@ -1,7 +1,7 @@
 """Applies the acknowledgements of consumers, and other outcomes of messages, to a dispatcher.
 
-Each entry of a request is a `SettleRange`: the outcome for a run (range) of offsets. To park a message
-sets it aside for an operator, and `DelayedRetry` schedules another delivery.
+Each entry of a request is a `SettleRange`: the outcome for a run (range) of offsets. To park a
+message sets it aside for an operator, and `DelayedRetry` schedules another delivery.
 """
 
 from __future__ import annotations

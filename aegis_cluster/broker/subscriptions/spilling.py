@@ -79,7 +79,6 @@ class LongDelays:
         lives = filter(None, map(self._coordinator.live.get, self._with_many))
         many = [live for live in lives if live.dispatcher.has_many_delayed]
         self._with_many = {live.state.key: None for live in many}
-        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if not versions.supports_feature(versions.QUEUE_CONTROLS, self._coordinator.release()):
             many = [live for live in many if not _needs_tracking(live)]
         return [live for live in many if live.dispatcher.has_delay_over(LONG_MS, live.now_ms)]

@@ -62,7 +62,6 @@ class TransactionVerifier:
         key = (partition.log_id, producer, epoch, name)
         if key in self._waiting:
             self._waiting[key].append(go)
-        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         elif partition.is_ready_leader and (
             partition.state.producers.opens(batch) or self._is_unconfirmed(key)
         ):

@@ -99,7 +99,8 @@ def join(
 ) -> list[TransactionCommand]:
     """Add logs to the producer's transaction.
 
-    Raises `ProducerFenced`, `TransactionAborted`, `NoOpenTransaction`, `Throttled`, `TransactionInProgress`.
+    Raises `ProducerFenced`, `TransactionAborted`, `NoOpenTransaction`, `Throttled`,
+    `TransactionInProgress`.
     """
     if txn is not None and txn.is_decided and identity == txn.follower:
         # A marker that is still on its way would end the next transaction's records, too.

@@ -35,7 +35,6 @@ class LeaderCache:
         if not replicas:
             return None
         here = env.partitions.get(log)
-        # `connected_leader` is None unless the leader is known and connected.
         leader = None if here is None else here.replica.connected_leader
         if leader is not None:
             node = leader.node

@@ -4,8 +4,8 @@
 from the database. The changes of one key are in one partition of their topic, in order and without
 duplicates.
 
-`UNFIT` are the errors that concern one record. `with_acl_hint` adds to a permission error the command
-that grants the access.
+`UNFIT` are the errors that concern one record. `with_acl_hint` adds to a permission error the
+command that grants the access.
 """
 
 from __future__ import annotations

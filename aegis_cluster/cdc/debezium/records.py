@@ -6,8 +6,8 @@ With schemas, key and envelope are each in `{"schema": …, "payload": …}`, as
 converter writes them. An old row has all columns, even if the database sent only the key. The other
 columns are null, or have an empty value if they are declared NOT NULL.
 
-The `before_and_after` of a change are its rows before and after. `UNCHANGED` is a TOAST value that PostgreSQL
-has not sent.
+The `before_and_after` of a change are its rows before and after. `UNCHANGED` is a TOAST value that
+PostgreSQL has not sent.
 """
 
 from __future__ import annotations

@@ -29,7 +29,6 @@ def schema_number(source: ChangeSource) -> int:
 
 def other_owner(target: Target, feed: str, source: ChangeSource) -> str | None:
     """Return the name of the target's table for `source`, if it has the rows of another table."""
-    # `normalize_case` normalizes the case of a name as the respective database does.
     same = target.spelled if normalize_case(source, "A") == "A" else str
     for (key, number), schema in target.offsets(feed).items():
         table = key[len(feed) + 1 :] or "*"

@@ -205,7 +205,6 @@ class LogReader:
         fetch_rows(connection, "SET @mariadb_slave_capability = 4")
         command = _DUMP
         request = struct.pack("<IHI", offset, 0, server_id) + file.encode()
-        # `MySQLGtidSet` is a GTID set of MySQL, as opposed to MariaDB.
         if not file and isinstance(gtids, MySQLGtidSet):
             data = gtids.encoded()
             command = _DUMP_GTID
@@ -319,7 +318,7 @@ class CharacterSets:
         return converted
 
 
-def translate_error(error: Any) -> SourceError | SourceUnavailable:
+def wrap_error(error: Any) -> SourceError | SourceUnavailable:
     """Convert an error of PyMySQL to one that says what happened and what to do."""
     code, text = (*error.args, "", "")[:2]
     if code in _UNKNOWN:

@@ -57,7 +57,6 @@ class MySQLInspector(SourceInspector):
         self._scope = scope_of(self._control, address, name, choice)
         self._schema = Schema(self._control, self._scope, lambda _: None)
 
-    # A `SourceTable` describes a table as the database has it now, to compare it with the feed.
     def tables(self) -> list[SourceTable]:
         """See `SourceInspector`."""
         # Read the table definitions again.

@@ -185,7 +185,6 @@ class CaptureProgress:
             raise SourceError("Too many tables are captured or wait for snapshots; name fewer.")
         return data
 
-    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
     @classmethod
     def stored(
         cls, points: Sequence[PartitionResumeState]

@@ -272,9 +272,8 @@ class MySQLReader:
         # A log is known by the second in which it began, so a reset within that second would go
         # unnoticed. Nothing is read before it is over.
         if self._stream.identity.startswith(f"{now}-") and len(log_files(self._control)) == 1:
-            fetch_rows(
-                self._control, f"SELECT SLEEP(GREATEST(0, {now} + 1.01 - UNIX_TIMESTAMP(NOW(6))))"
-            )
+            sleep = f"SELECT SLEEP(GREATEST(0, {now} + 1.01 - UNIX_TIMESTAMP(NOW(6))))"
+            fetch_rows(self._control, sleep)
             self._open_file(progress, file)
 
     def _open_file(self, progress: CaptureProgress, file: str) -> None:
@@ -346,9 +345,8 @@ class MySQLReader:
     @property
     def is_busy(self) -> bool:
         """See `LogReader.is_busy`."""
-        if self._is_behind or not (
-            self._stream.is_between_transactions and self._schema.is_settled
-        ):
+        is_settled = self._stream.is_between_transactions and self._schema.is_settled
+        if self._is_behind or not is_settled:
             return True
         return self._output.progress.reading is not None or self.progress() is not None
 
@@ -490,16 +488,16 @@ class MySQLReader:
             return
         self._schema.settle(stream.at)
         self._show_warnings()
-        is_snapshot_useful = snapshots.take_needs() or self._schema.has_new_tables
+        has_changed = snapshots.take_needs() or self._schema.has_new_tables
         # `asked` lists the tables that wait for snapshots.
         while self._requests and len(progress.asked) < ASKED_MAX:
             request = self._requests.popleft()
             progress.asked.append(request.table)
             request.number = progress.number + 1
-            is_snapshot_useful = True
+            has_changed = True
         now = system.monotonic()
         due_at = min(output.marked_at + MARK_S, self._changed_at + QUIET_S)
-        if is_snapshot_useful or (stream.needed > output.marked and now >= due_at):
+        if has_changed or (stream.needed > output.marked and now >= due_at):
             output.mark()
         elif snapshots.stop is not None or now >= self._later:
             with self._postponing_altered_tables():
@@ -547,9 +545,8 @@ class MySQLReader:
             tables = self._snapshots.waiting
         else:
             return None
-        return consistency.ConsistentPoint(
-            frozenset(tables), not self._stream.is_between_transactions
-        )
+        in_transaction = not self._stream.is_between_transactions
+        return consistency.ConsistentPoint(frozenset(tables), in_transaction)
 
     def log_end(self) -> LogEnd:
         """See `Database.log_end`."""

@@ -331,7 +331,8 @@ class Schema:
 
     # ---- statements
 
-    # A `StatementEffect` lists what a statement does to tables; those in `read` need a new snapshot.
+    # A `StatementEffect` lists what a statement does to tables; those in `read` need a new
+    # snapshot.
     def follow(
         self, effect: StatementEffect, begin: LogPosition, end: LogPosition, *, is_strict: bool
     ) -> None:

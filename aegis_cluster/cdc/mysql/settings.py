@@ -49,7 +49,8 @@ def check_replication(connection: Any) -> str:
 
 def applied_position(connection: Any) -> str:
     """Return a text for how far MariaDB has applied the changes of others. It is never empty."""
-    return f"at {fetch_rows(connection, 'SELECT @@gtid_slave_pos')[0][0] if is_mariadb(connection) else ''}"
+    gtid = fetch_rows(connection, "SELECT @@gtid_slave_pos")[0][0] if is_mariadb(connection) else ""
+    return f"at {gtid}"
 
 
 def _is_replicating(connection: Any) -> bool:

@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.cdc.mysql.connection import Address, LostLog, import_driver, translate_error
+from aegis_cluster.cdc.mysql.connection import Address, LostLog, import_driver, wrap_error
 from aegis_cluster.cdc.mysql.probe import MySQLInspector
 from aegis_cluster.cdc.mysql.progress import LogPosition
 from aegis_cluster.cdc.mysql.reader import MySQLReader
@@ -57,7 +57,6 @@ class MySQLSource(LogSource[MySQLReader]):
         name: str | None = None,
         on_lost_slot: str = "stop",
     ) -> None:
-        # `import_driver` imports the database's driver.
         import_driver()
         self._address = Address.parse(url)
         # The database's name in status reports.
@@ -71,7 +70,6 @@ class MySQLSource(LogSource[MySQLReader]):
         self._lag: MySQLLag | None = None
         self._lag_at = 0.0
 
-    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
     async def open(self, feed: str, points: Sequence[PartitionResumeState], rows_max: int) -> None:
         """See `Source.open`."""
 
@@ -120,7 +118,7 @@ class MySQLSource(LogSource[MySQLReader]):
     def _explained(self, error: Exception) -> AegisError | None:
         if isinstance(error, LostLog):  # the next start finds the reason
             return SourceUnavailable(f"MySQL cannot go on with its log: {error}.")
-        return translate_error(error) if isinstance(error, import_driver().MySQLError) else None
+        return wrap_error(error) if isinstance(error, import_driver().MySQLError) else None
 
 
 def _names_of(address: Address, databases: Sequence[str]) -> list[str]:

@@ -84,9 +84,8 @@ class TableReader:
             f" GTID_SUBSET({literal('' if gtids == UNKNOWN else gtids)}, @@GLOBAL.gtid_executed)",
         )
         if is_seen != "1":
-            fetch_rows(
-                self._reading, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
-            )  # avoids gap locks
+            # Avoids gap locks.
+            fetch_rows(self._reading, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         fetch_rows(self._reading, "START TRANSACTION")
         try:
             yield None, "" if is_seen == "1" else " FOR SHARE"
@@ -159,7 +158,6 @@ class TableReader:
         if limit is not None:
             sql += f" LIMIT {limit}"
         sql += ending
-        # `text_parser` returns the parser for the text of a type's values.
         readers = [text_parser(kind) for _, kind in table.columns]
         literals = [_is_literal(table, name) for name in table.key]
         names = table.names

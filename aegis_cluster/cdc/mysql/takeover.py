@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import PartitionResumeState
 
 
-# A `PartitionResumeState` has the last source position and resume state of a feed's partition.
 def tail_of(point: PartitionResumeState) -> Tail:
     """Return what a partition has. Raises `LostLog` if its mark does not say so."""
     progress = CaptureProgress.stored([point])[0] if point.mark else None
@@ -68,7 +67,6 @@ class Overlap:
         tails = [tail_of(point) for point in points]
         for gtids in {start, *(text for tail in tails for text in (tail.gtids, tail.gtid))}:
             check_has(connection, gtids)
-        # `MariaDBGtidSet` is a GTID set of MariaDB, and `MySQLGtidSet` one of MySQL.
         return cls(MariaDBGtidSet if is_mariadb(connection) else MySQLGtidSet, start, tails)
 
     def __bool__(self) -> bool:

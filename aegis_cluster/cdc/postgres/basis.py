@@ -22,9 +22,9 @@ class TableVersion(NamedTuple):
 
     oid: the table's id, which it keeps when it is renamed.
     key: the columns of its key, in order.
-    columns: all columns, by their numbers. A dropped column is None, or `DROPPED_PREFIX` and its name if the
-        feed's rows may still have it. If the last one is `DROPPED_PREFIX` alone, rows may have values under
-        names that are not listed.
+    columns: all columns, by their numbers. A dropped column is None, or `DROPPED_PREFIX` and its
+        name if the feed's rows may still have it. If the last one is `DROPPED_PREFIX` alone, rows
+        may have values under names that are not listed.
     stamp: the versions of its system catalog rows; None in a basis of an earlier release.
     """
 

@@ -1,7 +1,8 @@
 """Reads which tables of a PostgreSQL database can be captured, with their columns and keys.
 
-A `TableVersion` is a table's oid, key and columns. Its stamp has the versions of its system catalog rows,
-which reveal changes that replication does not send (a `MissedChanges`). Heirs are inheritance children.
+A `TableVersion` is a table's oid, key and columns. Its stamp has the versions of its system catalog
+rows, which reveal changes that replication does not send (a `MissedChanges`). Heirs are inheritance
+children.
 """
 
 from __future__ import annotations
@@ -348,7 +349,6 @@ class Catalogue:
 
     def _reader(self, oid: int) -> Callable[[str], Any]:
         """Return the parser of a type. Types that the database defines are looked up once."""
-        # `FIRST_USER_OID` is the lowest oid of a user-defined type.
         if oid not in self._known_types and oid >= FIRST_USER_OID:
             self._known_types.add(oid)
             for base, element, category, kind, name in self._ask(

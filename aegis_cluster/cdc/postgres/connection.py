@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from aegis_cluster.cdc.postgres.types import SESSION
 from aegis_cluster.databases.postgres import connect as connect
-from aegis_cluster.databases.postgres import import_driver
+from aegis_cluster.databases.postgres import import_driver as import_driver
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 RunQuery = Callable[..., list[Any]]
@@ -38,7 +38,6 @@ UNDEFINED: Final = "42704"
 
 def connect_reader(dsn: str, **more: Any) -> Any:
     """Open a connection with the settings of a connector. It commits each statement."""
-    # `import_driver` imports the database's driver.
     options = import_driver().extensions.parse_dsn(dsn).get("options", "")
     # `SESSION` fixes the text formats of values, such as dates.
     connection = connect(
@@ -85,7 +84,7 @@ def lsn_of(text: str) -> int:
     return (int(high, 16) << 32) | int(low, 16)
 
 
-def translate_error(error: Any, slot: str) -> SourceError | SourceUnavailable:
+def wrap_error(error: Any, slot: str) -> SourceError | SourceUnavailable:
     """Convert an error of psycopg2 to one that says what happened and what to do."""
     text = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
     code = error.pgcode or ""

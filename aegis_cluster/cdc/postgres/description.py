@@ -42,7 +42,6 @@ SELECT conrelid, confrelid, {_NAMES.format("conkey", "conrelid")},
     {_NAMES.format("confkey", "confrelid")}
 FROM pg_constraint WHERE contype IN ('p', 'f') AND conrelid = ANY (%s::oid[]) ORDER BY oid
 """
-# `FIRST_USER_OID` is the lowest oid of a user-defined type.
 _TYPES: Final = f"""
 SELECT t.oid, t.typtype, CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.typelem END,
     format_type(t.typbasetype, t.typtypmod),

@@ -1,6 +1,7 @@
 """Reads PostgreSQL's tables for a verification, in the same way as a snapshot does.
 
-A table's `basis` has its oid, key and columns. A `TransactionFields` has the LSN and time of a change.
+A table's `basis` has its oid, key and columns. A `TransactionFields` has the LSN and time of a
+change.
 """
 
 from __future__ import annotations
@@ -41,7 +42,6 @@ class PostgresInspector(SourceInspector):
         )  # fmt: skip
         self._oids: dict[Name, int] = {}
 
-    # A `SourceTable` describes a table as the database has it now, to compare it with the feed.
     def tables(self) -> list[SourceTable]:
         """See `SourceInspector`."""
         tables = self._catalogue.look()
@@ -72,7 +72,6 @@ class PostgresInspector(SourceInspector):
             for lines in (_chunks if target.key else _whole)(reader, target):
                 change = target.rows.change
                 moment = TransactionFields(0, time.time_ns() // 1_000_000, None)
-                # `parse_copy_line` splits a line of COPY's output into values.
                 rows = (
                     change(SNAPSHOT_OP, (0, 0), moment, None, parse_copy_line(row))
                     for row in lines or ()

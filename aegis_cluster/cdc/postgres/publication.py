@@ -1,8 +1,8 @@
 """Manages the publication that a slot reads, and stores the state of its tables there.
 
-The publication is named after the slot. Its comment has each table's `TableVersion` (its oid, key and
-columns, with a `CatalogFingerprint` of its system catalog rows' versions), so that the next connector finds what
-changed while none was running.
+The publication is named after the slot. Its comment has each table's `TableVersion` (its oid, key
+and columns, with a `CatalogFingerprint` of its system catalog rows' versions), so that the next
+connector finds what changed while none was running.
 
 An administrator may have created or altered it. Snapshots follow its lists of columns and its row
 filters. Any other setting that is not known to leave the stream whole is refused.

@@ -159,7 +159,6 @@ class PostgresReader:
 
     # ---- starting
 
-    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
     def start(self, points: Sequence[PartitionResumeState], *, is_stuck: bool = False) -> None:
         """Continue the stream and snapshots, or begin with a new slot.
 

@@ -15,7 +15,7 @@ from aegis_cluster.cdc.postgres.connection import (
     connect,
     import_driver,
     query_runner,
-    translate_error,
+    wrap_error,
 )
 from aegis_cluster.cdc.postgres.publication import Publication
 from aegis_cluster.cdc.source import Installation
@@ -82,4 +82,4 @@ def _session(dsn: str, slot: str) -> Iterator[RunQuery]:
             connection.autocommit = True
             yield query_runner(connection)
     except import_driver().Error as error:
-        raise translate_error(error, slot) from error
+        raise wrap_error(error, slot) from error

@@ -188,7 +188,6 @@ class SnapshotProgress:
             raise SourceError("Too many tables wait for their snapshots; ask for fewer at a time.")
         return data
 
-    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
     @classmethod
     def stored(
         cls, points: Sequence[PartitionResumeState], server: str

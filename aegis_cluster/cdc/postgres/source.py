@@ -22,7 +22,7 @@ from aegis_cluster.cdc.postgres.connection import (
     connect,
     import_driver,
     query_runner,
-    translate_error,
+    wrap_error,
 )
 from aegis_cluster.cdc.postgres.output import MarkToken
 from aegis_cluster.cdc.postgres.probe import PostgresInspector
@@ -116,7 +116,6 @@ class PostgresSource(LogSource[PostgresReader]):
         """Whether the log has changes from a time without the publication. The server fails there
         even if the publication has its name again."""
 
-    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
     async def open(self, feed: str, points: Sequence[PartitionResumeState], rows_max: int) -> None:
         """See `Source.open`."""
 
@@ -190,7 +189,7 @@ class PostgresSource(LogSource[PostgresReader]):
             if error.pgcode == TIMED_OUT:
                 self._tries += 1
             self._is_stuck |= error.pgcode == UNDEFINED and "publication" in str(error)
-            return translate_error(error, self._slot)
+            return wrap_error(error, self._slot)
         if isinstance(error, UnicodeDecodeError):
             return SourceError(
                 "A key has text that is not UTF-8. Correct it, or exclude its table."

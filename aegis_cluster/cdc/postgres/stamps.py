@@ -1,8 +1,8 @@
 """Finds changes of a table's rows that PostgreSQL does not send, by their traces in its catalogue.
 
 A setting that was changed and changed back looks as before. But its row in the catalogue has
-another id, or was written by another transaction (`xmin`). A table's `CatalogFingerprint` has these numbers, so
-it also shows what has happened between two comparisons, or while no connector ran.
+another id, or was written by another transaction (`xmin`). A table's `CatalogFingerprint` has these
+numbers, so it also shows what has happened between two comparisons, or while no connector ran.
 """
 
 from __future__ import annotations
@@ -177,7 +177,6 @@ def read_stamps(
     version: the server's, such as 15.
     """
     rows = ask(_STAMPS.format(_BY_SCHEMA if version >= 15 else ""), publication, [*oids])
-    # `FIRST_USER_OID` is the lowest oid of a user-defined type.
     own_types = {kind for *_, columns, _ in rows for kind, _ in columns if kind >= FIRST_USER_OID}
     parts: defaultdict[int, dict[str, str]] = defaultdict(dict)
     if own_types:

@@ -4,8 +4,8 @@ The position of a change is the LSN of its transaction's commit, and its place i
 transaction that is *streamed* before its commit is written to a file, which is read once it commits
 and deleted if it rolls back. So a large transaction takes disk space and no memory.
 
-A run collects changes of one kind to one table, to encode them together. A `TransactionFields` has the fields
-that a transaction's changes share. `UNCHANGED` is a TOAST value that was not sent.
+A run collects changes of one kind to one table, to encode them together. A `TransactionFields` has
+the fields that a transaction's changes share. `UNCHANGED` is a TOAST value that was not sent.
 """
 
 from __future__ import annotations

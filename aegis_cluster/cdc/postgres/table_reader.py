@@ -196,7 +196,6 @@ class TableReader:
 
 def key_of(target: SnapshotTable, line: bytes) -> list[str]:
     """Return the key of a row, as texts."""
-    # `parse_copy_line` splits a line of COPY's output into values.
     values = parse_copy_line(line)
     indexes = [target.rows.names.index(column) for column, _ in target.key]
     return [(values[index] or b"").decode() for index in indexes]

@@ -1,7 +1,7 @@
 """Finds tables that were created, dropped, renamed or altered, and requests new snapshots of them.
 
-The stream has only changes of rows. So the catalogue is compared with each table's `TableVersion` from
-time to time, and at the start with the one that the last connector saved.
+The stream has only changes of rows. So the catalogue is compared with each table's `TableVersion`
+from time to time, and at the start with the one that the last connector saved.
 
 A basis is the oid, key and columns that the change feed's rows match. It is void if those rows have
 to be truncated, and unsure if they may have unlisted columns. Its stamp has the versions of the

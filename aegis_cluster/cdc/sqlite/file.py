@@ -46,7 +46,6 @@ NEW_ENTRIES_SQL: Final = f"SELECT 1 FROM {LOG} WHERE id > ? AND op <> '{CANDIDAT
 class CapturedFile:
     """The state that the reader, the triggers and the snapshots of one file share."""
 
-    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
     def __init__(
         self, path: Path, choice: TableChoice, points: Sequence[PartitionResumeState]
     ) -> None:

@@ -34,7 +34,6 @@ class SQLiteInspector(SourceInspector):
         opened.callback(self._connection.close)
         self._connection.text_factory = text_of
 
-    # A `SourceTable` describes a table as the database has it now, to compare it with the feed.
     def tables(self) -> list[SourceTable]:
         """See `SourceInspector`."""
         connection = self._connection

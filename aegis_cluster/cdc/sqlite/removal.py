@@ -33,7 +33,6 @@ _SEQUENCES: Final = f"{PREFIX}_sequences"
 def installation_in(path: Path) -> Installation:
     if not path.is_file():
         return Installation(str(path), kept=f"There is no database at {path}.")
-    # `translating_errors` converts the driver's errors to this package's.
     with (
         closing(SQLite(str(path), timeout=BUSY_TIMEOUT_S)) as database,
         database.translating_errors(),

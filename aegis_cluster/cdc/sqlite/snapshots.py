@@ -62,7 +62,6 @@ class ConfirmToken:
     snapshots_done: int = 0
 
 
-# A `PartitionResumeState` has the last source position and resume state of a feed's partition.
 def _marks_in(points: Sequence[PartitionResumeState]) -> dict[int, list[Any]]:
     return {
         partition: msgpack.unpackb(point.mark, unicode_errors="surrogateescape")

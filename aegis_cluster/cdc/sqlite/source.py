@@ -126,7 +126,6 @@ class SQLiteSource(SourceThread["_Database"]):
         """The time of the start, or of the last batch."""
         self._has_read = self._is_current = False
 
-    # A `PartitionResumeState` has the last source position and resume state of a feed's partition.
     async def open(self, feed: str, points: Sequence[PartitionResumeState], rows_max: int) -> None:
         """See `Source.open`."""
         self._has_read = self._is_current = False
@@ -209,7 +208,8 @@ class SQLiteSource(SourceThread["_Database"]):
         if isinstance(error, sqlite3.OperationalError):
             if "locked" in str(error) or "busy" in str(error):
                 return SourceUnavailable(
-                    f"{self._path} was locked by another process for {BUSY_TIMEOUT_S:g} s; trying again."
+                    f"{self._path} was locked by another process for {BUSY_TIMEOUT_S:g} s; trying"
+                    " again."
                 )
             return SourceError(f"SQLite cannot go on with {self._path}: {error}.")
         if isinstance(error, sqlite3.DatabaseError):
@@ -438,7 +438,6 @@ class _Database:
         ):
             return None
         # New triggers may have logged a request for a snapshot.
-        # `NEW_ENTRIES_SQL` finds log entries after an id.
         if self._file.one(
             f"{NEW_ENTRIES_SQL} AND op IN ('{START}', '{GONE}') LIMIT 1", self._file.seen
         ):

@@ -246,7 +246,6 @@ class Triggers:
         if self._file.state(_ORDERED) is None:
             return True
         after = max(self._file.seen, self._file.floor[0])
-        # `NEW_ENTRIES_SQL` finds log entries after an id.
         return (
             self._file.one(f"{NEW_ENTRIES_SQL} AND schema = ? LIMIT 1", after, schema) is not None
         )

@@ -136,7 +136,6 @@ class PostgresTarget(HasAddress, Target):
     same_text = '{}::text = ({})::text COLLATE "C"'
 
     def __init__(self, dsn: str, *, schema: str = SEARCH_PATH, triggers: bool = False) -> None:
-        # `explicit_schema` is None if the search path decides.
         self._address = Address(dsn, True, explicit_schema(schema))
         self._triggers = triggers
         # `FORMS` are session settings that fix the text formats of values.
@@ -249,7 +248,6 @@ class PostgresTarget(HasAddress, Target):
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
         """See `Target`."""
-        # `translating_errors` converts the driver's errors to this package's.
         with self._database.translating_errors(), self._database.transaction(writes=False):
             yield
 

@@ -81,7 +81,6 @@ class SQLiteTarget(HasAddress, Target):
     def open(self) -> None:
         """See `Target`."""
         self._known.clear()
-        # `translating_errors` converts the driver's errors to this package's.
         with self._database.translating_errors():
             self._database.open()
             self._create_offsets()
@@ -285,7 +284,6 @@ class SQLiteTarget(HasAddress, Target):
 
     def bound(self, table: str, row: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
         """See `Target`."""
-        # `placeholders_for` returns the SQL placeholders and their parameters.
         return placeholders_for([_for_sqlite(value) for value in row.values()], PLACEHOLDER)
 
     def ask(self, sql: str, *values: Any) -> list[Any]:

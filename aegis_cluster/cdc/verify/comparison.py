@@ -80,7 +80,7 @@ class Comparison:
         self.config = config
         self._on_progress = on_progress
         self.live = SourceTables(source, config.rows_per_second)
-        self.worker = InspectorThread(source.name, spill.translate_error)
+        self.worker = InspectorThread(source.name, spill.wrap_error)
         """The thread that uses the temporary file and the mirrors."""
         self.feed_rows: FeedRows
         self.mirrors: list[MirrorRows] = []

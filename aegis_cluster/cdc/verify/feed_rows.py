@@ -133,7 +133,6 @@ class FeedRows:
             if not envelope.get("last") and source["connector"] == "postgresql":
                 self._deleted = source["lsn"], source["sequence"], self._state(table, key)
             return None
-        # `UNCHANGED_PLACEHOLDER` stands for a TOAST value that PostgreSQL has not sent.
         if UNCHANGED_PLACEHOLDER not in after.values():
             return _row(table, after)
         # Large values that did not change are those of the row before, which had another key if
@@ -242,7 +241,6 @@ def _unsent(table: ComparedTable, row: list[Any]) -> set[str]:
 def _row(table: ComparedTable, row: Mapping[str, Any]) -> bytes:
     """Return the values of the table's current columns. A row that is older than a column has NULL
     there, as in every copy."""
-    # `digest_long_values` replaces long values with digests.
     return _json(digest_long_values(map(row.get, table.columns)))
 
 

@@ -101,7 +101,6 @@ class Holds:
         hold.is_exact &= not (cutoff.snapshot and any(self._are_later(self._sent, cutoff)))
         hold.news.set()
         # Without a later commit, only a checkpoint shows that nothing else is to come.
-        # `background_tasks` runs coroutines as background tasks until the block ends.
         async with background_tasks(self._reach(hold)):
             await _wait(hold.reached, hold.until)
 

@@ -151,7 +151,6 @@ class MirrorRows:
         sign: int,
         keys: Iterable[Any],
     ) -> None:
-        # `digest_long_values` replaces long values with digests.
         self._spill.executemany(
             f"INSERT INTO {self._rows} VALUES (?, ?, {sign}, ?)",
             [

@@ -59,7 +59,7 @@ def open_spill() -> sqlite3.Connection:
     return connection
 
 
-def translate_error(error: Exception) -> AegisError | None:
+def wrap_error(error: Exception) -> AegisError | None:
     """Return the error to raise if the file has failed."""
     if isinstance(error, sqlite3.OperationalError):
         return SourceError(f"Rows cannot be compared in a temporary file (TMPDIR): {error}.")

@@ -1,6 +1,7 @@
 """`aegis acl add | remove | list | test | enable | disable`.
 
-A `Rule` is one ACL, and a `Permission` is the permission that it is about. A `Grant` is what was asked
+A `Rule` is one ACL, and a `Permission` is the permission that it is about. A `Grant` is what was
+asked
 for: one ACL, or a preset, the set of ACLs for a role. The cluster records grants, so that removing
 one keeps the ACLs of others. `separate` gives a CDC feed its own control topic.
 """

@@ -1,7 +1,7 @@
 """Turns the options of `aegis acl` into resources and rules.
 
-A `Rule` is one ACL, and a `Permission` is an operation on a resource. A `Grant` asks for one ACL or for a
-preset, the set of ACLs for a role such as `--producer`.
+A `Rule` is one ACL, and a `Permission` is an operation on a resource. A `Grant` asks for one ACL or
+for a preset, the set of ACLs for a role such as `--producer`.
 """
 
 from __future__ import annotations

@@ -102,8 +102,8 @@ def _running_nodes(allow_outage: bool) -> list[str]:
         raise CommandFailed(f"Start {join_names(stopped)} first, with `aegis cluster up`.")
     if len(nodes) < 3 and not allow_outage:
         raise CommandFailed(
-            f"A cluster of {pluralize(len(nodes), 'node')} loses its majority with any fault. Accept"
-            " that with --allow-outage, or grow it to three with `aegis node add --wait`."
+            f"A cluster of {pluralize(len(nodes), 'node')} loses its majority with any fault."
+            " Accept that with --allow-outage, or grow it to three with `aegis node add --wait`."
         )
     return [node.name for node in nodes]
 

@@ -1,7 +1,7 @@
 """`aegis cluster up | init | down | status | kill | restart | finalize`.
 
-`ClusterOptions` holds the requested settings of the nodes, and `running_process` identifies a node's running
-process, if it has one.
+`ClusterOptions` holds the requested settings of the nodes, and `running_process` identifies a
+node's running process, if it has one.
 """
 
 from __future__ import annotations

@@ -100,8 +100,8 @@ class Cluster:
                 ]
                 if few and len(client.metadata.nodes) >= REPLICAS:
                     note(
-                        f"New nodes do not add replicas to {join_names(sorted(few))}. `aegis cluster"
-                        f" replicate` raises all topics to {REPLICAS}."
+                        f"New nodes do not add replicas to {join_names(sorted(few))}. `aegis"
+                        f" cluster replicate` raises all topics to {REPLICAS}."
                     )
 
     def admit(self, config: NodeConfig, *, replaces: bool, dry_run: bool) -> NodeAdded:

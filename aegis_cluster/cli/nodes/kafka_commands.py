@@ -1,7 +1,7 @@
 """`aegis kafka up | down | status`: a broker for Kafka clients, in this directory.
 
-Each broker is a node of a local cluster. `ClusterOptions` holds the requested settings of the nodes, and
-`running_process` identifies a node's running process, if it has one.
+Each broker is a node of a local cluster. `ClusterOptions` holds the requested settings of the
+nodes, and `running_process` identifies a node's running process, if it has one.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def status() -> Output:
     """
     _check_nodes_exist()
     answers = {
-        str(node.config.kafka_advertised_address): serves(node.config, 1, _ANSWER_S)
+        str(node.config.kafka_reached_at): serves(node.config, 1, _ANSWER_S)
         for node in load_nodes(Path.cwd())
         if node.config.kafka is not None
     }
@@ -165,7 +165,7 @@ def _check_nodes_exist() -> None:
 
 
 def _served_at(nodes: list[LocalNode]) -> list[HostPort]:
-    addresses = [node.config.kafka_advertised_address for node in nodes]
+    addresses = [node.config.kafka_reached_at for node in nodes]
     return [address for address in addresses if address is not None]
 
 

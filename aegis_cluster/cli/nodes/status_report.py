@@ -124,8 +124,8 @@ def _network_partition_caveat(nodes: list[dict[str, Any]]) -> Iterator[str]:
     ]
     if 2 * len(lost) > len(nodes):
         yield (
-            f"This is the view from this machine. If {join_names(lost)} run behind a network cut, or"
-            " with other keys than this command, they may have leaders and serve other clients."
+            f"This is the view from this machine. If {join_names(lost)} run behind a network cut,"
+            " or with other keys than this command, they may have leaders and serve other clients."
         )
 
 
@@ -228,10 +228,16 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
     if stuck:
         yield f"{join_names(stuck)} {'has' if len(stuck) == 1 else 'have'} a stuck shard"
     if full := [node["name"] for node in view["nodes"] if _is_full(node)]:
-        yield f"{join_names(full)} {'takes' if len(full) == 1 else 'take'} no messages, for a full disk"
+        yield (
+            f"{join_names(full)} {'takes' if len(full) == 1 else 'take'} no messages, for a full"
+            " disk"
+        )
     yield from (_out_of_reach(node, view) for node in others if node.get("reached_by"))
     if absent:
-        yield f"{join_names(absent)} {'has' if len(absent) == 1 else 'have'} not joined the cluster yet"
+        yield (
+            f"{join_names(absent)} {'has' if len(absent) == 1 else 'have'} not joined the cluster"
+            " yet"
+        )
     elif not known:
         yield "no node has joined the cluster yet"
     if _lacks_controller(view):

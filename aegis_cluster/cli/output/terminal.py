@@ -1,8 +1,8 @@
 """The only way in which commands print.
 
 The rule it protects: text of users cannot control the terminal or begin a line. Each argument is
-one line, in which `escape_controls` escapes control characters. On a terminal, sentences are broken between
-words; in a pipe or a file they stay whole, so that `grep` finds them.
+one line, in which `escape_controls` escapes control characters. On a terminal, sentences are broken
+between words; in a pipe or a file they stay whole, so that `grep` finds them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The program of `aegis event project`, which builds tables from an event store by projections.
 
-The `Host` is the process that runs them. `suppress_failure_logs` keeps a failure that the command prints out of
-the log.
+The `Host` is the process that runs them. `suppress_failure_logs` keeps a failure that the command
+prints out of the log.
 """
 
 from __future__ import annotations

@@ -125,9 +125,7 @@ async def _recover(
             say(*report.as_lines(plan), err=bool(context and context.params["as_json"]))
             if not yes:
                 _confirm()
-            plan = await steps.carry_out(
-                plan, cluster.deadline(timeout), refresh_partitions=not yes
-            )
+            plan = await steps.carry_out(plan, cluster.deadline(timeout), plan_again=not yes)
             _mark_given_up(plan, cluster.metadata.cluster_id)
             return report.as_json(plan, done=True), list(report.afterwards(plan))
 

@@ -125,7 +125,9 @@ def _about_metadata(plan: RecoveryPlan) -> Iterator[str]:
             if state is NodeState.LEAVING and node not in plan.start.given_up:
                 yield f"The decommission of {plan.table.nodes[node].name} is cancelled."
     if plan.forgotten:
-        yield f"The metadata does not know {join_names(map(str, plan.forgotten))}, which are removed."
+        yield (
+            f"The metadata does not know {join_names(map(str, plan.forgotten))}, which are removed."
+        )
 
 
 def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:

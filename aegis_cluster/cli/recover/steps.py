@@ -214,16 +214,16 @@ class RecoveryRun:
     # ---- deciding and waiting
 
     async def carry_out(
-        self, agreed: RecoveryPlan, deadline: float, *, refresh_partitions: bool = False
+        self, agreed: RecoveryPlan, deadline: float, *, plan_again: bool = False
     ) -> RecoveryPlan:
         """Recover, and return the plan once all its partitions serve.
 
-        refresh_partitions: time has passed since it was made.
+        plan_again: time has passed since it was made.
 
         Raises `Refused`, `OutcomeUnknown`.
         """
         self._deadline = deadline
-        plan = await self.plan(deadline) if refresh_partitions else agreed
+        plan = await self.plan(deadline) if plan_again else agreed
         if plan.is_empty or plan.exceeds(agreed):
             raise Refused("The cluster has changed meanwhile, and nothing was done. Run it again.")
         choices = [step.choice for step in plan.steps]
@@ -273,6 +273,7 @@ class RecoveryRun:
             await pauses.wait()
         if waiting:
             raise RequestTimeout(
-                f"The recovery is decided, but {join_names(name for name, _ in waiting.values())} had"
+                f"The recovery is decided, but {join_names(name for name, _ in waiting.values())}"
+                " had"
                 " no leader in time. The nodes go on automatically; see `aegis cluster status`."
             )

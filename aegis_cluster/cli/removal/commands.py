@@ -2,8 +2,8 @@
 remove-projection` and `schedule remove`.
 
 Each command plans a `Removal`: the artifacts to delete, and the obstacles that prevent it. A feed
-is the topic of a CDC connector, and a mirror applies a feed to another database. An `ExternalOutputs`
-lists the databases and directories in which a stream processor stores something.
+is the topic of a CDC connector, and a mirror applies a feed to another database. An
+`ExternalOutputs` lists the databases and directories in which a stream processor stores something.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ The rules it protects:
 - A restart ends a process only after its successor has loaded the new code.
 
 A child reports its status and jobs through shared memory (its `board`); it is leaving once it only
-finishes its last jobs. The `ParentAcknowledger` extends or fails the jobs of a frozen or killed child. During
-replacements, at most `OVERLAP` times the usual number of processes run.
+finishes its last jobs. The `ParentAcknowledger` extends or fails the jobs of a frozen or killed
+child. During replacements, at most `OVERLAP` times the usual number of processes run.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ The rules it protects:
 
 Each child leads a session, so Ctrl-C does not reach the programs that its handlers start.
 
-The `ParentAcknowledger` extends the locks (visibility timeouts) of a child's jobs, or fails the jobs, when the
-child cannot.
+The `ParentAcknowledger` extends the locks (visibility timeouts) of a child's jobs, or fails the
+jobs, when the child cannot.
 """
 
 from __future__ import annotations

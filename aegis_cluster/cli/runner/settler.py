@@ -1,8 +1,8 @@
 """Lets the parent process extend or fail the queue jobs of a worker that is frozen or killed.
 
-A job's lock is its visibility timeout. `settle_without_consumer` sends such a request without being a
-consumer of the queue. `QueueLimits` are the queue's settings, with a `token` that distinguishes it
-from an earlier queue of the same name.
+A job's lock is its visibility timeout. `settle_without_consumer` sends such a request without being
+a consumer of the queue. `QueueLimits` are the queue's settings, with a `token` that distinguishes
+it from an earlier queue of the same name.
 """
 
 from __future__ import annotations

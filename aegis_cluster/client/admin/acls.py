@@ -1,7 +1,7 @@
 """Changes and lists a cluster's ACL rules, and caches them for a gateway.
 
-A grant records the options of one `aegis acl add`, from which rules were made. `supports_feature` says
-whether the cluster has finalized its upgrade to the release that can store a feature.
+A grant records the options of one `aegis acl add`, from which rules were made. `supports_feature`
+says whether the cluster has finalized its upgrade to the release that can store a feature.
 """
 
 from __future__ import annotations

@@ -28,7 +28,6 @@ async def add_node(
     cluster is not finalized; `RequestTimeout`, `OutcomeUnknown`.
     """
     await cluster.refresh([], deadline)
-    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.supports_feature(versions.MOVES, cluster.metadata.release):
         raise versions.not_finalized("New nodes", cluster.metadata.release)
     added = await cluster.ask_controller(AddNode(node_to_fields(info), replaces, dry_run), deadline)

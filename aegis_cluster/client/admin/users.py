@@ -59,7 +59,6 @@ async def list_keys(
     has_keys = cluster.has_keys or cluster.metadata.user
     nodes = [node for _, node in sorted(cluster.metadata.nodes.items()) if has_keys]
     holders: dict[tuple[Any, ...], list[str]] = {}
-    # `map_concurrently` calls the function for all items concurrently.
     for node, keys in zip(nodes, await map_concurrently(ask, nodes), strict=True):
         for key in keys:
             holders.setdefault(tuple(key), []).append(node.name)
@@ -111,7 +110,6 @@ async def read_accounts(cluster: ClusterClient, deadline: float) -> Accounts:
     for user in await cluster.users(None, deadline):
         accounts.of(user.name).has_password = True
     try:
-        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
         if versions.supports_feature(versions.TOKENS, cluster.metadata.release):
             for token in await tokens_of(cluster, None, deadline):
                 accounts.of(token.user).tokens.append(token)

@@ -76,7 +76,6 @@ class TopicChangeBatcher:
             await asyncio.sleep(0)
             del self._gathering[endpoint]
             kind = OutcomeUnknown
-            # `map_concurrently` calls the function for all items concurrently.
             await map_concurrently(lambda bundle: self._send(endpoint, bundle), _bundled(changes))
         finally:  # if this caller is cancelled, the others try again
             if kind is Unavailable:

@@ -726,11 +726,11 @@ class ClusterClient:
         await self.await_propagation(reply.index, deadline, 0 if wanted else self.metadata.release)
         return self.metadata.release
 
-    # A `FormatFeature` is a format feature that may be written once its release is finalized.
     async def supports_feature(self, addition: versions.FormatFeature, deadline: float) -> bool:
         """Whether all releases that may run in this cluster can read an addition. A cluster with a
         single node is finalized for it."""
-        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
+        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's
+        # release.
         if (
             not versions.supports_feature(addition, self.metadata.release)
             and len(self.metadata.nodes) < 2

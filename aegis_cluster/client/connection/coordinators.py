@@ -105,7 +105,6 @@ async def ask_coordinator(
 
 async def _require_long_names(cluster: ClusterClient, deadline: float) -> None:
     """Raise `UnsupportedVersion` while a node may run a release that refuses them."""
-    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.supports_feature(versions.LONG_NAMES, cluster.metadata.release):
         await cluster.refresh([], deadline)
     if not await cluster.supports_feature(versions.LONG_NAMES, deadline):
@@ -124,7 +123,6 @@ async def ask_all(
     if not await exists(cluster, deadline, home):
         return []
     numbers = range(len(cluster.metadata.topic(home).partitions))
-    # `map_concurrently` calls the function for all items concurrently.
     return await map_concurrently(lambda n: ask_coordinator(cluster, request(n), deadline), numbers)
 
 

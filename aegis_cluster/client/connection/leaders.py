@@ -137,7 +137,6 @@ def why_no_leader(cluster: ClusterClient, partition: str, best: AegisError | Non
     """The reason for the error at a deadline, from the best failure of a partition's replicas."""
     if isinstance(best, NotLeader) and not best.details.get("leader"):
         explain = f"`aegis explain partition {partition}` says why."
-        # `unreachable_hint` is a sentence that names the unreachable nodes.
         return f"Its replicas that answer know no leader.{cluster.unreachable_hint()} {explain}"
     return f"{best or 'The deadline passed before it could be asked.'}{cluster.unreachable_hint()}"
 

@@ -242,7 +242,6 @@ class Metadata:
         covered: topics that do not exist unless they are answered.
         """
         fresh: dict[str, TopicInfo | None] = dict.fromkeys(covered)
-        # A `TopicWithLeaders` is a topic's description with the leaders of its partitions.
         for led in answered:
             info = topic_from_fields(led.topic)
             fresh[info.name] = info

@@ -225,9 +225,8 @@ class Accumulator:
         sender.allow_for_stall(batch.since)  # before the new deadline, which must not move
         target.open = batch
         sender.busy[target.log_id] = target
-        self._cluster.refresh_in_background(
-            batch.since
-        )  # sending alone would never refresh the metadata
+        # Sending alone would never refresh the metadata.
+        self._cluster.refresh_in_background(batch.since)
         sender.wake()
         return batch
 

@@ -219,7 +219,6 @@ async def checked_topic(
 
 
 async def _create(cluster: ClusterClient, deadline: float) -> TopicInfo:
-    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.supports_feature(versions.DELAYED_MESSAGES, cluster.metadata.release):
         await cluster.refresh([], deadline)
     if not await cluster.supports_feature(versions.DELAYED_MESSAGES, deadline):

@@ -267,7 +267,6 @@ def _chunks(
             yield start, chunk, None
             start += len(chunk)
         return
-    # `list_in_lockstep` reads both iterables alternately into two lists.
     values, names = list_in_lockstep(messages, keys)
     if len(values) != len(names):
         raise Misuse(f"{len(values)} messages came with {len(names)} keys; give one for each.")

@@ -216,7 +216,6 @@ class PartitionQueue:
 
     def note(self, problem: AegisError) -> None:
         """Remember why an attempt has failed."""
-        # `more_informative` picks the more informative error.
         self.problem = more_informative(self.problem, problem)
 
     def acknowledged(self, batch: PendingBatch, outcome: Outcome) -> None:

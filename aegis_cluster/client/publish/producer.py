@@ -246,7 +246,6 @@ class Producer(LoopPostMixin, LegacyMethods):
         buffer stays full.
         """
         if delay is not None or at is not None:
-            # Record for the monitoring that the running consumer publishes to this topic.
             record_output_topic(topic)
             if not self._options.idempotent:
                 raise Misuse("delay= and at= need a producer that is idempotent, as by default.")
@@ -315,7 +314,6 @@ class Producer(LoopPostMixin, LegacyMethods):
                 left = max(0.0, begun + timeout - self._cluster.now())
         # With `acks="none"` a batch has its outcome when it is sent, and its reply comes later.
         replies = [accumulator.emptied()] if self._options.acks is Acks.NONE else []
-        # `background_tasks` runs the coroutines as tasks until the block ends.
         async with background_tasks(*replies) as answered:
             waiting = accumulator.waiters().union(answered)
             if waiting and (late := (await asyncio.wait(waiting, timeout=left))[1]):

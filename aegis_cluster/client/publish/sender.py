@@ -175,12 +175,8 @@ class Sender:
                     self.producer_id = await self.cluster.new_producer_id(deadline)
         except Unavailable as error:
             if error is late:  # the caller that asks has a later deadline, and knows the reason
-                # `unreachable_hint` is a sentence that names the unreachable nodes.
-                why = (
-                    f" {self.cluster.refusal}"
-                    if self.cluster.refusal
-                    else self.cluster.unreachable_hint()
-                )
+                refusal = self.cluster.refusal
+                why = f" {refusal}" if refusal else self.cluster.unreachable_hint()
                 raise Unavailable(f"{late}{why}") from None
             raise
 
@@ -190,9 +186,8 @@ class Sender:
         try:
             await self.start(deadline)
         except Forbidden:  # it may write no topic at all, and the advice should name this one
-            await self.cluster.check_acls(
-                [Permission(Operation.WRITE, Kind.TOPIC, str(name))], deadline
-            )
+            permission = Permission(Operation.WRITE, Kind.TOPIC, str(name))
+            await self.cluster.check_acls([permission], deadline)
             raise
         return await self.cluster.topic(name, deadline, Operation.WRITE)
 

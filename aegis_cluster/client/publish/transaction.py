@@ -26,7 +26,7 @@ from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.fixed_arguments import (
     as_copy,
     as_message,
-    copies_arguments,
+    copies_args,
     copies_message,
     copies_messages,
 )
@@ -244,7 +244,7 @@ class Transaction(LoopPostMixin, LegacyMethods):
         await publication.add(messages, keys)
         publication.outcomes.check()
 
-    @copies_arguments(message=as_message, headers=as_copy)
+    @copies_args(message=as_message, headers=as_copy)
     async def enqueue(
         self,
         topic: str,
@@ -395,7 +395,6 @@ class Transaction(LoopPostMixin, LegacyMethods):
         self._joined = True
         for topic in sorted({partition.topic for partition in partitions}):
             if not is_internal_topic(topic):
-                # Record for the monitoring that the running consumer publishes to this topic.
                 record_output_topic(topic)
         owner = self._owner
         deadline = owner.cluster.deadline(owner.request_timeout)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.admin.status_snapshot import OffsetBounds
 from aegis_cluster.client.connection import coordinators as coordinator
-from aegis_cluster.client.fixed_arguments import copies_arguments, shallow_copy
+from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.group_description import GroupDescription as GroupDescription
 from aegis_cluster.client.read.group_description import MemberDescription as MemberDescription
@@ -93,8 +93,7 @@ class ConsumerGroup:
         lags = group_lag(group, queues, bounds).partitions
         return {p: row.lag for p, row in lags.items() if row.offset >= 0 and row.lag is not None}
 
-    # `copies_arguments` copies the argument at the call, before the coroutine runs.
-    @copies_arguments(topics=shallow_copy)
+    @copies_args(topics=shallow_copy)
     async def reset(
         self,
         to: StartAt,
@@ -135,7 +134,6 @@ class ConsumerGroup:
             raise Misuse(f"Group {self.name} has no positions yet; name the topics to set some.")
         positions: dict[TopicPartition, int] = {}
         for topic in wanted:
-            # Update the cached metadata of the topic.
             await cluster.refresh_partitions(topic, deadline)
             ends = await offsets_at(cluster, topic, deadline, time_ms=to.time_ms)
             for number, offsets in ends.items():

@@ -91,7 +91,6 @@ async def check(
         )
 
     numbers = sorted({*checkpoint.points, *also})
-    # `map_concurrently` calls the function for all items concurrently.
     results = dict(zip(numbers, await map_concurrently(classified, numbers), strict=True))
     points = {number: point for number, (_, point) in results.items() if point}
     following = Checkpoint(points) if len(points) == len(results) else None

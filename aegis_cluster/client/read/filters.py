@@ -56,7 +56,6 @@ class EventFilter:
         """Whether the message meets all conditions. Raises the errors of `where`."""
         if not self._matches_envelope(message):
             return False
-        # `call_sync` calls it synchronously, and refuses a coroutine or generator as the result.
         return self.where is None or bool(call_sync(result_as_bool, self.where, message))
 
     def _matches_envelope(self, message: ReceivedMessage) -> bool:

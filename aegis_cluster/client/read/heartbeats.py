@@ -201,7 +201,6 @@ class GroupSession:
         self, session: str, changed: asyncio.Event
     ) -> Assignment | AegisError | None:
         """Send one heartbeat and return its reply; None if it was cancelled or has no reply."""
-        # `background_tasks` runs the coroutines as tasks until the block ends.
         async with background_tasks(self._beat(session), changed.wait()) as (beat, change):
             await asyncio.wait({beat, change}, return_when=asyncio.FIRST_COMPLETED)
             if not beat.done():
@@ -235,7 +234,6 @@ class GroupSession:
 
     def _failed(self, error: AegisError) -> None:
         if is_node_reply(error) and not isinstance(error, NotLeader):
-            # `more_informative` picks the more informative error.
             self.problem = more_informative(self.problem, error)
         if isinstance(error, Throttled):
             self._warning.warn("limit", f"A member of group {self.config.group} waits: {error}")

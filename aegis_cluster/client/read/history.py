@@ -69,10 +69,8 @@ async def last_messages(
     it would have to read the whole topic. If some offsets have no message (markers, aborted
     messages), it starts again at an earlier offset.
     """
-    # Update the cached metadata of the topic.
     await cluster.refresh_partitions(topic, deadline)
     await cluster.topic(topic, deadline, Operation.READ)
-    # `await_stable_offsets` waits briefly for open transactions to end.
     offsets = await await_stable_offsets(cluster, topic, deadline)
     info = await cluster.topic(topic, deadline)  # the offsets may be of a new topic
     stored: list[tuple[int, Record]] = []

@@ -61,7 +61,6 @@ async def describe_groups(
         except AegisError as error:
             result.failed |= dict.fromkeys(left, error)
 
-    # `map_concurrently` calls the function for all items concurrently.
     await map_concurrently(ask, sorted(by_partition))
     return result
 

@@ -3,7 +3,8 @@
 The rule it protects: a commit never has the position of a partition that the member has lost since,
 even if it has got that partition back.
 
-`HandledOffsets` is the progress in one partition, and is replaced when the partition is assigned anew.
+`HandledOffsets` is the progress in one partition, and is replaced when the partition is assigned
+anew.
 """
 
 from __future__ import annotations

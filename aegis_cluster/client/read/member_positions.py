@@ -2,8 +2,8 @@
 
 The rule it protects: a position never passes a message that was delivered and not handled.
 
-`HandledOffsets` tracks one partition. A run is a series of messages that the program iterates over on a
-fast path, and that is reported here only when it ends.
+`HandledOffsets` tracks one partition. A run is a series of messages that the program iterates over
+on a fast path, and that is reported here only when it ends.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 The rule it protects: no transaction commits a message whose partition has moved to another member.
 
-Messages are *in hand* from their delivery until a transaction commits them. `HandledOffsets` tracks them
-for one partition.
+Messages are *in hand* from their delivery until a transaction commits them. `HandledOffsets` tracks
+them for one partition.
 """
 
 from __future__ import annotations

@@ -152,7 +152,6 @@ class Membership:
             self._tasks.start(self.commits.commit_now_and_then())
         if not await is_set_within(self._joined, deadline - self._cluster.now()):
             problem = self._session.problem or self._problem
-            # `unreachable_hint` is a sentence that names the unreachable nodes.
             why = (
                 f" {problem}" if problem else f" Nobody answered.{self._cluster.unreachable_hint()}"
             )
@@ -402,7 +401,6 @@ class Membership:
         starts = {}
         skipped: Counter[str] = Counter()
         topics = sorted({partition.topic for partition in partitions})
-        # `map_concurrently` calls the function for all items concurrently.
         answers = await map_concurrently(
             lambda topic: offsets_at(self._cluster, topic, deadline, time_ms=start.time_ms), topics
         )

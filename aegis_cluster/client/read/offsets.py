@@ -101,7 +101,6 @@ async def _of_known_topics(
     pauses = RetryDelays(RETRY_BACKOFF, deadline)
     while True:
         asks = _by_leader(cluster.metadata, missing).items()
-        # `map_concurrently` calls the function for all items concurrently.
         for answer in await map_concurrently(
             lambda ask: _ask(cluster, *ask, time_ms, deadline, failures), asks
         ):
@@ -187,7 +186,6 @@ async def _ask(
     """
 
     def failed(partition: TopicPartition, error: AegisError) -> None:
-        # `more_informative` picks the more informative error.
         failures[partition] = more_informative(failures.get(partition), error)
 
     metadata = cluster.metadata

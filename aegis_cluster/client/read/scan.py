@@ -71,7 +71,6 @@ async def scan(
             if fetched is None and cluster.delays.polls_until > until:
                 continue
             if fetched is None or cluster.now() > max(until, cluster.delays.polls_until):
-                # `unreachable_hint` is a sentence that names the unreachable nodes.
                 raise RequestTimeout(
                     f"Reading {info.name} took longer than its timeout. Use a longer one."
                     + cluster.unreachable_hint()

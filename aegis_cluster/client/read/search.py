@@ -70,7 +70,6 @@ class FoundMessage(ReceivedMessage):
     __slots__ = ("stored",)
 
     def __init__(self, stored: ReceivedMessage, shown: ReceivedMessage) -> None:
-        # `_init_arguments` returns the arguments that construct an equal message.
         super().__init__(*shown._init_arguments())
         self.stored = stored
 
@@ -192,9 +191,7 @@ class Searcher:
     async def _ranges(self) -> Ranges:
         search = self._search
         time_ms = search.start.time_ms
-        # Update the cached metadata of the topic.
         await self._cluster.refresh_partitions(search.topic, self._deadline())
-        # `await_stable_offsets` waits briefly for open transactions to end.
         offsets = await await_stable_offsets(
             self._cluster, search.topic, self._deadline(), time_ms=time_ms
         )

@@ -19,7 +19,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.delivery import AsyncItemIterator
-from aegis_cluster.client.fixed_arguments import copies_arguments
+from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.consumer import OnPartitions, Steps, TopicConsumer
 from aegis_cluster.client.read.message_batch import (
@@ -266,8 +266,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         """
         await self.consumer.seek(partition, offset, timeout)
 
-    # `copies_arguments` copies the argument at the call, before the coroutine runs.
-    @copies_arguments(checkpoint=copy_value)
+    @copies_args(checkpoint=copy_value)
     async def seek_checkpoint(
         self, checkpoint: Checkpoint | str | Mapping[int, int] | None, *, timeout: Timeout = None
     ) -> None:

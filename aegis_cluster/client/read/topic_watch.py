@@ -69,7 +69,6 @@ class TopicWatch:
         if self._patterns:
             await cluster.refresh(None, deadline)
         infos = (named | self._matching()).values()
-        # `map_concurrently` calls the function for all items concurrently.
         starts = await map_concurrently(
             lambda info: self._positions_of(info, start, deadline), infos
         )

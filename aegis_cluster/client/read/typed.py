@@ -77,7 +77,6 @@ class TypedDecoder:
         if is_series(given.get("messages")):
             messages = map(self._checked, given["messages"])
             if is_series(given.get("keys")) and not isinstance(given["keys"], Collection):
-                # `list_in_lockstep` reads both iterables alternately into two lists.
                 given["messages"], given["keys"] = list_in_lockstep(messages, given["keys"])
             else:
                 given["messages"] = list(messages)

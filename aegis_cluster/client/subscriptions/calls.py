@@ -174,7 +174,6 @@ class SubscriptionCalls:
         if is_paused:
             await self.require_controls("Paused queues", deadline)
         # Older nodes do not know the rule, and have no paused queue.
-        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
         if (
             versions.supports_feature(versions.QUEUE_CONTROLS, self.cluster.metadata.release)
             or opened.rules.paused

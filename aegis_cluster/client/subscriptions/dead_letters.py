@@ -142,9 +142,8 @@ def _letter(session: SubscriptionSession, original: PendingLetter, info: TopicIn
         for header in record.headers
         if header[0] not in (letter_headers.ERROR, letter_headers.TRACEBACK, TASK_HEADER)
     ]
-    added = without_wrong_headers(
-        record.value, added
-    )  # the letter of a damaged message can be read
+    # The letter of a damaged message can be read.
+    added = without_wrong_headers(record.value, added)
     row = (record.timestamp_ms, record.key, record.value, [*added, *where])
     keyless = lock.offset % count
     return _Letter(

@@ -277,7 +277,6 @@ class SubscriptionListing:
 async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDescription:
     cluster = calls.cluster
     state = await calls.ask(DescribeSubscription(calls.topic, calls.name), deadline)
-    # Update the cached metadata of the topic.
     await cluster.refresh_partitions(calls.topic, deadline)
     ends = await list_offsets(cluster, calls.topic, deadline)
     if starts := tuple((n, end.log_start) for n, end in ends.items() if end.log_start):

@@ -4,7 +4,8 @@ Records that the program must not get are settled here: expired and cancelled ta
 cannot be decoded, and records that retention or compaction has removed.
 
 A run is a range of offsets that were delivered together, and a suspect one may have crashed its
-last consumer. `LockedMessages` keeps the loaded messages, and `ConsumerWarnings` reports problems to the program.
+last consumer. `LockedMessages` keeps the loaded messages, and `ConsumerWarnings` reports problems
+to the program.
 """
 
 from __future__ import annotations

@@ -56,7 +56,6 @@ async def parked_content(
     """Read a parked message. It has no type, and may be parked because it cannot be decoded."""
     if row.partition >= 0:
         for record in await reader.read(row.log, row.offset, row.offset + 1, deadline):
-            # `without_wrong_headers` drops an encoding header that the payload does not fit.
             headers = without_wrong_headers(record.value, list(record.headers))
             return from_record(topic, row.partition, record._replace(headers=headers))
     return None

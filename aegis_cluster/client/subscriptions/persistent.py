@@ -23,7 +23,7 @@ from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.coordinators import deletion
 from aegis_cluster.client.delivery import AsyncItemIterator, DeliveryTracker
-from aegis_cluster.client.fixed_arguments import copies_arguments, shallow_copy
+from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.health import Health, health_of
 from aegis_cluster.client.message import Offset, ReceivedMessage, from_record, offset_in
@@ -173,7 +173,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         most = (self.task and self.task.header.max_deliveries) or most
         return bool(most) and (self.tries or self.delivery_count) % most == 0
 
-    @copies_arguments(result=frozen_payload)
+    @copies_args(result=frozen_payload)
     async def ack(self, *, result: object = None, timeout: Timeout = None) -> None:
         """Mark the message as handled, so that it is never delivered again.
 
@@ -214,7 +214,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         """Extend the lock, so that it ends one `ack_timeout` from now."""
         await self.subscription.extend(self, timeout=timeout)
 
-    @copies_arguments(value=frozen_payload)
+    @copies_args(value=frozen_payload)
     async def progress(self, value: object, *, timeout: Timeout = None) -> None:
         """Store how far a task has come, as any payload of up to 256 KiB. For another message, this
         does nothing. Raises `LockLost`, `UnsupportedPayload`, `MessageTooLarge`."""
@@ -464,8 +464,6 @@ class PersistentSubscription(Generic[ModelT]):
         rules = config.rules
         if config.keep_unfinished == IF_NEW:  # this must not finalize a single node
             release = cluster.metadata.release
-            # `supports_feature` says whether the cluster has finalized its upgrade to the feature's
-            # release.
             rules.keep_unfinished = versions.supports_feature(versions.QUEUE_CONTROLS, release)
         await succeed_if_renamed(self.calls, deadline)
         opened = await self.calls.open("have", deadline, rules, tuple(starts))
@@ -604,14 +602,14 @@ class PersistentSubscription(Generic[ModelT]):
 
     # ---- settling
 
-    @copies_arguments(messages=shallow_copy)
+    @copies_args(messages=shallow_copy)
     async def ack(self, messages: Several, *, timeout: Timeout = None) -> None:
         """Mark messages as handled, so that they are never delivered again. Many messages together
         cost little more than one. Raises `LockLost` if the lock of any message has ended; the
         others are acknowledged."""
         await self._settle(ACK, messages, timeout)
 
-    @copies_arguments(messages=shallow_copy)
+    @copies_args(messages=shallow_copy)
     async def nack(
         self,
         messages: Several,
@@ -633,7 +631,7 @@ class PersistentSubscription(Generic[ModelT]):
             timeout,
         )
 
-    @copies_arguments(messages=shallow_copy)
+    @copies_args(messages=shallow_copy)
     async def postpone(self, messages: Several, delay: Seconds, *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.postpone`."""
         decision = SettleDecision("release", delay_ms_of(delay), POSTPONED)
@@ -652,13 +650,13 @@ class PersistentSubscription(Generic[ModelT]):
             )
         await self._settle(decision, messages, timeout)
 
-    @copies_arguments(messages=shallow_copy)
+    @copies_args(messages=shallow_copy)
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.park`. Raises `Throttled` when too many are parked."""
         self._report(reason)
         await self._settle(SettleDecision("park", reason=texts_of(reason)[0]), messages, timeout)
 
-    @copies_arguments(messages=shallow_copy)
+    @copies_args(messages=shallow_copy)
     async def extend(self, messages: Several, *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.extend`."""
         await self._settle(EXTEND, messages, timeout)
@@ -742,7 +740,7 @@ class PersistentSubscription(Generic[ModelT]):
         deadline = self._session.deadline(timeout)
         return [message async for message in each_parked(self.calls, count, lambda: deadline)]
 
-    @copies_arguments(messages=shallow_copy)
+    @copies_args(messages=shallow_copy)
     async def replay_parked(
         self, messages: Sequence[ParkedMessage] | None = None, *, timeout: Timeout = None
     ) -> int:
@@ -755,7 +753,7 @@ class PersistentSubscription(Generic[ModelT]):
         rows = None if messages is None else [(message.log, message.offset) for message in messages]
         return await self.calls.replay(rows, self._session.deadline(timeout))
 
-    @copies_arguments(messages=shallow_copy)
+    @copies_args(messages=shallow_copy)
     async def dismiss_parked(
         self, messages: Sequence[ParkedMessage] | None = None, *, timeout: Timeout = None
     ) -> int:
@@ -890,7 +888,6 @@ class PersistentSubscription(Generic[ModelT]):
         to = Offset.of(to)
         cluster = self._session.cluster
         deadline = self._session.deadline(timeout)
-        # Update the cached metadata of the topic.
         await cluster.refresh_partitions(self.topic, deadline)
         ends = await offsets_at(cluster, self.topic, deadline, time_ms=to.time_ms)
         info = await cluster.topic(self.topic, deadline)  # the offsets may be of a new topic

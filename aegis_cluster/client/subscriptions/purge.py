@@ -44,7 +44,6 @@ async def purge(
 ) -> int:
     """See `PersistentSubscription.purge`."""
     cluster = calls.cluster
-    # Update the cached metadata of the topic.
     await cluster.refresh_partitions(calls.topic, deadline_of())
     await calls.open("look", deadline_of())
     topic_calls = TaskClient(cluster, await cluster.topic(calls.topic, deadline_of()))
@@ -60,7 +59,6 @@ async def purge(
         if len(queues) == 1:
             count += await _cancel_plain_messages(topic_calls, deadline_of)
     bounds = await TopicScan(topic_calls, None, 0, deadline_of()).bounds()
-    # A `StartOffset` is a pair of a partition's log id and an offset.
     ends = tuple(StartOffset(log, offsets.stop) for log, offsets in bounds.items())
     starts = tuple(StartOffset(log, offsets.start) for log, offsets in bounds.items())
     request = PurgeSubscription(*calls.key, ends, starts)

@@ -368,7 +368,6 @@ class DeadLetters:
                 fetched = await fetcher.next_existing(self._deadline_of())
                 if fetched is None:
                     why = f"The dead letters in {info.name} could not be read in time."
-                    # `unreachable_hint` is a sentence that names the unreachable nodes.
                     raise RequestTimeout(why + self._cluster.unreachable_hint())
                 for batch in fetched[1]:
                     for record in (
@@ -405,7 +404,6 @@ class DeadLetters:
         )
 
     async def _fresh(self, page: _LetterPage) -> list[_StoredLetter]:
-        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
         if not versions.supports_feature(
             versions.DEAD_LETTER_STATES, self._cluster.metadata.release
         ):

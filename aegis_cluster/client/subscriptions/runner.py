@@ -198,7 +198,6 @@ class Runner:
                 keeping.cancel()
 
     async def _until_stopped(self) -> None:
-        # `background_tasks` runs the coroutines as tasks until the block ends.
         async with background_tasks(
             self._stopping.wait(), self._feed(), on_failure=self.break_down
         ) as tasks:

@@ -1,9 +1,9 @@
 """One consumer of a persistent subscription: it polls, and delivers messages to its program.
 
 Several tasks run at the same time. One polls the coordinator for messages (`Poller`), and reads
-them (`MessageLoader`). One renews locks (`LockedMessages` decides which). One sends acknowledgements
-(`SettlementSender`). One reads some partitions ahead for all consumers, if the coordinator assigns them to
-it (`AheadReader`). All share one event loop.
+them (`MessageLoader`). One renews locks (`LockedMessages` decides which). One sends
+acknowledgements (`SettlementSender`). One reads some partitions ahead for all consumers, if the
+coordinator assigns them to it (`AheadReader`). All share one event loop.
 
 The rules it protects: a message that the program never received does not count as a delivery. Each
 poll has the number of messages that the program waits for. When the program gets other messages,

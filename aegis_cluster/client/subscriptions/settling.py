@@ -56,7 +56,8 @@ SETTLE_TIMEOUT_S: Final = 60.0
 
 LINES_BYTES: Final = REQUEST_CONTROL_BYTES_MAX // 2
 LINE_BYTES: Final = 50
-"""The largest size of a line (a `SettleRange`: one range of offsets) in a request, without its reason."""
+"""The largest size of a line (a `SettleRange`: one range of offsets) in a request, without its
+reason."""
 RESULTS_BYTES: Final = MIB
 """The results of tasks in one request, unless one alone is larger."""
 
@@ -306,7 +307,10 @@ class SettlementSender:
         """End the messages whose deadline has passed as unknown."""
         for wanted in self.pending:
             if wanted.deadline <= now:
-                why = f"The subscription's coordinator did not answer in time.{self._calls.unreachable_hint}"
+                why = (
+                    "The subscription's coordinator did not answer in time."
+                    f"{self._calls.unreachable_hint}"
+                )
                 wanted.future.set_exception(OutcomeUnknown(why))
         self._alarm.fire_by(min((wanted.deadline for wanted in self.pending), default=math.inf))
 

@@ -76,7 +76,6 @@ async def cancelled_offsets(
     from aegis_cluster.client.tasks.task import Task
 
     runs = {record.offset: run for record in records if (run := TaskRun.of(topic, log, record))}
-    # `map_concurrently` calls the function for all items concurrently.
     statuses = await map_concurrently(lambda run: Task(session, run.id).status(), runs.values())
     return {at for at, status in zip(runs, statuses, strict=True) if status.state == "cancelled"}
 
@@ -95,12 +94,10 @@ def name_of_handler(handler: object) -> str:
 async def succeed_if_renamed(calls: SubscriptionCalls, deadline: float) -> None:
     """Take over the tasks of a stopped queue with the same handler, if this queue is new."""
     cluster = calls.cluster
-    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
     if not (
         calls.handler and versions.supports_feature(versions.SUCCESSIONS, cluster.metadata.release)
     ):
         return
-    # `DELAYED_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
     if not await exists(cluster, deadline, DELAYED_TOPIC):
         return
     try:

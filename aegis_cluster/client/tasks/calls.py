@@ -59,7 +59,6 @@ ROW_BYTES: Final = 50
 
 async def has_tasks(cluster: ClusterClient, deadline: float) -> bool:
     """Whether the cluster has completed its upgrade to a release that has tasks."""
-    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.supports_feature(versions.TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
     return versions.supports_feature(versions.TASKS, cluster.metadata.release)

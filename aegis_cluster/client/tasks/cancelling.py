@@ -1,9 +1,9 @@
 """Cancels tasks: one, all with a key, or all that are delayed.
 
 The coordinator knows a task by its position in the topic, or by a name while it is delayed. The
-state `PLACED` redirects from one such task key to another. In a reply, `is_worker_notified` says that every
-worker with the task knows of its end, and `may_start_for_ms` how long one that lost its lock might still
-begin it.
+state `PLACED` redirects from one such task key to another. In a reply, `is_worker_notified` says
+that every worker with the task knows of its end, and `may_start_for_ms` how long one that lost its
+lock might still begin it.
 """
 
 from __future__ import annotations
@@ -76,7 +76,6 @@ async def cancel_by_key(
     encoded, _ = encode_key(key)
     if encoded is None:
         raise Misuse("key is None; give the key of the tasks to cancel, or purge their queue.")
-    # Update the cached metadata of the topic.
     await session.cluster.refresh_partitions(topic, deadline_of())
     await session.cluster.topic(topic, deadline_of())
     if (calls := await task_client_for_reading(session, topic, deadline_of())) is None:
@@ -101,7 +100,6 @@ class BulkCancellation:
     async def by_key(self, key: bytes) -> None:
         """Cancel the unfinished tasks with a key. A task that changes its state meanwhile is
         found, because the search goes by the offsets that are unsettled."""
-        # `DELAYED_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
         if not await exists(self._calls.cluster, self._deadline_of(), DELAYED_TOPIC):
             return
         await self.delayed(lambda task: task.key == key)
@@ -129,7 +127,6 @@ class BulkCancellation:
             # The names come first, so that a message which is arriving is skipped.
             self.count += await self._cancel([key_named(task.name) for task in tasks])
             withdraw = partial(delayed.withdraw, calls, deadline=self._deadline_of())
-            # `map_concurrently` calls the function for all items concurrently.
             await map_concurrently(withdraw, [task.message for task in tasks])
             after = page.last
 

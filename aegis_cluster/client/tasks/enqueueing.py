@@ -100,7 +100,6 @@ def paired(messages: Iterable[Any], keys: Iterable[Key] | None) -> list[tuple[An
     messages = arguments.iterable(messages, "messages", "give a list; enqueue() takes one")
     if keys is None:
         return [(message, None) for message in messages]
-    # `list_in_lockstep` reads both iterables alternately into two lists.
     messages, keys = list_in_lockstep(messages, arguments.iterable(keys, "keys", "give a list"))
     if len(keys) != len(messages):
         raise Misuse(f"There are {len(messages)} messages and {len(keys)} keys; give one for each.")
@@ -184,9 +183,9 @@ async def send_named(
 ) -> Task:
     """Store a task at its coordinator.
 
-    row: the encoded record, whose timestamp is `TIMESTAMP_AT_DELIVERY` unless the program has set one.
+    row: the encoded record, whose timestamp is `TIMESTAMP_AT_DELIVERY` unless the program has set
+        one.
     """
-    # Record for the monitoring that the running consumer publishes to this topic.
     record_output_topic(topic)
     name = naming.name or uuid.uuid4().hex[:24]
     header = header._replace(terms=replace(header.terms, name=name))

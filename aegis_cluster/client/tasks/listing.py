@@ -9,9 +9,9 @@ The list has three sections:
 The rule it protects: a task's place in this order does not depend on its state, or on other tasks.
 So a page goes on behind a task that has left the list meanwhile.
 
-`look_up_task` looks a task up. A task with a name first waits as a delayed message, and has up to three
-records of its way: the submission when it is enqueued, the departure when the delay ends or is
-cancelled, and the placement with its position in the topic.
+`look_up_task` looks a task up. A task with a name first waits as a delayed message, and has up to
+three records of its way: the submission when it is enqueued, the departure when the delay ends or
+is cancelled, and the placement with its position in the topic.
 """
 
 from __future__ import annotations
@@ -82,11 +82,9 @@ async def list_tasks(
     """See `engine.list_tasks`."""
     if state is not None and state not in STATES:
         raise refusal("state", state, one_of(*STATES).allowed)
-    # Update the cached metadata of the topic.
     await session.cluster.refresh_partitions(topic, deadline)
     await session.cluster.topic(topic, deadline)
     calls = await task_client_for_reading(session, topic, deadline)
-    # `DELAYED_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
     if calls is None or not await exists(session.cluster, deadline, DELAYED_TOPIC):
         return []
     return await Listing(session, calls, state, deadline).page(before, limit)

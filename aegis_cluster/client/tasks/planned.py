@@ -48,7 +48,6 @@ JSON_FIELD: Final = "aegis-task-1"
 
 async def require_planned_tasks(cluster: ClusterClient, deadline: float) -> None:
     """Raise `UnsupportedVersion` while a node may run a release without them."""
-    # `supports_feature` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.supports_feature(versions.STAGED_TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
     if not await cluster.supports_feature(versions.STAGED_TASKS, deadline):
@@ -98,7 +97,6 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         header = config.header(0)
         # A task header's `terms` are its name, expiry, time limit and retry delay.
         is_duration = header.terms.expires_ms != config.header(1).terms.expires_ms
-        # `TIMESTAMP_AT_DELIVERY` stands for a timestamp that is set when the task reaches its topic.
         timestamp_ms, encoded_key, value, encoded = to_row(
             message, TIMESTAMP_AT_DELIVERY, key, headers
         )

@@ -51,7 +51,6 @@ class StagedTasks:
     async def add(self, accumulator: Accumulator, task: PlannedTask, deadline: float) -> Task:
         """Add a task to the transaction's batches. Raises the errors of `engine.enqueue`."""
         session = self._session
-        # Record for the monitoring that the running consumer publishes to this topic.
         record_output_topic(task.topic)
         await require_planned_tasks(session.cluster, deadline)
         row, header, naming = task.prepare(session)

@@ -1,7 +1,7 @@
 """Reads the tasks of a topic that may be in a given state, and skips all other offsets.
 
-The cluster names `Candidates`: ranges of offsets, complete from `floor` on. A `QueueProgress` is a queue's
-progress in a log: all below `first` is settled, and nothing from `end` on.
+The cluster names `Candidates`: ranges of offsets, complete from `floor` on. A `QueueProgress` is a
+queue's progress in a log: all below `first` is settled, and nothing from `end` on.
 """
 
 from __future__ import annotations

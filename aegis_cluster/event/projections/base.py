@@ -28,7 +28,8 @@ _PUT_STATE: Final = (
 
 class UnknownRelease(Exception):
     """Raised if it is not known yet whether the cluster's release can read a state. Its argument
-    is the `FormatFeature` that the state needs: a format feature that only newer releases can read."""
+    is the `FormatFeature` that the state needs: a format feature that only newer releases can
+    read."""
 
 
 class Projection:
@@ -104,8 +105,6 @@ class StateProjection(Projection):
         db.execute(f"DROP TABLE IF EXISTS {self.table}")
 
     def apply(self, event: Event, db: Any) -> None:
-        # `call_sync` calls a synchronous function. `copy_result` copies its result, and `keep_result` does
-        # not.
         key = call_sync(keep_result, self.key, event)
         if key is None:
             return

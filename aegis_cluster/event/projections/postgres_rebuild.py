@@ -367,7 +367,6 @@ def as_lost() -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        # `is_driver_error`: the database's driver has raised the error.
         if is_unavailable(error) or not is_driver_error(error):
             raise
         raise CannotPreserve(error_line(error)) from error

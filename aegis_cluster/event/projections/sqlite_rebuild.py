@@ -2,7 +2,8 @@
 
 Views and foreign keys name their table, and so survive it. Indexes, triggers and added columns do
 not. The *layout*, a stored description of what the projection's last `create` has made,
-distinguishes its own from those of others. `CannotPreserve` is raised if one of theirs cannot be kept.
+distinguishes its own from those of others. `CannotPreserve` is raised if one of theirs cannot be
+kept.
 """
 
 from __future__ import annotations

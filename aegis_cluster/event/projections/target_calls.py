@@ -34,7 +34,6 @@ T = TypeVar("T")
 
 
 def is_configuration_error(error: Exception) -> bool:
-    # `is_driver_error`: the database's driver has raised the error.
     return is_driver_error(error) and classify(error) is ErrorCategory.CONFIGURATION
 
 
@@ -92,7 +91,6 @@ class TargetCalls:
                     raise
                 notes = " ".join(getattr(error, "__notes__", ()))
                 where = notes or f"Projection {self._name!r} cannot use its database."
-                # `with_driver_class` adds the class of the driver's error, which programs may catch.
                 raise with_driver_class(
                     error, ConfigError(f"{where} {error_line(error)}.")
                 ) from error

@@ -152,7 +152,6 @@ class ProjectionWriter:
 
     def _apply_one(self, event: Event, db: Any) -> None:
         """`apply` gets a copy, because a transaction that fails is repeated with its events."""
-        # `call_sync` calls a synchronous function, and `discard_result` discards its result.
         call_sync(discard_result, self.projection.apply, copy_event(event), db)
 
     def drop(self, db: Any) -> None:

@@ -106,7 +106,6 @@ class HttpPublisher:
             time_ms = now_ms()
             rows = [_row(info, message, time_ms) for message in messages]
             slots, batches = _batches(info, messages, rows, stamp)
-            # The engine is the user's client of the cluster.
             cluster = call.engine.cluster
             deadline = cluster.deadline_in(WRITE_S)
 

@@ -1,7 +1,8 @@
 """The route table for messages and events: each route's permission, parameters and response.
 
 A followed route streams its response. A `GatewayListener` is a listener with its access control
-(`gate`), `request_access` gives a request's user, and `WorkSlicer` lets long requests yield to others.
+(`gate`), `request_access` gives a request's user, and `WorkSlicer` lets long requests yield to
+others.
 """
 
 from __future__ import annotations

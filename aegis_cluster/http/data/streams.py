@@ -2,8 +2,8 @@
 
 A stream's version is its `ETag`, so HTTP's conditions are the expected version of an append.
 
-`following` sends Server-Sent Events. `request_access` gives a request's user and checks its permissions
-(`Permission`), and `call.turns.wait()` lets other requests run.
+`following` sends Server-Sent Events. `request_access` gives a request's user and checks its
+permissions (`Permission`), and `call.turns.wait()` lets other requests run.
 """
 
 from __future__ import annotations
@@ -54,7 +54,6 @@ async def _store(call: HttpCall) -> tuple[EventStore, TopicInfo]:
     info = await call.topic()
     if not info.settings.holds_events:
         raise InvalidTopic(f"Topic {info.name!r} holds messages, not streams of events.")
-    # The engine is the user's client of the cluster.
     return EventStore(call.engine, info.name), info
 
 

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 
 async def names(call: HttpCall) -> Response:
-    # The engine is the user's client of the cluster.
     cluster = call.engine.cluster
     visit = request_access(call.request)
     await cluster.catch_up(None, call.engine.deadline(None))

@@ -3,8 +3,8 @@
 An error's text may quote a message, and differs each time, so only its type is a label. A sample
 also has the label of each resource that its consumer's name mentions, which decides who gets it.
 
-A `ConsumerIdentity` identifies a consumer by kind, topic and name. A tick is a due run of a schedule, and a
-parked task has failed and is kept for a replay.
+A `ConsumerIdentity` identifies a consumer by kind, topic and name. A tick is a due run of a
+schedule, and a parked task has failed and is kept for a replay.
 """
 
 from __future__ import annotations
@@ -72,7 +72,6 @@ def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
 def _resources(subject: ConsumerIdentity) -> dict[str, str]:
     kind, topic, name = subject
     labels = {"topic": topic} if topic else {}
-    # `GROUP_BASED_KINDS` has the kinds of consumers that are named after their consumer group.
     if kind in GROUP_BASED_KINDS or kind == "queue":
         labels["queue" if kind == "queue" else "consumergroup"] = name
     return labels

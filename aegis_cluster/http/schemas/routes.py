@@ -18,8 +18,7 @@ from aegis_cluster.basics.text.json_text import read_json, write_json
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http import parameters
 from aegis_cluster.http.access import AccessLevel, DeclaredRoute, RoutePermission, request_access
-from aegis_cluster.http.responses import Refusal, flag, json_response, path_parameter
-from aegis_cluster.http.responses import json_body as posted_json
+from aegis_cluster.http.responses import Refusal, flag, json_body, json_response, path_parameter
 from aegis_cluster.http.schemas.visibility import IMPORT, WITHHELD, Visibility
 from aegis_cluster.schemas import decisions
 from aegis_cluster.schemas.decisions import SubmittedSchema, number_in
@@ -50,7 +49,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.registry import Registry
 
 T = TypeVar("T")
-Methods: TypeAlias = "Mapping[str, tuple[Needs, Callable[[Request], Awaitable[Any]]]]"
+Methods: TypeAlias = "Mapping[str, tuple[RouteRequirement, Callable[[Request], Awaitable[Any]]]]"
 """The permissions that each method of a route needs, and its handler."""
 
 MEDIA_TYPE: Final = "application/vnd.schemaregistry.v1+json"
@@ -363,7 +362,7 @@ class SchemaRoutes:
         return {"mode": decisions.mode_of(registry, subject)}
 
     async def _set(self, request: Request) -> Any:
-        value = await posted_json(request, _unreadable)
+        value = await json_body(request, _unreadable)
         subject = _scope(request)
         if _setting_name(request) == "CONFIG":
             return await self._change(request, decisions.set_level, subject, value)
@@ -475,7 +474,7 @@ def _unreadable(why: str) -> RegistryError:
 
 async def _posted(request: Request) -> SubmittedSchema:
     """The schema in the body. Raises `RegistryError`."""
-    value = await posted_json(request, _unreadable)
+    value = await json_body(request, _unreadable)
     text = value.get("schema")
     if not isinstance(text, str) or not text.strip():
         raise RegistryError(42201, "The body has no 'schema', or it is not a text.")

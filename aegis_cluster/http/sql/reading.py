@@ -3,7 +3,8 @@
 The rule it protects: a worker learns nothing that its user may not read, whatever it asks.
 
 A feed is a CDC topic, whose catalog has its table schemas. A batch's annotation is the metadata of
-its log entry. `request_access` checks permissions (`Permission`), and `turns.wait()` lets other requests run.
+its log entry. `request_access` checks permissions (`Permission`), and `turns.wait()` lets other
+requests run.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The dashboard's route that lists the consumers of all kinds.
 
-They come from `ClusterMonitor`, the cache that all users share, and are filtered by the permissions of the
-request's user (`request_access`) and by its search text (`filter_text`).
+They come from `ClusterMonitor`, the cache that all users share, and are filtered by the permissions
+of the request's user (`request_access`) and by its search text (`filter_text`).
 """
 
 from __future__ import annotations

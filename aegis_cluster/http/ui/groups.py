@@ -1,7 +1,7 @@
 """The dashboard's routes for consumer groups.
 
-Lags come from `ClusterMonitor`, the cache that all users share, and are filtered by the permissions of the
-request's user (`request_access`, `visibility`) and by its search text (`filter_text`).
+Lags come from `ClusterMonitor`, the cache that all users share, and are filtered by the permissions
+of the request's user (`request_access`, `visibility`) and by its search text (`filter_text`).
 """
 
 from __future__ import annotations
@@ -48,7 +48,6 @@ async def listed(watch: ClusterMonitor, call: HttpCall) -> shapes.Groups:
 
 
 async def describe(watch: ClusterMonitor, call: HttpCall) -> shapes.Group:
-    # The engine is the user's client of the cluster.
     group = await call.engine.group(path_parameter(call.request, "group")).describe()
     bounds = (await watch.snapshot_of(group.topics)).bounds
     lag = await ask_lag(call.engine.cluster, group, bounds, call.engine.deadline(None))

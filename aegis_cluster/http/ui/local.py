@@ -3,8 +3,9 @@
 The rule it protects: only who has the secret of its link gets the permissions of that key. The
 secret is no cookie, because a browser would send that to every port of this machine.
 
-An `AccessControl` checks logins and ACLs for a listening address (`GatewayListener`). The `ClusterMonitor`
-collects the dashboard's figures, and the `SchemaJobRunner` parses schemas in worker processes.
+An `AccessControl` checks logins and ACLs for a listening address (`GatewayListener`). The
+`ClusterMonitor` collects the dashboard's figures, and the `SchemaJobRunner` parses schemas in
+worker processes.
 """
 
 from __future__ import annotations

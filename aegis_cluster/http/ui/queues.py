@@ -1,8 +1,9 @@
 """The dashboard's routes for queues (persistent subscriptions), dead letters and delayed messages.
 
 A parked message has failed and stays in its queue for a replay; an unwritten one is still to be
-moved to the dead-letter topic. `ClusterMonitor` is the cache that all users share, so results are filtered
-by the permissions of the request's user (`request_access`), and by its search text (`filter_text`).
+moved to the dead-letter topic. `ClusterMonitor` is the cache that all users share, so results are
+filtered by the permissions of the request's user (`request_access`), and by its search text
+(`filter_text`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The route of the dashboard's plots: throughput and lag over time.
 
-`ClusterMonitor` keeps the samples for all users. They are summed over the topics and groups that the
-request's user (`request_access`) has chosen and may see.
+`ClusterMonitor` keeps the samples for all users. They are summed over the topics and groups that
+the request's user (`request_access`) has chosen and may see.
 """
 
 from __future__ import annotations

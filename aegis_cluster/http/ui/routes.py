@@ -1,7 +1,7 @@
 """The route table of the dashboard: each route's permission, parameters and JSON types (shapes).
 
-Every handler gets the `ClusterMonitor`, the shared cache of the cluster's status. `is_followed` marks a
-streaming response, and `stores` a request that may have its effect twice if it is repeated.
+Every handler gets the `ClusterMonitor`, the shared cache of the cluster's status. `is_followed`
+marks a streaming response, and `stores` a request that may have its effect twice if it is repeated.
 """
 
 from __future__ import annotations
@@ -145,7 +145,8 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
             (), shapes.TopicOptions,
         ),
         row(
-            "delete_topic", "DELETE /topics/{topic}", RoutePermission(Operation.DELETE, Kind.TOPIC, "topic"),
+            "delete_topic", "DELETE /topics/{topic}",
+            RoutePermission(Operation.DELETE, Kind.TOPIC, "topic"),
             administration.delete_topic, "Delete a topic and all its messages.", shapes.Done,
         ),
         row(
@@ -178,11 +179,13 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
             "A page of the consumer groups, with their lags.", shapes.Groups, (*_PAGE, "sort"),
         ),
         row(
-            "group", "GET /groups/{group}", RoutePermission(Operation.DESCRIBE, Kind.GROUP, "group"),
+            "group", "GET /groups/{group}",
+            RoutePermission(Operation.DESCRIBE, Kind.GROUP, "group"),
             groups.describe, "A consumer group with its members and positions.", shapes.Group,
         ),
         row(
-            "preview_reset", f"GET {_RESET}", RoutePermission(Operation.DESCRIBE, Kind.GROUP, "group"),
+            "preview_reset", f"GET {_RESET}",
+            RoutePermission(Operation.DESCRIBE, Kind.GROUP, "group"),
             administration.preview_reset, "What a reset of a group's offsets would do.",
             shapes.ResetPreview, ("to", "topic", "partition"),
         ),

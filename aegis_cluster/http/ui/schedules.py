@@ -1,6 +1,7 @@
 """The dashboard's route that lists the schedules of periodic jobs.
 
-They are cached for all users in the `ClusterMonitor`, and filtered by permissions and the search text.
+They are cached for all users in the `ClusterMonitor`, and filtered by permissions and the search
+text.
 """
 
 from __future__ import annotations

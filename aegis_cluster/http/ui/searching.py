@@ -98,7 +98,6 @@ class _UserSearcher(Searcher):
         self, call: HttpCall, codec: Codec, search: Search, ranges: Ranges | None = None
     ) -> None:
         def deadline() -> float:
-            # The engine is the user's client of the cluster.
             return call.engine.deadline(None)
 
         super().__init__(call.engine.cluster, search, codec, deadline)

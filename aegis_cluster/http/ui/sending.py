@@ -3,8 +3,8 @@
 The rule it protects: what is not changed stays as it is stored, and what is typed is encoded in the
 schema of the stored message or of the topic, so the readers of the topic can read it.
 
-A `Draft` is the request's body, whose `like` names the stored message. `request_access` checks the user's
-permissions (`Permission`). The shared status cache (`ClusterMonitor`) is not used.
+A `Draft` is the request's body, whose `like` names the stored message. `request_access` checks the
+user's permissions (`Permission`). The shared status cache (`ClusterMonitor`) is not used.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The dashboard's routes that list, cancel, retry and dismiss the tasks of a queue.
 
-They act with the user's client (engine), and not through the shared status cache (`ClusterMonitor`).
-`call.written` parses a request's body.
+They act with the user's client (engine), and not through the shared status cache
+(`ClusterMonitor`). `call.written` parses a request's body.
 """
 
 from __future__ import annotations

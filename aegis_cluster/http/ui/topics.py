@@ -1,7 +1,8 @@
 """The dashboard's routes that list and describe topics, and CDC topics (feeds).
 
-Figures come from `ClusterMonitor`, the cache that all users share, and are filtered by the permissions of
-the request's user (`request_access`, `visibility`) and by its search text (`filter_text`).
+Figures come from `ClusterMonitor`, the cache that all users share, and are filtered by the
+permissions of the request's user (`request_access`, `visibility`) and by its search text
+(`filter_text`).
 """
 
 from __future__ import annotations

@@ -58,7 +58,6 @@ class Bindings:
     """The table of bindings, as this process has read it."""
 
     def __init__(self, engine: StreamingEngine, topic: str) -> None:
-        # The Aegis client.
         self._engine = engine
         self._topic = topic
         self._highest: dict[str, int] = {}

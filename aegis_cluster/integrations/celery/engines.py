@@ -27,7 +27,6 @@ _making: Final = greenlets.ProcessLock()
 
 def open_engine(address: Address, kind: Callable[[StreamingEngine, str], T]) -> tuple[Portal, T]:
     """Return this process's engine, and its only `kind(engine, prefix)`."""
-    # `portal_and_engine` returns the async engine behind the blocking one, with its portal.
     portal, engine = portal_and_engine(
         _engine_for(address.bootstrap, request_timeout=address.request_timeout)
     )

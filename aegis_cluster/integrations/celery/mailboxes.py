@@ -103,7 +103,6 @@ class Mailboxes:
     """The mailboxes of this process, by their names."""
 
     def __init__(self, engine: StreamingEngine, prefix: str) -> None:
-        # The Aegis client.
         self._engine = engine
         self._prefix = prefix
         self._boxes: dict[str, Mailbox] = {}

@@ -73,7 +73,6 @@ class TopicQueue:
     def __init__(
         self, engine: StreamingEngine, prefix: str, name: str, ack_timeout: Seconds | None = None
     ) -> None:
-        # The Aegis client.
         self._engine = engine
         self._ack_timeout = ack_timeout
         self._prefix = prefix

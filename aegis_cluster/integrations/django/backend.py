@@ -1,8 +1,9 @@
 """The backend of `django.tasks`: enqueues and cancels tasks, and looks up their results.
 
 A cluster stores the states of tasks once it is *finalized* at release 0.5, which ends the option to
-roll back. Until then, tasks are plain messages with their results in the *legacy store*. `portal_and_engine`
-returns the async engine behind a blocking one, and the portal that runs coroutines on its loop.
+roll back. Until then, tasks are plain messages with their results in the *legacy store*.
+`portal_and_engine` returns the async engine behind a blocking one, and the portal that runs
+coroutines on its loop.
 """
 
 from __future__ import annotations

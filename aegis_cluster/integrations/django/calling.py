@@ -51,7 +51,6 @@ def _call(result: TaskResult) -> object:
     args = [TaskContext(task_result=result), *result.args] if task.takes_context else result.args
     value = task.func(*args, **result.kwargs)
     if not isawaitable(value):
-        # `keep_finished_result` refuses a lazy result, such as a generator, whose work has not been done.
         return keep_finished_result(value, task.func)
     job = CURRENT_JOB.get()
 

@@ -77,9 +77,8 @@ class Executor:
         has_tasks = backend.can_store_tasks()
         if not has_tasks:
             self._without_ttl = {*topics}
-        outbox = (
-            None if ACTIVE_SANDBOXES else backend.outbox
-        )  # in a sandbox, every commit sends its tasks
+        # In a sandbox, every commit sends its tasks.
+        outbox = None if ACTIVE_SANDBOXES else backend.outbox
         return [
             *(
                 Worker(topic, QUEUE, self.run, type=TaskRecord, **backend.queue_options(queue))

@@ -2,8 +2,8 @@
 
 The rule it protects: no election loses an acknowledged record. So an unclean one is refused.
 
-Partitions are keyed by the id of their Raft log. A `LeaderAndTerm` is a leader with its term, and the
-request to hand over goes to the shard (broker process) that has the log on that node.
+Partitions are keyed by the id of their Raft log. A `LeaderAndTerm` is a leader with its term, and
+the request to hand over goes to the shard (broker process) that has the log on that node.
 """
 
 from __future__ import annotations
@@ -72,7 +72,6 @@ async def elect_leaders(
         return ElectLeadersResponse(0, code, refusals)
     if request.election_type not in (PREFERRED, UNCLEAN):
         return ElectLeadersResponse(error_code=ErrorCode.INVALID_REQUEST)
-    # `native_topic_names` translates Kafka's topic names to the cluster's, and `visible_topics` translates back.
     names = None if asked is None else native_topic_names(row.topic for row in asked)
     try:
         topics, leads = await gateway.state(LeaderCache).look(names)

@@ -63,8 +63,6 @@ class NamedTopics:
 
     async def look(self) -> None:
         """Find the topics as they are now. If no node answers, `find` says so for each."""
-        # `native_topic_names` translates Kafka's topic names to the cluster's, and `visible_topics` translates
-        # back.
         if names := native_topic_names(self._times):
             try:
                 topics = await self._gateway.state(LeaderCache).topics(names)

@@ -9,8 +9,8 @@ The members' data and assignments are bytes that only they understand.
 The rule it protects: a generation begins only when each member of the one before has joined again,
 is removed, or is static and silent. Nobody gets an assignment of a generation that is over.
 
-The group is stored as one `HostedMember` row for each member, and a `GroupHeader` with the group's own
-fields. A commit `within` a transaction is checked less strictly.
+The group is stored as one `HostedMember` row for each member, and a `GroupHeader` with the group's
+own fields. A commit `within` a transaction is checked less strictly.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ Each change of members, subscriptions or topics gives the group its next epoch, 
 The rule it protects: a partition goes to the next member only after the last one has reported
 itself without it, or is no member any more.
 
-The group is stored as one `HostedMember` row for each member, and a `GroupHeader` with the group's own
-fields. While ACLs are enforced (`is_guarded`), a member's `View` says which topics it may see.
+The group is stored as one `HostedMember` row for each member, and a `GroupHeader` with the group's
+own fields. While ACLs are enforced (`is_guarded`), a member's `View` says which topics it may see.
 """
 
 from __future__ import annotations

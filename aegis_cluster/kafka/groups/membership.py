@@ -1,8 +1,8 @@
 """Answers the requests with which members join a group, stay in it and leave it.
 
-Each handler passes a callback to the group's `GroupHost`, which runs the group's state machine at this
-gateway. `GroupHost.require_protocol` returns that state machine, or refuses if the group uses another protocol.
-A ticket identifies a request that is answered later.
+Each handler passes a callback to the group's `GroupHost`, which runs the group's state machine at
+this gateway. `GroupHost.require_protocol` returns that state machine, or refuses if the group uses
+another protocol. A ticket identifies a request that is answered later.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The base of Kafka's group protocols: members with deadlines, and their stored rows.
 
-A group is stored as a `HostedMember` row for each member and a `GroupHeader` with its epoch and phase.
+A group is stored as a `HostedMember` row for each member and a `GroupHeader` with its epoch and
+phase.
 """
 
 from __future__ import annotations

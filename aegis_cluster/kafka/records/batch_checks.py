@@ -55,7 +55,6 @@ class Checked(NamedTuple):
     unpacked: its bytes without compression.
     """
 
-    # A `WireBuffer` is bytes or a memoryview.
     batch: WireBuffer
     header: BatchHeader
     unpacked: int

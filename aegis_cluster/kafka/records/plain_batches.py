@@ -43,7 +43,6 @@ class PlainBatches:
         """By partition, the number of the latest write, unless it is answered."""
         self._failures: dict[tuple[str, int], _FailedBatch] = {}
 
-    # A `WireBuffer` is bytes or a memoryview.
     def admit(self, partition: tuple[str, int], batch: WireBuffer) -> bool:
         """Return whether a batch may go to its leader, because it cannot overtake a failed one."""
         failure = self._failures.get(partition)

@@ -100,7 +100,6 @@ class Item(msgspec.Struct):
     ahead: its producer's batch before it that may be missing.
     """
 
-    # A `WireBuffer` is bytes or a memoryview.
     given: WireBuffer
     batch: WireBuffer
     response: PartitionProduceResponse

@@ -92,7 +92,8 @@ class GatewayAcls:
         gateway.tasks.start(self.copy.follow())
 
     async def ready(self) -> None:
-        """Wait for the first copy. Raises `CloseConnection`, because clients take a refusal as final."""
+        """Wait for the first copy. Raises `CloseConnection`, because clients take a refusal as
+        final."""
         try:
             await self.copy.ready(self._cluster.deadline_in(FIRST_S))
         except AegisError as error:
@@ -139,7 +140,7 @@ class Access:
         self._authorizer = rules.copy.authorizer
         self._caller = caller
         self._request = request.__name__.removesuffix("Request")
-        # A `Permission` is an operation on a resource. For some requests, one on the cluster suffices.
+        # For some requests, one on the cluster suffices.
         self._operations, on_cluster = REQUIRED_PERMISSIONS[request]
         self._instead = [] if on_cluster is None else [Permission(on_cluster, Kind.CLUSTER)]
         self._allowed: set[tuple[Kind, str]] = set()

@@ -5,8 +5,9 @@ still owed then is in its `throttle_time_ms`, and delays the connection's next w
 
 The rule it protects: a quota causes no error, and closes no connection.
 
-A budget is a quota's rate together with the clients that share it. The `RateLimiter` is a rate limiter
-that books (reserves) bytes of a budget at the controller, and a `ThrottledTransfer` is one entry in its queue.
+A budget is a quota's rate together with the clients that share it. The `RateLimiter` is a rate
+limiter that books (reserves) bytes of a budget at the controller, and a `ThrottledTransfer` is one
+entry in its queue.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ Kafka's acknowledgements name only offsets, so the number of each delivery is ke
 coordinator alone knows whether its lock still holds.
 
 A queue holds a share group's delivery state for one topic, and is identified by a token. An `Offer`
-reports to its coordinator which offsets of a log hold messages, and a `SettleRange` settles a range of
-them. The prefix `GATEWAY_PREFIX` distinguishes these consumers from native ones.
+reports to its coordinator which offsets of a log hold messages, and a `SettleRange` settles a range
+of them. The prefix `GATEWAY_PREFIX` distinguishes these consumers from native ones.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Answers the heartbeats of share groups, and describes their members.
 
-A group's `GroupHost` runs its state machine at this gateway, and `require_protocol` refuses a group of another
-type. The stored heading holds the fields of the whole group, such as its epoch.
+A group's `GroupHost` runs its state machine at this gateway, and `require_protocol` refuses a group
+of another type. The stored heading holds the fields of the whole group, such as its epoch.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Describes, alters and deletes the offsets of a share group.
 
 The group keeps its delivery state in one queue (a persistent subscription) for each topic. A
-queue's token is an id that changes at each reset, and begins with `GATEWAY_PREFIX` if a Kafka client
-has created the queue. The list of topics is changed through the group's `GroupHost`, which runs its
-state machine; `require_protocol` refuses a group of another type.
+queue's token is an id that changes at each reset, and begins with `GATEWAY_PREFIX` if a Kafka
+client has created the queue. The list of topics is changed through the group's `GroupHost`, which
+runs its state machine; `require_protocol` refuses a group of another type.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Finds, creates and deletes the queues of share groups. All calls raise `AegisError`.
 
 A queue is the persistent subscription that holds a group's delivery state for one topic, and its
-rules are its settings. Its token is an id, which begins with `GATEWAY_PREFIX` unless a native client
-has created the queue. The mode "look" opens an existing queue, and "have" creates a missing one.
+rules are its settings. Its token is an id, which begins with `GATEWAY_PREFIX` unless a native
+client has created the queue. The mode "look" opens an existing queue, and "have" creates a missing
+one.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 A session ends when its member closes it or its connection. Others then get its records at once.
 
 A group keeps its delivery state in one queue for each topic, which a member consumes through a
-`ShareConsumer`. A queue's token is its id, and begins with `GATEWAY_PREFIX` if a Kafka client has created it.
+`ShareConsumer`. A queue's token is its id, and begins with `GATEWAY_PREFIX` if a Kafka client has
+created it.
 """
 
 from __future__ import annotations

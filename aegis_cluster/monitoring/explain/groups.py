@@ -172,8 +172,8 @@ def _unreported(observed: ObservedGroup) -> Iterator[Finding]:
     if held:
         yield blocking_finding(
             "not_reported",
-            f"No node that answers reports on {join_names(map(str, held))}, so it is unknown whether"
-            " messages wait there.",
+            f"No node that answers reports on {join_names(map(str, held))}, so it is unknown"
+            " whether messages wait there.",
             "Ask again in a moment; if that does not help, look at `aegis cluster status`.",
         )
 
@@ -210,8 +210,8 @@ def _without_members(observed: ObservedGroup) -> Iterator[Finding]:
         yield blocking_finding(
             "nothing_acknowledged",
             f"{_described(last)}, the last one of group {observed.name}, got"
-            f" {pluralize(last.unacknowledged, 'message')} and acknowledged none, so the next member"
-            " gets them again.",
+            f" {pluralize(last.unacknowledged, 'message')} and acknowledged none, so the next"
+            " member gets them again.",
             HOW_TO_ACKNOWLEDGE,
             who=(last.member_id,),
         )
@@ -269,7 +269,8 @@ def _moving(observed: ObservedGroup) -> Iterator[Finding]:
         yield blocking_finding(
             "moving",
             f"{_described(member)} is giving up {join_names(map(str, member.revoking))}"
-            f"{f' for {join_names(to)}' if to else ''}, once its handler has finished its messages.",
+            f"{f' for {join_names(to)}' if to else ''}, once its handler has finished its"
+            " messages.",
             f"It has {REBALANCE_MINUTES} minutes; if its handler hangs, restart that process.",
             who=(member.member_id, *to),
         )
@@ -333,8 +334,8 @@ def _not_committing(member: MemberDescription, held: list[ObservedProgress]) -> 
         do = f"{HOW_TO_ACKNOWLEDGE} {do}"
     return blocking_finding(
         "not_committing",
-        f"{_described(member)} holds {join_names(str(read.source) for read in held)} and has committed"
-        f" nothing there {since}, while"
+        f"{_described(member)} holds {join_names(str(read.source) for read in held)} and has"
+        f" committed nothing there {since}, while"
         f" {_waiting(held)}. It is alive, {why}.",
         do,
         who=(member.member_id,),

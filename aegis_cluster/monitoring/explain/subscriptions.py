@@ -107,8 +107,8 @@ def _lost(observed: ObservedSubscription) -> Iterator[Finding]:
         skip = " A consumer with lost='skip' skips them; parked ones after a replay."
         yield Finding(
             "lost",
-            f"Retention has removed {pluralize(state.lost, 'message')} that the {observed.label} had"
-            f" not handled; {state.skipped:,} of them {is_or_are(state.skipped)} skipped.",
+            f"Retention has removed {pluralize(state.lost, 'message')} that the {observed.label}"
+            f" had not handled; {state.skipped:,} of them {is_or_are(state.skipped)} skipped.",
             f"Raise the retention of {state.topic}.{skip if waiting else ''}",
             blocks=waiting > state.parked,
         )
@@ -160,7 +160,7 @@ def _waiting(state: SubscriptionDescription) -> Iterator[Finding]:
     if state.parked:
         yield Finding(
             "parked",
-            f"{pluralize(state.parked, 'message')} {is_or_are(state.parked)} parked, and not delivered"
-            " until a replay.",
+            f"{pluralize(state.parked, 'message')} {is_or_are(state.parked)} parked, and not"
+            " delivered until a replay.",
             f"`aegis queue replay {state.topic} {state.name}` delivers them again.",
         )

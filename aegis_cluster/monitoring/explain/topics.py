@@ -77,9 +77,10 @@ def _serves(observed: ObservedTopic) -> Finding:
     leading = join_names(f"{name} ({count})" for name, count in sorted(leaders.items()))
     return Finding(
         "serves",
-        f"{observed.name} takes writes and reads: {pluralize(len(observed.partitions), 'partition')}"
-        " with"
-        f" {pluralize(copies, 'replica')} each, {pluralize(messages, 'offset')}. Leaders: {leading}.",
+        f"{observed.name} takes writes and reads:"
+        f" {pluralize(len(observed.partitions), 'partition')} with"
+        f" {pluralize(copies, 'replica')} each, {pluralize(messages, 'offset')}. Leaders:"
+        f" {leading}.",
         who=tuple(sorted(leaders)),
     )
 

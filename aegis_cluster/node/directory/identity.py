@@ -203,7 +203,6 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
             " node with the release that it had",
             path=path,
         )
-    # `validating_body` reports malformed content as corruption of this file.
     with validating_body(path):
         stored = msgspec.convert(body, _Body)
         initial_members = stored.first

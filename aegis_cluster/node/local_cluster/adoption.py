@@ -45,7 +45,6 @@ def check(directory: Path, source: Path, new: Sequence[NodeConfig]) -> None:
         _require_fit(directory, source, new)
     elif source not in (node.config.data.resolve() for node in load_nodes(directory)):
         raise _another_cluster(directory / NODES_DIRECTORY, source)
-    # `running_process` identifies the live process in the directory's pid file, if there is one.
     elif running_process(source) is None:
         _require_unused(source)
 

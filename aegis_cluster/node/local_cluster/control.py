@@ -174,8 +174,6 @@ class LocalCluster:
                     folder.rmdir()
             if wanted.source is not None:
                 adoption.begin(self._directory)
-            # `running_process` identifies the live process in the directory's pid file, if there is
-            # one.
             dead = [node for node in nodes if running_process(node.config.data) is None]
             self._prepare_start(nodes)
             changes = changes_for(nodes, wanted)

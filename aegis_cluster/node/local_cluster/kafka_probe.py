@@ -26,7 +26,6 @@ _ANSWER: Final = struct.Struct(">iii")
 def brokers_at(address: HostPort, timeout_s: float) -> int:
     """Return the number of brokers that the gateway at this address knows. Raises `OSError` if it
     does not answer in time."""
-    # `locally_reachable` replaces a wildcard address with loopback.
     with socket.create_connection(locally_reachable(address), timeout_s) as connection:
         connection.sendall(struct.pack(">i", len(_REQUEST)) + _REQUEST)
         with connection.makefile("rb") as incoming:

@@ -177,7 +177,6 @@ def load_nodes(directory: Path, *, with_removed: bool = False) -> list[LocalNode
             " cluster's address with --bootstrap",
             file=str(folder),
         )
-    # `with_stored_node_id` adds the node id that the data directory stores.
     nodes = [LocalNode(file, with_stored_node_id(load_node_config(file))) for file in files]
     nodes.sort(key=lambda node: node.config.node_id)
     # Each node's address book also lists the nodes that were removed.

@@ -58,7 +58,8 @@ class ViewTable:
         self.nodes: dict[int, NodeRecord] = {}
         self.leases = LeaseTable()
         self.voters: tuple[int, ...] = ()
-        """The voters; none until a leader has written them; see `versions.RESIZED_INTERNAL_LOGS`."""
+        """The voters; none until a leader has written them; see
+        `versions.RESIZED_INTERNAL_LOGS`."""
         self.ticks = 0
         self.digest = b""
         """The digest of the table after `ticks` ticks."""

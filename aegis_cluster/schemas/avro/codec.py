@@ -6,8 +6,8 @@ would take for another branch.
 The rule it protects: the size of a record limits the work. Null takes no byte, and an array can
 claim 2**62 of them; a type that contains itself could overflow the stack.
 
-A branch is named in the JSON field `UNION_BRANCH_FIELD` ("@type"). With `is_bare`, only records name theirs.
-`DeclaredTypes` is a tree of type names with the shape of the decoded value.
+A branch is named in the JSON field `UNION_BRANCH_FIELD` ("@type"). With `is_bare`, only records
+name theirs. `DeclaredTypes` is a tree of type names with the shape of the decoded value.
 """
 
 from __future__ import annotations
@@ -94,7 +94,6 @@ class AvroCodec:
 
     @cached_property
     def _declared(self) -> DeclaredTypes:
-        # `with_limited_depth` repeats the walk with fewer levels until it fits a budget of nodes.
         return declared.with_limited_depth(partial(_declared, self._type))
 
 

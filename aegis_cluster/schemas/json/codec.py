@@ -67,7 +67,6 @@ class JsonCodec:
     def _declared(self) -> DeclaredTypes:
         root = json.loads(self._source.text)
         others = {name: json.loads(text) for name, text in self._source.references}
-        # `with_limited_depth` repeats the walk with fewer levels until it fits a budget of nodes.
         return with_limited_depth(lambda at, budget: _Walk(others, budget).declared(root, root, at))
 
 

@@ -72,7 +72,6 @@ class _Proof:
         kinds = self._kinds(writer, 0)
         if not kinds or any(self._same(reader, part) for part in writer):
             return []
-        # `first_distinct` keeps the first reasons, without duplicates.
         problems = first_distinct(self._keywords(reader, writer, kinds, path))
         cases = self._cases(reader, writer, kinds) if problems else None
         if cases is None:

@@ -75,7 +75,6 @@ class JsonSchema:
             drafts = list(product(mine, theirs))
         for reader, writer in drafts:
             if problems := problems_reading(mine[reader].root, theirs[writer].root):
-                # `first_distinct` keeps the first reasons, without duplicates.
                 return first_distinct(problems)
         # A schema made from a Python class may refuse or misread documents valid by it.
         return first_distinct(narrowings(self._value, written._value))

@@ -49,7 +49,6 @@ class ProtobufCodec:
 
     def __init__(self, source: SchemaSource) -> None:
         self._class_at = cache(ProtobufSchema(source.text, dict(source.references)).message_class)
-        # `with_limited_depth` repeats the walk with fewer levels until it fits a budget of nodes.
         self._declared = cache(lambda kind: with_limited_depth(partial(_declared, kind.DESCRIPTOR)))
 
     def _class_of(self, data: bytes) -> tuple[Any, int]:

@@ -69,7 +69,6 @@ def problems_reading(
                 yield f"{name[1:]}: the message was removed."
 
     whole = Message("", readers), Message("", writers)
-    # `first_distinct` keeps the first reasons, without duplicates.
     return first_distinct(SchemaComparison(compare, attrgetter("scope")).problems(*whole))
 
 

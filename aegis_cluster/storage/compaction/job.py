@@ -98,7 +98,7 @@ class CompactionJob:
 
 
 @dataclass(frozen=True, slots=True)
-class RewrittenSegment:
+class NewSegment:
     """A rewritten segment."""
 
     header: SegmentHeader
@@ -121,7 +121,7 @@ class RewrittenSegment:
 class CompactionResult:
     """The result of one compaction."""
 
-    rewritten: tuple[RewrittenSegment, ...]
+    rewritten: tuple[NewSegment, ...]
     clean_to: RecordOffset
     """The offset from which the next compaction continues."""
     keys: int

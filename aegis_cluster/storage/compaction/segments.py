@@ -27,7 +27,7 @@ from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.storage.compaction.job import (
     CompactionJob,
     CompactionResult,
-    RewrittenSegment,
+    NewSegment,
     SegmentSpec,
 )
 from aegis_cluster.storage.compaction.replaced import SupersededRecords, temporary_paths
@@ -196,7 +196,7 @@ class _Rewriting:
     """Goes through the segments from the oldest on, and writes those that change."""
 
     def __init__(self, disk: Disk, job: CompactionJob, rule: CompactionRule) -> None:
-        self.done: list[RewrittenSegment] = []
+        self.done: list[NewSegment] = []
         self.unsettled_bytes = 0
         """The size of the markers and gaps that will go once all replicas are as far."""
         self._disk = disk

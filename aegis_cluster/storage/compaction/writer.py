@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.limits import MIB
-from aegis_cluster.storage.compaction.job import RewrittenSegment
+from aegis_cluster.storage.compaction.job import NewSegment
 from aegis_cluster.storage.log.segment import HEADER_BYTES, HandleCache, Segment
 from aegis_cluster.storage.log.tail_cache import read_meta
 from aegis_cluster.storage.types import SegmentHeader
@@ -97,7 +97,7 @@ class SegmentWriter:
         self._waiting = []
         self._written = self._segment.end
 
-    def finish(self) -> RewrittenSegment:
+    def finish(self) -> NewSegment:
         """Finish and sync both files."""
         segment = self._segment
         self._end_gap()
@@ -108,7 +108,7 @@ class SegmentWriter:
         if index is not None:
             index.fdatasync()
         bytes_before = sum(spec.end for spec in self.specs)
-        return RewrittenSegment(
+        return NewSegment(
             segment.header,
             segment.end,
             segment.max_time,

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.compaction.job import (
         CompactionJob,
         CompactionResult,
-        RewrittenSegment,
+        NewSegment,
     )
     from aegis_cluster.storage.files.disk import Disk
     from aegis_cluster.storage.files.shard_disk import ShardDisk
@@ -47,7 +47,7 @@ class Compactions:
         with self._health.guard(f"compaction of log {job.log_id}"):
             return compact(self._bare_disk, job)
 
-    def put(self, job: CompactionJob, olds: Sequence[Segment], new: RewrittenSegment) -> bool:
+    def put(self, job: CompactionJob, olds: Sequence[Segment], new: NewSegment) -> bool:
         """Replace consecutive segments by their compacted file, which is still `aside` (under a
         temporary name). Returns False if the log has changed since.
 

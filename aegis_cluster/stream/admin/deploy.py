@@ -141,7 +141,6 @@ async def _deployed(
             raise
         # Without state, it needs no ACL for topics of its own.
         LOG.warning("%s runs without storing its topology. %s", app.id, error)
-        # `ensure_layout` checks the topics, and creates the internal ones.
         return await ensure_layout(engine, topology, settings)
     return layout
 

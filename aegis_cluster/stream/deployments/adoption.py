@@ -3,8 +3,8 @@
 Its changelogs have the name and shape of each step, and its group shows which topics it has read.
 
 A deployment is the stored description of a topology. A step's shape describes the settings on which
-its state depends, and its label is "name: shape". `DOWNGRADE_GUARDS` are reserved entries among the labels,
-which stand for no step. `floors` are the lowest offsets left to process, by log id.
+its state depends, and its label is "name: shape". `DOWNGRADE_GUARDS` are reserved entries among the
+labels, which stand for no step. `floors` are the lowest offsets left to process, by log id.
 """
 
 from __future__ import annotations
@@ -69,7 +69,6 @@ async def adopted(
 
 
 async def _saved_steps(app: Application, topic: str) -> list[StoredStep]:
-    # `CHECKPOINT_KEY` is the state key of a task's checkpoint, whose fourth field has the labels.
     labels = {
         (int(number), label)
         for saved in await app.saved(topic, CHECKPOINT_KEY)

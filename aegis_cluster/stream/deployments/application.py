@@ -211,7 +211,6 @@ class Application:
     async def has_rebuilt(self, task: TopicPartition, epoch: int) -> bool:
         """Whether a task with state has committed the end of a rebuild."""
         # Each commit has the first of these keys, while the second may be far from the end.
-        # `CHECKPOINT_KEY` is the task's checkpoint, which has a guard entry during a rebuild.
         if (saved := await self.last_value(task, CHECKPOINT_KEY)) is None or has_guard(saved):
             return False
         return Progress.decoded(await self.last_value(task, PROGRESS)).has_ended(epoch)

@@ -7,8 +7,8 @@ changes are part of the task's next commit, so after a crash they are made again
 The rule it protects: a window whose result was sent stays closed, however long its grace becomes.
 
 The state has a label, "name: shape", for each step's number, where the shape describes the settings
-on which that step's state depends. `DOWNGRADE_GUARDS` are reserved labels that make older releases refuse the
-state. The bases of a rebuild are the tables whose rows it replays.
+on which that step's state depends. `DOWNGRADE_GUARDS` are reserved labels that make older releases
+refuse the state. The bases of a rebuild are the tables whose rows it replays.
 """
 
 from __future__ import annotations
@@ -134,7 +134,8 @@ def _old_results(
 ) -> dict[str, int]:
     """Return the numbers of the whole results that queries can read during the rebuild.
 
-    A result is whole if it was committed at a transaction boundary of its source (`was_at_consistent_point`).
+    A result is whole if it was committed at a transaction boundary of its source
+    (`was_at_consistent_point`).
     """
     found = {}
     for number, label in labels.items():
@@ -229,7 +230,6 @@ def _retime(state: TaskState, nodes: list[Node], labels: dict[str, str], waterma
             for tag in _DUE_AFTER_GRACE:
                 _shift(state, prefix_of(number, tag), longer[n])
             mark = max(watermark - delays[n], state.closed_until(number, watermark)) + longer[n]
-            # `CLOSED_UNTIL_TAG` stores the event time up to which the step has closed its windows.
             state.put(prefix_of(number, CLOSED_UNTIL_TAG), pack([lowered, mark]))
     return lowered
 

@@ -248,7 +248,6 @@ class Context:
         if self.time.by_clock:
             return mark
         mark = max([mark, *(due for due in dues if due - length_ms <= self.time.latest)])
-        # The `CLOSED_UNTIL_TAG` entry keeps that watermark through restarts.
         self.state.put(self.state.prefix_of(node.number, CLOSED_UNTIL_TAG), pack([NO_TIME, mark]))
         return mark
 

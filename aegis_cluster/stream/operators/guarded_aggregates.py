@@ -29,8 +29,6 @@ class _Guarded(Aggregator):
         self._aggregate = aggregate
 
     def initial(self) -> Any:
-        # `call_sync` calls a synchronous function. `copy_result` copies its result, and `keep_result` does
-        # not.
         return call_sync(copy_result, self._aggregate.initial)
 
     def add(self, state: Any, value: Any) -> Any:

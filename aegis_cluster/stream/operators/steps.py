@@ -141,8 +141,6 @@ class FunctionCaller:
     ) -> None:
         self._step = step
         self._function = function
-        # A `ResultHandler` checks and converts the function's result: to a copied value, to a condition, and
-        # so on.
         self._use = use
         self._with_key = with_key
         self._with_record = getattr(step.node.spec, "with_record", False)

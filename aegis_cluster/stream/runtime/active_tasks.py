@@ -1,8 +1,8 @@
 """Holds the tasks that run in one worker, and what they have done since its last commit.
 
-That uncommitted work is the `commit_cycle`. A `BackfillTask` backfills new steps with old records, and a
-rebuild computes materialized tables again. A task is settled when it has sent all results up to a
-transaction boundary of its source.
+That uncommitted work is the `commit_cycle`. A `BackfillTask` backfills new steps with old records,
+and a rebuild computes materialized tables again. A task is settled when it has sent all results up
+to a transaction boundary of its source.
 """
 
 from __future__ import annotations

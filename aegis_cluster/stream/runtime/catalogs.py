@@ -2,10 +2,10 @@
 
 The rule it protects: a task has a catalog that is at least as new as the records which it gets.
 
-A feed is a CDC topic, and its catalog has the definitions of the captured tables. A `TableReadPlan` says
-how to read one of them. It is indirect if the rows come from partitions or inheritance children
-("heirs"), or are keyed by a replica identity. `Shapes` infers the columns and keys of each step,
-and a `Refusal` is a reason why the topology cannot run.
+A feed is a CDC topic, and its catalog has the definitions of the captured tables. A `TableReadPlan`
+says how to read one of them. It is indirect if the rows come from partitions or inheritance
+children ("heirs"), or are keyed by a replica identity. `Shapes` infers the columns and keys of each
+step, and a `Refusal` is a reason why the topology cannot run.
 """
 
 from __future__ import annotations

@@ -2,10 +2,10 @@
 
 Within a partition, the records of a task come before its next watermark.
 
-A task's output has records (`OutputRecords`), watermarks (`SentWatermark`), rows of SQL views (`ViewRecords`)
-and failures (`FailedRecord`). In an ordered repartition topic, each record has the name of its
-writing task and a stamp, the log append time of its source. The reader holds records back to sort
-them by stamp.
+A task's output has records (`OutputRecords`), watermarks (`SentWatermark`), rows of SQL views
+(`ViewRecords`) and failures (`FailedRecord`). In an ordered repartition topic, each record has the
+name of its writing task and a stamp, the log append time of its source. The reader holds records
+back to sort them by stamp.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Commits the results, state and positions of a worker's tasks in one transaction.
 
-The `commit_cycle` has the work since the last commit. `Zones` tracks which newer encodings, such as times
-with their zones, the state needs and the cluster's release allows.
+The `commit_cycle` has the work since the last commit. `Zones` tracks which newer encodings, such as
+times with their zones, the state needs and the cluster's release allows.
 """
 
 from __future__ import annotations
@@ -67,7 +67,6 @@ class Committer:
         self._commit_at = self._checkpoint_at = 0.0
         self._took_s = 0.0
         self.count = 0
-        # `WorkerWarnings` keeps the worker's totals, and warns of dropped records.
         self.notices = WorkerWarnings(tasks.application_id, tasks.settings.max_ahead)
         self.zones = Zones()
         release = self._engine.cluster.metadata.release

@@ -74,7 +74,6 @@ class EndOfInput:
                 # `held.wanted` is nonzero while a join buffers records.
                 if position >= self._ends[source] and task.held and task.held.wanted:
                     await task.release(at_once=True)  # no upstream task will advance
-                    # The `commit_cycle` collects the work for the next commit.
                     self._tasks.commit_cycle.add(task)
                 continue
             is_at_end = position >= self._ends[source] and not task.has_more_to_do

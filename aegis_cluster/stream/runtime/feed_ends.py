@@ -71,7 +71,6 @@ class FeedEnds:
                 self._warn_at.pop(source, None)
             elif self._tasks.is_gathering(task, task.position):
                 is_gathering = True
-            # `must_rewind`: the consumer has yet to rewind after an aborted transaction.
             elif is_time and not subscriber.consumer.transactional.must_rewind:
                 await self._settle(task, subscriber.consumer.buffer.positions().get(source, -1))
                 self._warn(task, now)

@@ -3,9 +3,9 @@
 That is the whole feed while nothing has expired, or all from a snapshot on that the connector has
 noted (`cdc.snapshot_notes`). If that part is mostly history, a new snapshot costs less.
 
-A feed is a CDC topic, and its history is the changes that later ones have replaced. A `SnapshotNote` has
-the offsets at which a table's snapshot begins and ends, and a `RowsRequest` is a request for a
-snapshot.
+A feed is a CDC topic, and its history is the changes that later ones have replaced. A
+`SnapshotNote` has the offsets at which a table's snapshot begins and ends, and a `RowsRequest` is a
+request for a snapshot.
 """
 
 from __future__ import annotations
@@ -205,10 +205,8 @@ class FeedRows:
         assert self._control is not None
         message = self._control.messages.get((control_topic.STATUS, self._source.topic))
         status = {} if message is None else commands.status_in(message)
-        is_worker_notified = (
-            status.get("role") == "running" and status["silent_s"] < commands.SILENT_S
-        )
-        return is_worker_notified or running_connector(self._engine, self._source.topic) is not None
+        is_heard = status.get("role") == "running" and status["silent_s"] < commands.SILENT_S
+        return is_heard or running_connector(self._engine, self._source.topic) is not None
 
     @property
     def _reason(self) -> str:

@@ -180,7 +180,7 @@ def _paths(topology: Topology, step: Node) -> Iterator[_Path]:
     """Yield the sinks that get the results of a step, without another step that combines them."""
     # Other steps, and those before a flat_map, may pass single records on under their own keys.
     is_total = isinstance(step.spec, _AGGREGATES)
-    # A `NodeOutput` is one output of a node. Windows have final results at 0, and early ones at 2.
+    # Windows have final results at 0, and early ones at 2.
     outputs = (0, 2) if isinstance(step.spec, spec.WindowAggregate) else (0,)
     reached = {NodeOutput(step.number, output): (False, is_total) for output in outputs}
     for node in topology.nodes[step.number + 1 :]:

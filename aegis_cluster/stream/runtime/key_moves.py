@@ -39,7 +39,6 @@ class KeyMoves:
 
     async def maintain(self, subscriber: Subscriber) -> None:
         now = self._tasks.engine.cluster.now()
-        # `must_rewind`: the consumer has yet to rewind after an aborted transaction.
         if now < self._ask_at or subscriber.consumer.transactional.must_rewind:
             return
         self._ask_at = now + ASK_EVERY_S
@@ -47,7 +46,8 @@ class KeyMoves:
             for output in task.outputs:
                 if output.keys.is_waiting and await self._have_all_deleted(output):
                     output.release()
-                    # Send the rows that have waited, and add them to the next commit (the `commit_cycle`).
+                    # Send the rows that have waited, and add them to the next commit (the
+                    # `commit_cycle`).
                     await task.settle()
                     self._tasks.commit_cycle.add(task)
 
@@ -62,8 +62,8 @@ class KeyMoves:
         return False
 
     async def _committed(self, task: TopicPartition, step: str) -> Keys:
-        # `CHECKPOINT_KEY` is the state key of a task's checkpoint. Its fourth field has a label with the
-        # name of each step, by the number that prefixes the step's state.
+        # `CHECKPOINT_KEY` is the state key of a task's checkpoint. Its fourth field has a label
+        # with the name of each step, by the number that prefixes the step's state.
         saved = await self._app.last_value(task, CHECKPOINT_KEY)
         if saved:
             for number, label in unpack(saved)[3].items():

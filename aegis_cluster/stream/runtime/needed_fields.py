@@ -46,7 +46,7 @@ def _of_source(topology: Topology, node: Node) -> NeededFields:
 
 
 def _of_followers(topology: Topology, node: Node) -> Iterable[NeededFields]:
-    # A `NodeOutput` is one output of a node. Output 1 of a window has its late records.
+    # Output 1 of a window has its late records.
     return (_of_step(topology, step) for step in topology.fed_by(NodeOutput(node.number)))
 
 

@@ -29,7 +29,6 @@ def delete_stale(task: Task) -> int:
     stale = task.rebuild.progress.stale
     former = task.rebuild.progress.former
     prefix = prefix_of(stale[-1], b"")
-    # `RESULTS_TAG` tags a step's last entries, which queries may still read.
     end = prefix + RESULTS_TAG if stale[-1] in former.values() else prefix_end(prefix)
     page = task.state.scan(prefix, end, STREAM_PAGE_ROWS)
     for key, _ in page:

@@ -2,10 +2,12 @@
 
 A rebuild computes materialized tables again from their bases, the source tables. A `Load` first
 reads missing rows from the CDC topic (the feed). The rebuild ends at a transaction boundary
-(`is_at_consistent_point`), and is committed step by step like any other work, so another worker can go on with
-it. A task's partition is paused while it processes stored rows, or records that it had passed.
+(`is_at_consistent_point`), and is committed step by step like any other work, so another worker can
+go on with it. A task's partition is paused while it processes stored rows, or records that it had
+passed.
 
-The `commit_cycle` is the uncommitted work. The guard is a flag that keeps release 0.4 from starting.
+The `commit_cycle` is the uncommitted work. The guard is a flag that keeps release 0.4 from
+starting.
 """
 
 from __future__ import annotations

@@ -292,7 +292,6 @@ class EventTime:
         if the task has new results or state."""
         await task.follow(mark, self.present_ms())
         if task.has_done_something:
-            # The `commit_cycle` collects the work for the next commit.
             self._tasks.commit_cycle.add(task)
 
     def present_ms(self) -> int:

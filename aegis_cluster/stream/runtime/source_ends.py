@@ -45,7 +45,6 @@ class JoinOrder:
 
     async def release(self, task: Task) -> None:
         """Process more of a task's due records, unless the next commit is full."""
-        # The `commit_cycle` collects the work for the next commit.
         if task.held and not self._tasks.commit_cycle.is_full:
             await task.release()
             self._tasks.commit_cycle.add(task)

@@ -68,7 +68,6 @@ class HeldRuns:
         self._newest, saved = unpack(state.get(RANKS) or pack([0, {}]))
         self._ranks: dict[str, int] = {writer: saved.get(writer, 0) for writer in writers}
         """For each writer, the earliest rank that it may still send."""
-        # `TimestampMerge` releases the records whose rank every writer has passed.
         self._merge = TimestampMerge(self._records, self._ranks)
         self._topics = {writer.rpartition("/")[0] for writer in self._ranks}
         self.taken: dict[int, tuple[bytes, int]] = {}

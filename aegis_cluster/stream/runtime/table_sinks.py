@@ -7,7 +7,8 @@ rows along.
 The table of a view that rejects a row keeps its earlier rows, and is tried again by itself. Later
 results replace the waiting ones meanwhile, so a correction at the source ends the wait.
 
-A sink's changes wait in the task's state as numbered pages. The `commit_cycle` is the uncommitted work.
+A sink's changes wait in the task's state as numbered pages. The `commit_cycle` is the uncommitted
+work.
 """
 
 from __future__ import annotations

@@ -70,7 +70,6 @@ class ProgressPublisher:
     async def note(self, subscriber: Subscriber) -> None:
         """Call it between a commit's write to the table sinks and the next records."""
         tasks = self._tasks
-        # `must_rewind`: the consumer has yet to rewind after an aborted transaction.
         if not self._routes or subscriber.consumer.transactional.must_rewind:
             return
         if (now := tasks.engine.cluster.now()) >= self._repeat_at:

@@ -3,9 +3,9 @@
 A worker reads a batch, lets the partition's task process it, and regularly commits results, state
 and positions in one transaction. Between two commits nothing is visible outside.
 
-That uncommitted work is the `commit_cycle`. Between batches, the worker also backfills new steps (a fill),
-rebuilds materialized ("live") tables, follows the table definitions (catalogs) of CDC feeds, and
-releases the records that joins hold back for ordering. It shares watermarks on the `board`, and
+That uncommitted work is the `commit_cycle`. Between batches, the worker also backfills new steps (a
+fill), rebuilds materialized ("live") tables, follows the table definitions (catalogs) of CDC feeds,
+and releases the records that joins hold back for ordering. It shares watermarks on the `board`, and
 publishes the offsets that its SQL views have `shown`.
 """
 
@@ -370,7 +370,6 @@ class StreamWorker(BackgroundActivity):
                 if member.broken is not None:
                     raise member.broken
                 await self._tasks.look_for_lost_rows()
-                # `must_rewind`: the consumer has yet to rewind after an aborted transaction.
                 if not (self._paused or subscriber.consumer.transactional.must_rewind):
                     await self._tasks.follow_catalogs()
                 is_paused = not await self._write_tables() or self._paused

@@ -132,7 +132,6 @@ def drop_columns(
             _drop_column(target, table, column)
             LOG.info("Table %s no longer has the column %s.", table, column)
         except Exception as error:
-            # `is_driver_error`: the database's driver has raised the error.
             if not is_driver_error(error) or is_unavailable(error):
                 raise
             target.execute("ROLLBACK TO aegis_column", ())

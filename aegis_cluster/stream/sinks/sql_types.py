@@ -234,7 +234,8 @@ class _Table:
         ((table,),) = self._target.ask(f"SELECT to_regclass({PLACEHOLDER})::oid", self._name)
         views = catalog.views_on([(RELATIONS, table)], column)
         names = ", ".join(catalog.named(views))
-        # Save the views' definitions. Restoring them raises `CannotPreserve` for one that cannot be kept.
+        # Save the views' definitions. Restoring them raises `CannotPreserve` for one that cannot be
+        # kept.
         parts = catalog.parts(views)
         try:
             self._run(_SHORT_LOCK_TIMEOUT)

@@ -21,7 +21,7 @@ from aegis_cluster.cdc.targets.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
 from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER
 from aegis_cluster.databases.address import SEARCH_PATH, Address
-from aegis_cluster.databases.errors import ErrorCategory, classify, sqlstate_of, translate_error
+from aegis_cluster.databases.errors import ErrorCategory, classify, sqlstate_of, wrap_error
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
@@ -484,11 +484,7 @@ class TableWriter:
         if error is not None:
             if not change.may_be_skipped:
                 raise error
-            why = (
-                error
-                if isinstance(error, SourceError)
-                else translate_error(error, self._target.name)
-            )
+            why = error if isinstance(error, SourceError) else wrap_error(error, self._target.name)
             self._rejected.append(Rejection(change, why))
         self._at = None
         return error is None

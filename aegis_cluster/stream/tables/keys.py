@@ -63,8 +63,6 @@ def route_reader(
 def _reader(by: By, key_names: Sequence[str], with_key: bool) -> Callable[[Any, Any], Any]:
     if not isinstance(by, str):
         if with_key:
-            # `call_sync` calls a user's synchronous function, and `keep_result` takes its result
-            # uncopied.
             return lambda key, row: call_sync(keep_result, by, key, row)
         return lambda _, row: call_sync(keep_result, by, row)
     get = field_getter(by)

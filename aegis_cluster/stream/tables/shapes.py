@@ -83,7 +83,6 @@ class Shapes:
         self._topology = topology
         self._catalogs = catalogs
         self._partitions = partitions
-        # A `NodeOutput` is one output of a node.
         self._shapes: dict[NodeOutput, Shape] = {}
         self._feeds: dict[int, str] = {}
         """For each node, the feed of its first input."""
@@ -216,7 +215,10 @@ class Shapes:
         }
         fields |= shape.fields
         if by not in fields and shape.is_whole:
-            text = f"{node.name} reads {by!r}, which its rows do not have; {hint_with_choices(by, fields)}"
+            text = (
+                f"{node.name} reads {by!r}, which its rows do not have;"
+                f" {hint_with_choices(by, fields)}"
+            )
             self.refusals.append(Refusal(text, self._feeds[node.number]))
         return fields.get(by, Field(Column(by)))
 

@@ -2,8 +2,8 @@
 
 Leaving out an equality costs only time, so whatever is in doubt is left out.
 
-A relation is an incrementally maintained part of a query, and a `SyntaxTree` is a node of DuckDB's syntax
-tree. A table is preserved if no outer join can leave it out.
+A relation is an incrementally maintained part of a query, and a `SyntaxTree` is a node of DuckDB's
+syntax tree. A table is preserved if no outer join can leave it out.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Converts between the values of feeds and those of DuckDB, by their declared types.
 
-A feed is a CDC topic, whose rows are JSON with tags for the types that JSON lacks. `UNCHANGED_PLACEHOLDER`
-stands for a long (TOAST) value that a change has left out.
+A feed is a CDC topic, whose rows are JSON with tags for the types that JSON lacks.
+`UNCHANGED_PLACEHOLDER` stands for a long (TOAST) value that a change has left out.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A simulated workload whose producers send without waiting, and are closed at any moment.
 
-`keep` restarts the senders after faults, until these end (`have_faults_ended`); `report_violation` reports a violation.
-To post a message is to send it without a result to await.
+`keep` restarts the senders after faults, until these end (`have_faults_ended`); `report_violation`
+reports a violation. To post a message is to send it without a result to await.
 
 The rule it protects: after the close, each message is stored, or awaiting it raises an error that
 says why not. Posted messages are stored if `flush` raises no error. Without faults, every message

@@ -1,6 +1,7 @@
 """A simulated workload: a consumer group handles each job at least once, as members come and go.
 
-`keep` runs a process and restarts it after faults, and `have_faults_ended` is set once these have ended.
+`keep` runs a process and restarts it after faults, and `have_faults_ended` is set once these have
+ended.
 """
 
 from __future__ import annotations

@@ -6,8 +6,9 @@ processor. At the end, the results are compared with the times at which the logs
 The rule it protects: each order is joined once, with the row that its key had when it was stored.
 Where the clocks of two logs disagree, a message may count as stored just after an earlier one.
 
-In this simulated workload, `keep` restarts a process after faults, until these end (`have_faults_ended`).
-`report_violation` reports a violation, and `knobs` overrides constants of the product.
+In this simulated workload, `keep` restarts a process after faults, until these end
+(`have_faults_ended`). `report_violation` reports a violation, and `knobs` overrides constants of
+the product.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """A simulated workload whose readers seek and pause while messages are in flight.
 
-`keep` restarts a process after faults, until these end (`have_faults_ended`); `report_violation` reports a violation.
+`keep` restarts a process after faults, until these end (`have_faults_ended`); `report_violation`
+reports a violation.
 
 The rule it protects: a seek or a pause takes effect at once. A reader gets every offset after its
 new position in order, and nothing from a paused partition. A group whose members sometimes seek

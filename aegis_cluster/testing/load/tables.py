@@ -4,8 +4,9 @@ The rule it protects: a reader that gets from the start to the end within the to
 has no key that was deleted before it began, and no aborted value. `simulator/tables.py` checks that
 the files of each replica give the same table as all that was ever committed.
 
-In this simulated workload, `keep` restarts a process after faults, until these end (`have_faults_ended`).
-`report_violation` reports a violation, and `knobs` overrides constants of the product.
+In this simulated workload, `keep` restarts a process after faults, until these end
+(`have_faults_ended`). `report_violation` reports a violation, and `knobs` overrides constants of
+the product.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The clients of a simulated bank: workers handle orders exactly once, and tellers move money.
 
-Their base class `TransactionalClient` runs transactions and records them for the checks. It `hurries`, without
-deliberate aborts or delays, once the faults have ended.
+Their base class `TransactionalClient` runs transactions and records them for the checks. It
+`hurries`, without deliberate aborts or delays, once the faults have ended.
 
 A worker reads orders as a member of a group. In one transaction, it moves the money, writes a
 result and the new balances, and commits the group's positions.

@@ -3,8 +3,8 @@
 The idea: a workload is a class with three methods. `prepare` creates topics before anything fails.
 `begin` starts processes with `keep`, which run while nodes, links and the processes themselves
 fail. `finish` runs after all faults have ended: it waits for the expected results, and calls
-`report_violation` for each promise that was not kept. So a workload reads like a user's program whose results
-are checked.
+`report_violation` for each promise that was not kept. So a workload reads like a user's program
+whose results are checked.
 
 The rule it protects: the seed decides everything that happens in a run.
 """
@@ -101,8 +101,8 @@ class Workload:
         """Start the processes that work under faults, with `keep`."""
 
     async def finish(self, engine: StreamingEngine) -> None:
-        """Wait for the expected results and check them; all faults have ended, and `have_faults_ended` is
-        True. Afterwards, all remaining processes are cancelled."""
+        """Wait for the expected results and check them; all faults have ended, and
+        `have_faults_ended` is True. Afterwards, all remaining processes are cancelled."""
 
     # ---- methods to use
 

@@ -3,8 +3,8 @@
 A fault begins only when the cluster has recovered from the one before. So a single fault leaves
 every partition with three or more replicas its majority.
 
-`ScratchWorkload` writes and reads a temporary topic meanwhile. `SHARD_TIMEOUT_S` is the timeout of one
-status request.
+`ScratchWorkload` writes and reads a temporary topic meanwhile. `SHARD_TIMEOUT_S` is the timeout of
+one status request.
 """
 
 from __future__ import annotations
@@ -136,8 +136,8 @@ class ChaosRun:
         ]
         if fragile and len(self._nodes) >= FAULT_TOLERANT_REPLICAS:
             self._warn(
-                f"With fewer than three replicas, {join_names(fragile)} will be unavailable during some"
-                " faults. `aegis cluster replicate` adds replicas."
+                f"With fewer than three replicas, {join_names(fragile)} will be unavailable during"
+                " some faults. `aegis cluster replicate` adds replicas."
             )
 
     async def _cause_faults(self, faults: Iterator[PlannedFault], stop: asyncio.Event) -> None:

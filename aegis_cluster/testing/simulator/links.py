@@ -55,7 +55,6 @@ class SimulatedSocket:
         self,
         endpoint: str,
         *,
-        # A `WireBuffer` is one frame of a multipart message.
         on_message: Callable[[list[WireBuffer]], None],
         on_event: Callable[[int], None],
     ) -> None:

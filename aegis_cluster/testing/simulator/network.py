@@ -58,7 +58,6 @@ class Sink(Protocol):
 
     def lost(self) -> None: ...
 
-    # A `WireBuffer` is one frame of a multipart message.
     def received(self, message: Sequence[WireBuffer]) -> None: ...
 
 

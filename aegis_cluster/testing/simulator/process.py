@@ -65,7 +65,6 @@ class _PeerSink:
     def lost(self) -> None:
         self._process.input(self._boot, self._process.link_changed, self._key, False)
 
-    # A `WireBuffer` is one frame of a multipart message.
     def received(self, message: Sequence[WireBuffer]) -> None:
         self._process.input(self._boot, self._process.link_message, self._key, message)
 

@@ -110,7 +110,8 @@ class QueueSettings(Message):
 
 
 class StoredQueueSettings(NamedTuple):
-    """`QueueSettings` as the log of subscriptions has them: the same fields, which are not checked again.
+    """`QueueSettings` as the log of subscriptions has them: the same fields, which are not checked
+    again.
 
     max_deliveries: the maximum number of attempts for one message; 0 means no limit.
     dead_letter: the topic for messages that have used up their tries; "" means that they are

@@ -39,7 +39,7 @@ from aegis_cluster.wire.models.mismatch import Mismatch
 from aegis_cluster.wire.models.unions import HAS_NAMES, NAME_KEY, Members, literal_json, members
 
 Reader: TypeAlias = Callable[[Any], Any]
-"""Takes JSON as bytes or `TextRow`. Any exception says that it does not fit."""
+"""Takes JSON as bytes or `Raw`. Any exception says that it does not fit."""
 
 _VALUE = msgspec.json.Decoder(float_hook=float).decode
 _ITEMS = msgspec.json.Decoder(list[Raw]).decode

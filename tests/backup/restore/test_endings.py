@@ -19,7 +19,7 @@ from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.broker.feeds.table import FeedPoint, FeedTable
 from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.broker.maintenance import compaction
-from aegis_cluster.broker.replica.settled import NO_AGREED_COMPACTION
+from aegis_cluster.broker.replica.settled import NO_CLEAN_POINT
 from aegis_cluster.broker.transactions.markers import MarkerSender
 from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.cluster import controller
@@ -190,13 +190,11 @@ def test_a_feed_notes_the_restore_and_compaction_begins_again():
 
     log, point = replay(saved_amid(publish), "t"), FeedPoint(1, "connector", 20, 2, b"mark")
     log.add(FrameKind.POSITION, point.encode())
-    log.add(
-        FrameKind.POSITION, NO_AGREED_COMPACTION._replace(held=2, clean_to=3, expired_to=1).encode()
-    )
+    log.add(FrameKind.POSITION, NO_CLEAN_POINT._replace(held=2, clean_to=3, expired_to=1).encode())
     OpenWorkResolver(1).end(log)
     writer = RestoredPosition(point.position, 3).with_writer("")
     assert log.state.of(FeedTable).committed == point._replace(writer=writer)
-    assert log.state.settled.committed == NO_AGREED_COMPACTION._replace(held=2)
+    assert log.state.settled.committed == NO_CLEAN_POINT._replace(held=2)
 
 
 @pytest.mark.parametrize(

@@ -369,11 +369,11 @@ def test_a_replica_whose_log_cannot_be_read_is_repaired(site):
 
 
 @pytest.mark.parametrize(
-    "change", [{"integrity.is_usable": False}, {"log.resetting": True}, {"is_open": False}]
+    "change", [{"integrity.is_usable": False}, {"log.is_being_replaced": True}, {"is_open": False}]
 )
 def test_nothing_counts_that_was_read_from_a_replica_that_is_replaced_meanwhile(change):
     env = Mock(now_ms=0, has=lambda partition: partition.is_open, **{"store.space.is_full": False})
-    partition = Mock(applied=1, **{"log.resetting": False})
+    partition = Mock(applied=1, **{"log.is_being_replaced": False})
     follower = TimetableReplica(env, partition, Mock(follow=lambda *_: 1))
     follower.run(id, done := Mock())
     follower.tick()

@@ -9,7 +9,7 @@ from aegis_cluster.basics.concurrency import backoff
 from aegis_cluster.broker.groups.forgetting import DeletedTopicCleaner
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.retention import Retention
-from aegis_cluster.broker.replica.settled import AgreedCompaction
+from aegis_cluster.broker.replica.settled import CleanPoint
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.transactions import coordinator
@@ -103,7 +103,7 @@ def expired_segments_stay_on_the_disk(patch):
 
 
 def tombstones_never_expire(patch):
-    patch.setattr(AgreedCompaction, "timed", lambda self, *_: self)
+    patch.setattr(CleanPoint, "timed", lambda self, *_: self)
 
 
 def a_compacted_topic_grows_with_every_write(patch):

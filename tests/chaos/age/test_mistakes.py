@@ -106,7 +106,7 @@ MISTAKES = [
     (
         planted.a_gateway_keeps_the_leaders_of_deleted_topics,
         Plan(nodes=1, visitors=(kafka_users.kafka_producer,)),
-        "memory: gateway: Leaders._known",
+        "memory: gateway: LeaderCache._known",
     ),
     (planted.each_reader_leaves_a_task, TOPICS, "tasks: host: .*look_for_partitions"),
 ]

@@ -15,7 +15,7 @@ ALL_BYTES = 2**16
 """More than a partition has. All together fit a response."""
 
 
-def is_snapshot_useful(row):
+def is_news(row):
     return row is not None and bool(row.error_code or row.records)
 
 
@@ -42,14 +42,12 @@ class Reader:
             rows = self.fetch()
             assert rows.keys() <= self.wanted.keys()
             # A fetch that may wait ends with the first news, and other partitions follow later.
-            is_whole = not self.wait_ms or not any(map(is_snapshot_useful, rows.values()))
+            is_whole = not self.wait_ms or not any(map(is_news, rows.values()))
             for key in self.wanted:
                 row = rows.get(key)
                 if row is not None:
                     self.received[key] = row
-                if (is_whole or is_snapshot_useful(row)) and not self._is_held_back(
-                    key[0], began, row
-                ):
+                if (is_whole or is_news(row)) and not self._is_held_back(key[0], began, row):
                     self._check(key, row)
 
     def _change_something(self):
@@ -117,7 +115,7 @@ class Reader:
         self.model.seen[code] += 1
         if code == ErrorCode.OFFSET_OUT_OF_RANGE:
             self.wanted[key] = log.start, most
-            if offset > log.end() and not is_snapshot_useful(row):
+            if offset > log.end() and not is_news(row):
                 return  # the leader says so only after it has made sure that it still leads
         assert self.model.agrees(row.error_code if row else ErrorCode.NONE, code, key), (
             code,

@@ -56,7 +56,7 @@ async def work_in_secret(engine):
         await asyncio.sleep(25)
 
 
-async def check_connections(engine, bootstrap, logs):
+async def look_around(engine, bootstrap, logs):
     def look():
         return cluster_status(bootstrap, 10)
 
@@ -122,7 +122,7 @@ def test_no_reply_to_a_user_has_a_name_that_it_may_not_see(monkeypatch):
         monkeypatch.setattr(Network, "reply", note)
         table = cluster.shards[0].table
         logs = [0, *(topic.partitions[0].log_id for topic in table.topics.values())]
-        cluster.run("ann", lambda engine: check_connections(engine, cluster.world.bootstrap, logs))
+        cluster.run("ann", lambda engine: look_around(engine, cluster.world.bootstrap, logs))
         cluster.finish(secret)
     assert len(received) > 200
     assert [part for part in received if SECRET.encode() in part] == []

@@ -178,8 +178,7 @@ def confirmation_of(view: TaskView, dispatcher: TaskDispatcher | None, now_ms: i
     position = position_in(view.key)
     if dispatcher is None or position is None:
         return EndTaskReply(view)
-    # `stopping` has the cancelled tasks whose workers do not know yet. `may_start_for_ms` is how long a
-    # worker that has lost its lock may still begin.
+    # `stopping` has the cancelled tasks whose workers do not know yet.
     return EndTaskReply(
         view, position not in dispatcher.stopping, dispatcher.may_start_for_ms(position, now_ms)
     )

@@ -96,7 +96,6 @@ def receive(
     """Take a part, unless its move is over. Raises `Refused`."""
     page = CODEC.decode(part)
     ownership = manager.table.ownership
-    # An `InheritFromQueue` has the offsets that a queue had finished before it was renamed.
     if not isinstance(page, TaskChanges | InheritFromQueue):
         raise PeerViolation("A task table is transferred in other commands.")
     is_same = request.generation == ownership.generation

@@ -55,7 +55,6 @@ class TaskStore:
     """
 
     def __init__(self, engine: StreamingEngine, prefix: str, ttl: timedelta | None) -> None:
-        # The Aegis client.
         self._engine = engine
         self._prefix = prefix
         self._ttl = ttl

@@ -1,6 +1,7 @@
 """Asks a SQLite file about queries, and for their answers.
 
-An answer is a query's result in a snapshot, whose position in the change log is the `SnapshotPosition`.
+An answer is a query's result in a snapshot, whose position in the change log is the
+`SnapshotPosition`.
 """
 
 from __future__ import annotations
