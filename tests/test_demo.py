@@ -147,7 +147,6 @@ class TestRuns:
         ],
         ids=["ctrl-c at the start", "sigterm while publishing", "ctrl-c while reading"],
     )
-    @pytest.mark.sampled
     def test_the_demo_cleans_up_when_it_is_interrupted(
         self, tmp_path: Path, number: signal.Signals, after: str
     ) -> None:

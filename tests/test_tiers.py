@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests import planted, tiers
+from tests import planted, sampling, tiers
 from tools import test as tool
 
 ROOT = Path(__file__).parents[1]
@@ -147,7 +147,7 @@ def project(tmp_path, monkeypatch):
     """The real tiers, in one process, with empty programs in the place of the static checks."""
     for folder in ("tests", "tools"):
         (tmp_path / folder).mkdir()
-    for module in (tiers, planted):
+    for module in (tiers, sampling, planted):
         shutil.copy(module.__file__, tmp_path / "tests")
     (tmp_path / "tests/base.py").write_text(
         'FILES = {"test_sample.py"}\ndef hide_other_libraries(): ...'
@@ -155,7 +155,9 @@ def project(tmp_path, monkeypatch):
     (tmp_path / "tests/test_docs.py").write_text("def test_a_rule(): ...")
     (tmp_path / "tests/__init__.py").touch()
     (tmp_path / "tests/known_seeds.txt").touch()
-    (tmp_path / "conftest.py").write_text('pytest_plugins = ["tests.tiers", "tests.planted"]')
+    (tmp_path / "conftest.py").write_text(
+        'pytest_plugins = ["tests.tiers", "tests.sampling", "tests.planted"]'
+    )
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p xdist")
     (tmp_path / "test_sample.py").write_text(SAMPLE)
     for name in ("ruff", "mypy", "tools/__init__", "tools/site"):
@@ -210,18 +212,49 @@ def test_options_that_leave_no_test_are_a_failure(project, capfd):
 
 
 @pytest.mark.slow
-def test_ci_has_the_first_case_of_each_kind_and_a_release_has_the_others(project, capfd):
+def test_ci_has_every_behavior_and_setup_and_a_release_has_the_other_cases(project, capfd):
     (project / "test_cases.py").write_text("""
 import pytest
 
-@pytest.mark.sampled("kind")
-@pytest.mark.parametrize("seed", [0, 1, 2])
-@pytest.mark.parametrize("kind", "ab")
-def test_case(kind, seed): ...
+@pytest.mark.sampled
+@pytest.mark.parametrize("case, way, seed", [(*pair, 0) for pair in ("ax", "ay", "bx", "by")]
+                         + [("a", "x", 1)])
+def test_behaviors(case, way, seed): ...
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("nodes", [1, 3, 5])
+@pytest.mark.parametrize("case", "cd")
+def test_setups(case, nodes): ...
+
+@pytest.mark.sampled_mistakes("checker")
+@pytest.mark.parametrize("mistake, checker", [("e", 1), ("f", 1), ("g", 2)])
+def test_mistakes(mistake, checker): ...
 """)
-    for tier, cases in {"unit": "a-0 b-0", "release": "a-1 a-2 b-1 b-2"}.items():
+    for tier, cases in {
+        "unit": "a-x-0 a-y-0 b-x-0 b-y-0 c-1 c-5 d-3 e-1 g-2",
+        "release": "a-x-1 c-3 d-1 d-5 f-1",
+    }.items():
         assert tool.main([tier, "-rp"]) == 0
         assert re.findall(r"PASSED .*\[(.*)\]", capfd.readouterr().out) == cases.split()
+
+
+@pytest.mark.slow
+def test_a_behavior_cannot_be_sampled(project, capfd):
+    refusals = [
+        ("sampled", "kind", "has no seed, size or setup"),
+        ("sampled", "seed", "has a value of `seed` that is no number"),
+        ("sampled('kind')", "kind", "passes arguments"),
+        ("sampled_mistakes", "kind", "has no parameter `mistake`"),
+    ]
+    for number, (mark, name, _) in enumerate(refusals):
+        (project / f"test_{number}.py").write_text(
+            f"import pytest\n@pytest.mark.{mark}\n@pytest.mark.parametrize('{name}', 'ab')\n"
+            f"def test_{number}({name}): ..."
+        )
+    assert tool.main(["unit"]) == 1
+    output = capfd.readouterr().out
+    for number, (*_, problem) in enumerate(refusals):
+        assert f"test_{number} cannot be sampled, because it {problem}" in output
 
 
 MISTAKE = """

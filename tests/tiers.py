@@ -33,7 +33,6 @@ BY_FILE = {
 OTHERWISE = "unit"
 TIERS = (*BY_FILE, *BY_MARK, OTHERWISE)
 _DOES_NOT_APPLY = "does not apply: "
-_SAMPLES = pytest.StashKey[set[str]]()
 
 
 def tier_of(item: pytest.Item) -> str:
@@ -61,11 +60,6 @@ def pytest_configure(config: pytest.Config) -> None:
         config.addinivalue_line(
             "markers", f"{tier}: the test's tier, see docs/internals/development.md"
         )
-    config.addinivalue_line(
-        "markers",
-        "sampled(*parameters): CI runs the test's first case, or the first for each value of these"
-        " parameters; the other cases are in the tier `release`",
-    )
     if config.getoption("--tier") == ["base"]:
         base.hide_other_libraries()
 
@@ -76,16 +70,6 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return None
     files = (f"{config.rootpath}/{file}/" for tier in chosen for file in BY_FILE[tier])
     return None if any(file.startswith(f"{collection_path}/") for file in files) else True
-
-
-def pytest_itemcollected(item: pytest.Function) -> None:
-    if mark := item.get_closest_marker("sampled"):
-        values = [item.callspec.params[name] for name in mark.args]
-        sample = f"{item.nodeid.partition('[')[0]} {values}"
-        samples = item.config.stash.setdefault(_SAMPLES, set())
-        if sample in samples:
-            item.add_marker("release")
-        samples.add(sample)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

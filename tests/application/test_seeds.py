@@ -57,7 +57,6 @@ def test_the_advice_to_start_again_is_complete(plan):
     assert any("stops with" in line for line in lines)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "events",
     [

@@ -62,7 +62,6 @@ def payloads(engine, topic):
     return sorted(message.payload for message in engine.history(topic, 100))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("partitions", [1, 3])
 def test_a_chain_runs_to_its_end_in_two_copies_of_an_application(aegis, engine, shop, partitions):
     mails, copy = [], shop.with_name("copy.db")

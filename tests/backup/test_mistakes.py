@@ -95,7 +95,7 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.sampled("says")
+@pytest.mark.sampled_mistakes("says")
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "says", "plan"), MISTAKES, ids=[m[0].__name__ for m in MISTAKES]

@@ -83,7 +83,6 @@ def test_a_store_that_refuses_gives_a_sentence(bucket, changed, says, monkeypatc
     assert "secret" not in line
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "directory", "topic"),
     [

@@ -42,7 +42,7 @@ KINDS = {
 }
 
 
-@pytest.mark.sampled("kind")
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_deleting_them_needs_no_space(nodes, kind, monkeypatch):

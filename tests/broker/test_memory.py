@@ -203,7 +203,6 @@ def _few_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listeners, "PEERS_MAX", CONNECTIONS)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("exchange", EXCHANGES, ids=lambda exchange: exchange.__name__)
 def test_repeated_exchanges_leave_nothing_in_memory(
     exchange: Callable[[Cluster, int], None],
@@ -257,7 +256,7 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.parametrize(("exchange", "mistake"), MISTAKES, ids=lambda one: one.__name__)
 def test_a_planted_mistake_is_found(
     exchange: Callable[[Cluster, int], None], mistake: Callable[[pytest.MonkeyPatch], None]

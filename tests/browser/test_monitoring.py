@@ -111,9 +111,13 @@ def eventually(look, wanted):
     assert seen[-1] == wanted
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("kinds", [tuple(NAMES), *((kind,) for kind in NAMES)], ids="+".join)
+@pytest.mark.parametrize(
+    "kinds",
+    [tuple(NAMES), *(pytest.param((kind,), marks=pytest.mark.release) for kind in NAMES)],
+    ids="+".join,
+)
 def test_consumers_are_stopped_starved_and_broken(kinds, browser, tmp_path, monkeypatch):
+    """In CI, tests/monitoring/test_kinds.py disturbs each kind alone, in simulated time."""
     for module, name in ((states, "STUCK_S"), (lookup, "STUCK_S_MIN")):
         monkeypatch.setattr(module, name, 2)
     for module, name in ((consumer_collector, "STEP_S"), (groups, "GROUPS_S")):

@@ -156,7 +156,6 @@ def test_a_topic_is_created_used_altered_and_deleted_under_acls(page, site, engi
     assert "team.a" not in engine.list_topics()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("page", "group"), [("keep", GROUPS[0]), ("strip", GROUPS[1])], indirect=["page"]
 )

@@ -47,7 +47,6 @@ def test_the_status_line_shows_what_is_left_to_read() -> None:
     assert described.endswith("1.5 s behind; 1.2 KB of the server's log to read")
 
 
-@pytest.mark.sampled
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(240)
@@ -88,7 +87,6 @@ async def read_on(source: MySQLSource) -> None:
         await source.read()
 
 
-@pytest.mark.sampled
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(240)
@@ -112,7 +110,6 @@ def test_a_mysql_server_can_stop_while_a_connector_is_idle(
         asyncio.run(play(server))
 
 
-@pytest.mark.sampled
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(240)

@@ -101,7 +101,6 @@ def test_xa_transactions_arrive_however_they_began_and_end(server: MySQLServer) 
     asyncio.run(play())
 
 
-@pytest.mark.sampled
 def test_children_of_cascading_keys_get_their_changes_without_a_truncate(
     server: MySQLServer,
 ) -> None:

@@ -39,7 +39,6 @@ async def compared(capture):
         pass
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("is_away", [False, True], ids=["while it runs", "while it is away"])
 @pytest.mark.parametrize(
     ("published", "gaps"),

@@ -66,7 +66,6 @@ WRITE = (
 """These statements write about 10 MB of log."""
 
 
-@pytest.mark.sampled
 @needs_postgres()
 @pytest.mark.processes
 @pytest.mark.slow

@@ -220,7 +220,6 @@ async def ask_on(source: PostgresSource) -> None:
         await source.lag()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("what", ["is at work", "was closed"])
 def test_a_postgres_server_can_stop_when_a_query_is_the_first_to_fail(what: str) -> None:
     """A query for the lag fails before the reader notices that the server stops."""
@@ -290,7 +289,6 @@ async def again(shop: SlotCapture, work: Callable[[], Any]) -> None:
         await shop.runner.die()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("on_lost_slot", ["stop", "snapshot"])
 def test_a_restored_server_with_new_writes_is_detected(on_lost_slot: str) -> None:
     async def work(shop: SlotCapture) -> None:

@@ -22,7 +22,7 @@ def test_one_cluster_forms_and_keeps_its_writes(seed):
     assert report.verdict is Verdict.OK, describe(report)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "rollbacks", "finding"),
@@ -47,7 +47,7 @@ STAGES = [
 
 
 @pytest.mark.simulation
-@pytest.mark.sampled("role", "stage")
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("stage", STAGES, ids="-".join)

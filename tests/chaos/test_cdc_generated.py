@@ -111,7 +111,7 @@ MISTAKES = [
 changes, the next seeds are tried."""
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.parametrize(
     ("mistake", "kind", "feature", "first"),
     [pytest.param(*case, id=case[0].__name__, marks=NEEDS[case[1]]) for case in MISTAKES],

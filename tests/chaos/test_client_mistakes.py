@@ -59,7 +59,7 @@ MISTAKES: Final[list[tuple[Mistake, Callable[[int], Plan]]]] = [
 ]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("mistake", "plan"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES])
 def test_some_seed_finds_the_planted_mistake(mistake: Mistake, plan: Callable[[int], Plan]) -> None:

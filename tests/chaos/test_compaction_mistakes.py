@@ -26,7 +26,7 @@ def run(seed):
     return run_seed(seed, scenario(seed, COMPACTING, nodes=3))
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(("mistake", "says"), MISTAKES, ids=[one.__name__ for one, _ in MISTAKES])
 def test_some_seed_finds_the_planted_mistake(mistake, says):

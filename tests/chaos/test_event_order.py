@@ -10,10 +10,11 @@ from chaos.soak import describe
 from tests.planted import find
 from tests.testing import event_mistakes as planted
 
-pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.sampled]
+pytestmark = pytest.mark.usefixtures("quiet")
 
 
 @pytest.mark.simulation
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(10))
 def test_the_order_holds_with_failovers_and_wrong_clocks(seed):
     report = run_seed(seed)
@@ -21,6 +22,7 @@ def test_the_order_holds_with_failovers_and_wrong_clocks(seed):
 
 
 @pytest.mark.mistakes
+@pytest.mark.sampled_mistakes
 @pytest.mark.parametrize(
     ("mistake", "symptom"),
     [

@@ -73,7 +73,7 @@ MISTAKES = (
 )
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.__name__)
 def test_some_seed_finds_the_planted_mistake(mistake):

@@ -19,7 +19,7 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "steps", "says"), MISTAKES, ids=lambda value: getattr(value, "__name__", "")

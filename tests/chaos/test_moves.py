@@ -21,7 +21,7 @@ def test_nodes_leave_whoever_dies_at_a_step(seed):
     assert report.verdict is Verdict.OK, describe(report)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "finding"),

@@ -20,7 +20,6 @@ def test_clients_go_on_with_the_healthy_majority():
     assert Run(1, ("starved", "hung loop", "blocked connections", "bridge")).play() == []
 
 
-@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("episode", [*reversed(OVERLOADS), *FAULTS])
 def test_every_kind_of_episode(episode):
@@ -57,7 +56,7 @@ def calls_need_a_direct_link(patch):
     patch.setattr(Environment, "_relay_to", lambda *_: None)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize(

@@ -116,7 +116,7 @@ def is_found(report: Report) -> bool:
     return report.verdict is not Verdict.OK
 
 
-@pytest.mark.sampled("faults")
+@pytest.mark.sampled_mistakes("faults")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("mistake", "faults"), MISTAKES, ids=[mistake.__name__ for mistake, _ in MISTAKES]

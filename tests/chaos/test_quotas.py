@@ -33,7 +33,7 @@ def deadlines_run_while_a_quota_delays(patch):
     patch.setattr(QuotaDelays, "note", lambda *_: None)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     "mistake",

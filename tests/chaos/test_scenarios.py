@@ -21,7 +21,7 @@ SEEDS = (3, 0, 1, 2, 4, 5, 6, 7)
 
 @pytest.mark.simulation
 @pytest.mark.timeout(300)
-@pytest.mark.sampled("faults")
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     "faults",

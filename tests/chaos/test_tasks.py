@@ -97,7 +97,7 @@ MISTAKES = [
 
 
 @pytest.mark.mistakes
-@pytest.mark.sampled("promise")
+@pytest.mark.sampled_mistakes("promise")
 @pytest.mark.parametrize(
     ("mistake", "promise", "says"), MISTAKES, ids=[row[0].__name__ for row in MISTAKES]
 )

@@ -91,7 +91,7 @@ def aim_at_decisions(simulation: Simulation, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TransactionCoordinator, "_after_commit", aimed)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("mistake", "faults", "load"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES]

@@ -67,7 +67,6 @@ BAD_FILES = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", BAD_FILES)
 def test_a_file_that_cannot_be_read_is_reported_with_the_reason(
     directory: Directory, name: str
@@ -79,7 +78,6 @@ def test_a_file_that_cannot_be_read_is_reported_with_the_reason(
     assert "published" in text, "the message also says how many of the lines before were published"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_standard_input_can_be_resumed_at_the_line_where_it_stopped(
     directory: Directory, pack: Callable[[bytes], bytes]
@@ -122,7 +120,6 @@ def test_a_fifo_is_read_until_its_writers_have_closed_it(directory: Directory) -
 # ---- arguments and settings
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "code", "expected"),
     [

@@ -64,9 +64,9 @@ def for_seeds(check):
     """Make a test of a check that takes a generator. A failure names its seed."""
 
     @pytest.mark.sampled
-    @pytest.mark.parametrize("first", range(0, 5 * SEEDS, SEEDS))
-    def test(first):
-        for seed in range(first, first + SEEDS):
+    @pytest.mark.parametrize("first_seed", range(0, 5 * SEEDS, SEEDS))
+    def test(first_seed):
+        for seed in range(first_seed, first_seed + SEEDS):
             try:
                 check(random.Random(seed))
             except AssertionError as error:

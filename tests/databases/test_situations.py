@@ -108,7 +108,6 @@ def on(*places):
 
 
 everywhere, on_servers = on("pooled", "direct", "sqlite"), on("pooled", "direct")
-once_in_ci = pytest.mark.sampled("kind")
 
 
 @pytest.fixture
@@ -163,7 +162,7 @@ def test_another_client_of_the_pool_sees_no_change(play, db, user):
     play(situation)
 
 
-@once_in_ci
+@pytest.mark.sampled
 @on("direct", "pooled")
 def test_it_waits_through_a_restart(play, db, hurry):
     async def situation(writer):
@@ -209,7 +208,7 @@ def test_lost_commits_are_written_again(play, db, goes_on):
     play(situation)
 
 
-@once_in_ci
+@pytest.mark.sampled
 @everywhere
 def test_a_target_that_has_lost_even_its_positions_gets_all_rows(play, db):
     copy = db.copy()
@@ -240,7 +239,7 @@ def test_a_file_that_is_replaced_gets_all_rows(play, db):
     play(situation)
 
 
-@once_in_ci
+@pytest.mark.sampled
 @on("sqlite", "pooled", "direct")
 def test_after_a_restore_it_writes_again_or_names_the_command(play, db):
     async def situation(writer):
@@ -261,7 +260,7 @@ def test_after_a_restore_it_writes_again_or_names_the_command(play, db):
     play(situation)
 
 
-@once_in_ci
+@pytest.mark.sampled
 @on_servers
 def test_it_waits_while_its_address_leads_to_a_standby(play, db):
     async def situation(writer):
@@ -295,7 +294,7 @@ def hurry(monkeypatch):
     return shorten
 
 
-@once_in_ci
+@pytest.mark.sampled
 @on("direct", "pooled")
 def test_it_notices_a_network_that_drops_everything(play, db, kind, hurry):
     async def situation(writer):
@@ -333,7 +332,7 @@ def test_a_slow_statement_is_not_taken_for_a_dead_connection(play, db, hurry):
     play(situation)
 
 
-@once_in_ci
+@pytest.mark.sampled
 @on_servers
 def test_a_wrong_database_password_or_table_stops_it(play, db, kind):
     async def situation(writer):
@@ -357,7 +356,7 @@ def test_a_wrong_path_stops_it(play, db):
     play(situation)
 
 
-@once_in_ci
+@pytest.mark.sampled
 @everywhere
 def test_a_rejected_row_is_named_with_the_databases_detail(play, db):
     async def situation(writer):
@@ -415,7 +414,7 @@ def test_a_pool_that_another_client_has_left_read_only_is_written_to(play, db, k
     play(situation)
 
 
-@once_in_ci
+@pytest.mark.sampled
 @on_servers
 def test_it_follows_the_search_path(play, db):
     db.run("CREATE SCHEMA \"My reports\"; SET search_path = 'My reports'", TABLE)
@@ -446,7 +445,7 @@ def test_it_stays_in_public_where_an_earlier_release_has_begun(play, db, kind):
     play(situation)
 
 
-@once_in_ci
+@pytest.mark.sampled
 @on("sqlite", "direct")
 def test_it_takes_the_targets_of_the_others(play, db):
     name = "SQLiteTarget" if isinstance(db, File) else "PostgresTarget"

@@ -40,7 +40,6 @@ async def fill(engine: StreamingEngine, topic: str) -> None:
                 return
 
 
-@pytest.mark.sampled
 @needs_root
 @pytest.mark.parametrize("way_out", ["delete", "retention"])
 def test_a_full_disk_still_accepts_deletions_and_commits(tmp_path: Path, way_out: str) -> None:

@@ -116,7 +116,6 @@ def log_of(topic):
     return partition_for(topic.encode(), INTERNAL_PARTITIONS)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("last_byte", [True, False], ids=["to the last byte", "by itself"])
 @pytest.mark.parametrize(
     "kind", [Delayed, SmallDelayed, Cancelled, Messages, Compacted, Events, Streams]

@@ -143,11 +143,11 @@ def play(scenario, seed):
     return calls.repeated
 
 
-@pytest.mark.sampled("scenario")
-@pytest.mark.parametrize("first", range(0, 30, 3))
+@pytest.mark.sampled
+@pytest.mark.parametrize("first_seed", range(0, 30, 3))
 @pytest.mark.parametrize("scenario", [count_together, overwrite_values, enqueue_the_same_tasks])
-def test_clients_get_the_same_answers_as_with_reliable_calls(scenario, first):
-    for seed in range(first, first + 3):
+def test_clients_get_the_same_answers_as_with_reliable_calls(scenario, first_seed):
+    for seed in range(first_seed, first_seed + 3):
         assert play(scenario, seed) >= {tasks.FindRows, tasks.FlushRows}
 
 

@@ -201,7 +201,6 @@ if __name__ == "__main__":
 ALL, COUNTED = list(range(100)), "100 messages that were sent are not known to be stored"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("end", "code", "said"),
     [

@@ -233,13 +233,11 @@ def play(path, seed, processes, steps, *mistake):
 @pytest.mark.processes
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("seed", "processes", "is_wanted"),
+    ("seed", "size", "is_wanted"),
     [(0, 3, is_takeover), (1, 3, is_any), (2, 4, is_takeover), (3, 5, is_takeover)],
 )
-def test_those_that_are_alive_keep_leases_groups_and_transactions(
-    tmp_path, seed, processes, is_wanted
-):
-    play(tmp_path, seed, processes, drawn_steps(seed, processes, is_wanted))
+def test_those_that_are_alive_keep_leases_groups_and_transactions(tmp_path, seed, size, is_wanted):
+    play(tmp_path, seed, size, drawn_steps(seed, size, is_wanted))
 
 
 @pytest.mark.mistakes

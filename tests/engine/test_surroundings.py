@@ -24,7 +24,6 @@ def run(directory, *command):
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=200)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["connect", "open"])
 def test_an_engine_works_under_gevent(tmp_path, how):
     program = Path(__file__).with_name("under_gevent.py")

@@ -52,7 +52,6 @@ TRIES = "".join(f"try {number}: 'nobody' is not an address\n" for number in (1, 
 WINDS = "airport\nEWR    10.4\nJFK    13.8\nName: wind, dtype: float64\n"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "first", "second"),
     [

@@ -135,7 +135,6 @@ for module in pkgutil.walk_packages(aegis_cluster.__path__, "aegis_cluster."):
 """
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("options", ["", "--secure"], ids=["without keys", "with keys"])
 def test_programs_and_commands_of_windows_use_a_node(tmp_path, options):
     windows = Machine(tmp_path, "windows")
@@ -165,7 +164,6 @@ processor = StreamProcessor(None, "app").source("orders").sink(print)
 """
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [1, 2])
 def test_ctrl_c_stops_a_command_of_windows_in_order(tmp_path, workers):
     (tmp_path / "app.py").write_text(PROCESSOR)

@@ -79,7 +79,6 @@ def test_any_module_ends_with_the_process_that_starts_it(tmp_path):
         kill_and_check(running, 2)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("command", ["worker app:jobs", "stream run app:processor"])
 def test_pools_and_the_programs_of_jobs_end_with_the_command(command, tmp_path):
     with StreamingEngine.open(tmp_path / "data", request_timeout=WAIT_MAX_S) as engine:

@@ -146,7 +146,6 @@ def flip(path: Path, position: int) -> None:
         file.write(bytes([byte ^ 1]))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("where", ["middle", "end", "index", "truncated"])
 def test_a_damaged_segment_is_repaired_from_the_other_nodes(
     whole: RunningCluster, where: str

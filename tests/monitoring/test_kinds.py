@@ -28,7 +28,6 @@ def states(consumers):
     return {kind: it.state for kind, it in consumers.items()}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kinds", [tuple(NAMES), *((kind,) for kind in NAMES)], ids="+".join)
 def test_consumers_are_stopped_broken_and_starved(kinds, tmp_path, monkeypatch):
     def only(state, **others):

@@ -90,10 +90,8 @@ def test_the_programs_and_commands_of_a_page_work(page, is_whole, directory):
             run([sys.executable, program.name], directory, "when it runs again")
 
 
-@pytest.mark.sampled("example")
-@pytest.mark.parametrize("times", [1, 2])
 @pytest.mark.parametrize("example", EXAMPLES)
-def test_an_example_runs_in_an_empty_directory(example, times, tmp_path):
+def test_an_example_runs_in_an_empty_directory_and_again(example, tmp_path):
     """Each example checks its own results."""
-    for _ in range(times):
+    for _ in range(2):
         assert run([sys.executable, str(example)], tmp_path).strip()

@@ -86,7 +86,6 @@ def test_fastapi_needs_no_node_while_it_is_developed(programs: Path) -> None:
         assert [one.payload for one in engine.history("orders", 9)] == [{"item": "tea"}]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("command", [ASYNC_WORKERS, FLASK, DJANGO])
 def test_several_workers_store_each_order_once(command: str, programs: Path, node: str) -> None:
     items = [f"item-{number}" for number in range(8)]

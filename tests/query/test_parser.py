@@ -42,7 +42,6 @@ def is_parsed(known, payloads, misses_none, declared=None):
     return quick is not None
 
 
-@pytest.mark.sampled("usual")
 @pytest.mark.parametrize("misses_none", [False, True])
 @pytest.mark.parametrize("usual", USUAL)
 def test_an_odd_value_among_usual_ones(usual, misses_none):

@@ -86,7 +86,6 @@ async def read(directory: Path, dsn: str, count: int) -> list[ChangeEvent]:
     return found
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("count", "end"),
     [(ROWS + 1, "in order"), (ROWS + 1, "killed"), (1, "killed")],

@@ -15,15 +15,15 @@ TIMES_MIN = 10
 
 @pytest.mark.slow
 @pytest.mark.sampled
-@pytest.mark.parametrize("start", range(0, 5 * SEEDS, SEEDS))
-def test_what_is_reported_durable_survives_on_every_path_of_a_round(start):
+@pytest.mark.parametrize("first_seed", range(0, 5 * SEEDS, SEEDS))
+def test_what_is_reported_durable_survives_on_every_path_of_a_round(first_seed):
     paths = Counter()
 
     def rare():
         return {path: paths[path] for path in PATHS if paths[path] < TIMES_MIN}
 
-    for seed in range(start, start + 2 * SEEDS):
-        if seed >= start + SEEDS and not rare():  # a rare path may need a few more seeds
+    for seed in range(first_seed, first_seed + 2 * SEEDS):
+        if seed >= first_seed + SEEDS and not rare():  # a rare path may need a few more seeds
             break
         print(f"SEED {seed}")  # noqa: T201 - shown by pytest when the seed fails
         paths += PowerCuts(seed).run(STEPS)

@@ -173,11 +173,11 @@ def one_at_a_time(patch):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("first", range(0, 2_000, 200))
-def test_batches_give_what_single_records_give(first, monkeypatch):
+@pytest.mark.parametrize("first_seed", range(0, 2_000, 200))
+def test_batches_give_what_single_records_give(first_seed, monkeypatch):
     monkeypatch.setattr(window_steps, "STREAM_TERMS_MAX", 60)
     monkeypatch.setattr(window_steps, "STREAM_BATCH_TERMS_MAX", 20)
-    for seed in range(first, first + 200):
+    for seed in range(first_seed, first_seed + 200):
         together = asyncio.run(history(seed))
         with monkeypatch.context() as patch:
             one_at_a_time(patch)

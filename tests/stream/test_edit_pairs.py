@@ -95,7 +95,6 @@ def try_all_pairs(name, kinds):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled("name")
 @pytest.mark.parametrize("has_all_kinds", [False, True])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_all_pairs_of_edits(name, has_all_kinds):

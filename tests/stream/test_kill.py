@@ -96,7 +96,6 @@ def test_killed_workers_lose_and_repeat_no_record(tmp_path: Path) -> None:
     asyncio.run(_finish(tmp_path, COUNT))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["exception", "cancelled", "stop cut short"])
 def test_a_program_that_ends_early_loses_and_repeats_no_record(tmp_path: Path, end: str) -> None:
     rng = random.Random(SEED)

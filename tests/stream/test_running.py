@@ -775,7 +775,6 @@ def test_a_recreated_topic_is_processed_from_its_beginning(run: Run, tmp_path: P
     run(work)
 
 
-@pytest.mark.sampled
 @also_embedded
 def test_a_worker_stops_copying_a_task_that_it_takes_over(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -95,7 +95,7 @@ OF_PIPELINES = [
 ]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.parametrize("mistake", OF_PIPELINES, ids=lambda mistake: mistake.__name__)
 def test_pipelining_producers_find_the_planted_mistake_under_random_faults(mistake):
     find(mistake, lambda seed: run_pipelines(seed).verdict is Verdict.SAFETY)
@@ -113,7 +113,7 @@ def test_these_runs_find_nothing_without_a_mistake(name):
     assert run(0, name).problems == []
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.parametrize(("mistake", "name"), CASES, ids=[one.__name__ for one, _ in CASES])
 def test_some_seed_finds_the_planted_mistake(mistake, name):
     def is_found(seed):

@@ -116,7 +116,7 @@ MISTAKES: Final[list[tuple[Mistake, str]]] = [
 ]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "name"), MISTAKES, ids=[mistake.__name__ for mistake, _ in MISTAKES]

@@ -45,7 +45,7 @@ def ticks_by_one_clock(patch):
 
 
 @pytest.mark.mistakes
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.parametrize(
     ("mistake", "symptom"),
     [

@@ -116,7 +116,6 @@ def shop(cluster, tmp_path):
         yield WorkerProject(engine, bootstrap, tmp_path)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("target", "kill", "number"),
     [
@@ -195,7 +194,6 @@ def test_a_queue_whose_process_keeps_crashing_has_failed(shop, cluster):
     assert re.fullmatch(reported, errors[-1]["text"])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("target", ["hasty", "hasty_loop"])
 def test_the_program_of_a_handler_ends_at_its_time_limit(shop, target):
     with shop.worker(f"app:{target}", jobs=["hang"]) as worker:

@@ -175,7 +175,6 @@ def test_a_dismissed_process_is_not_healthy_before_its_parent_reads_its_status(s
         assert site.probe() == 503
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["stream", "worker", "project", "cdc"])
 def test_reload_follows_the_files_also_from_a_start_that_fails(site):
     site.write(None)
@@ -191,7 +190,6 @@ def test_reload_follows_the_files_also_from_a_start_that_fails(site):
         assert running.code() == 0
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["worker", "stream"])
 def test_sighup_follows_a_link_to_the_next_release(site):
     current = site.path / "current"

@@ -226,7 +226,6 @@ def test_an_interrupted_job_loses_no_try(world, how):
     assert [job.delivery_count for job in again] == [1, 1]
 
 
-@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("tries", [2, 4])
 def test_jobs_that_kill_their_worker_take_no_others_along(world, tries):

@@ -105,7 +105,7 @@ def aborted_records_come_into_a_restored_topic(patch):
     )
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     "mistake",
@@ -129,7 +129,7 @@ def test_a_planted_mistake_is_found(mistake):
     find(mistake, is_found)
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     "mistake",

@@ -37,7 +37,7 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(("mistake", "says"), MISTAKES, ids=[m.__name__ for m, _ in MISTAKES])
 def test_some_seed_finds_the_planted_mistake(mistake, says):

@@ -12,7 +12,6 @@ from tests.planted import assert_found, find, replacing
 pytestmark = pytest.mark.usefixtures("quiet")
 
 
-@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     "case",
@@ -35,7 +34,6 @@ def test_the_offsets_of_readers_survive_a_crash_of_the_only_survivor():
     assert run_seed(3259) == []
 
 
-@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("moves", ["after", "during"])
 @pytest.mark.parametrize(
@@ -45,7 +43,7 @@ def test_everything_goes_on_when_replicas_have_moved(case, moves):
     assert run_seed(1, case._replace(moves=moves)) == []
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
 @pytest.mark.parametrize(
     ("mistake", "case", "words"), MISTAKES, ids=[m[0].__name__ for m in MISTAKES]

@@ -172,19 +172,21 @@ def lines_run(work):
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("keys", "layout"), [(1_000, "mixed"), (10_000, "mixed"), (10_000, "sorted")]
+    ("size", "layout"), [(1_000, "mixed"), (1_000, "sorted"), (10_000, "mixed"), (10_000, "sorted")]
 )
-def test_ten_times_the_backlog_costs_two_bytes_a_task_and_no_more_work(keys, layout):
+def test_ten_times_the_backlog_costs_two_bytes_a_task_and_no_more_work(size, layout):
+    """size: the number of keys."""
+
     def measure(count):
         queue, rng = Queue(limit_per_key=2), random.Random(1)
-        chosen = [rng.randrange(keys) for _ in range(count)]
+        chosen = [rng.randrange(size) for _ in range(count)]
         queue.add(list(map(label, sorted(chosen) if layout == "sorted" else chosen)))
         assert not queue.dispatcher.is_full
-        size = held_bytes(queue.dispatcher)
-        return size, lines_run(lambda: [queue.ack(at) for _ in range(50) for at in queue.take(20)])
+        held = held_bytes(queue.dispatcher)
+        return held, lines_run(lambda: [queue.ack(at) for _ in range(50) for at in queue.take(20)])
 
-    (small, few), (large, many) = measure(10 * keys), measure(100 * keys)
-    assert large - small <= (90 * keys * 3 if layout == "mixed" else keys)
+    (small, few), (large, many) = measure(10 * size), measure(100 * size)
+    assert large - small <= (90 * size * 3 if layout == "mixed" else size)
     assert many < 1.05 * few
 
 

@@ -112,7 +112,7 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.sampled("checker")
+@pytest.mark.sampled_mistakes("checker")
 @pytest.mark.parametrize(
     ("mistake", "plan", "says", "checker"),
     [(*row, row[2].partition(":")[0]) for row in MISTAKES],

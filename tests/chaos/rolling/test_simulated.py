@@ -30,7 +30,6 @@ def plan() -> Plan:
     return Plan(faults={"kill": 2, "power": 1, "cut_leader": 1}, safety_us=4 * SECOND)
 
 
-@pytest.mark.sampled("start")
 @pytest.mark.parametrize(
     ("start", "end"),
     [*((versions.PREVIOUS, end) for end in sorted(set(ENDS))), (versions.FIRST, "finalized")],

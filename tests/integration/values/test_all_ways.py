@@ -72,7 +72,7 @@ def is_refusal(error):
     return "fit alike" in str(error) and isinstance(error, CorruptRecord | UnsupportedPayload)
 
 
-@pytest.mark.sampled("way_in")
+@pytest.mark.sampled
 @pytest.mark.parametrize("way_in", WAYS_IN)
 @pytest.mark.parametrize("seed", range(12))
 def test_a_value_stays_what_it_is(failures_of, way_in, seed):

@@ -149,7 +149,7 @@ def test_kombu_alone(shop):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("rounds", "has_keys"), [(1, False), (3, True)])
+@pytest.mark.parametrize(("rounds", "has_keys"), [(1, False), (1, True), (3, True)])
 def test_no_task_is_lost_when_workers_and_a_node_are_killed(shop, rounds, has_keys):
     cluster = shop.start_cluster(has_keys=has_keys)
     worker = shop.worker("--without-mingle")

@@ -68,15 +68,19 @@ def test_each_answer_equals_that_of_the_model(seed, nodes):
 
 
 @pytest.mark.mistakes
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.parametrize(
-    ("owner", "name", "stale"),
+    "mistake",
     [
-        (ConsumerReads, "isolate", lambda *_: None),
-        (ConsumerReads, "_note_change", lambda self, cursor: self.changed.setdefault(cursor)),
-        (Access, "view", None),
-        (TopicRules, "_drop_changed", lambda self: setattr(self, "_index", self._metadata.index)),
+        replacing(ConsumerReads, "isolate", lambda *_: None),
+        replacing(
+            ConsumerReads, "_note_change", lambda self, cursor: self.changed.setdefault(cursor)
+        ),
+        replacing(Access, "view", None),
+        replacing(
+            TopicRules, "_drop_changed", lambda self: setattr(self, "_index", self._metadata.index)
+        ),
     ],
 )
-def test_something_that_is_remembered_for_too_long_is_found(owner, name, stale):
-    assert_found(replacing(owner, name, stale), fails(lambda seed: play(seed, 1)), seeds=range(5))
+def test_something_that_is_remembered_for_too_long_is_found(mistake):
+    assert_found(mistake, fails(lambda seed: play(seed, 1)), seeds=range(5))

@@ -165,7 +165,6 @@ def test_it_writes_in_transactions(client, topic):
     assert sorted(found) == sorted(one.value for one in flights("FRA"))
 
 
-@pytest.mark.sampled
 def test_it_reads_only_what_is_committed(client, topic):
     producer = Producer({"bootstrap.servers": client.address, "transactional.id": topic})
     producer.init_transactions(100)
@@ -199,7 +198,6 @@ def test_aiokafka_reads_a_compacted_topic_to_its_end(kafka_module, table):
     assert sorted((one.key.decode(), one.value.decode()) for one in asyncio.run(read())) == table
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("client", each(KafkaPython, Kcat, FranzGo, Java), indirect=True)
 def test_it_takes_half_of_the_partitions_from_a_member_of_its_group(client, topic):
     records = flights("FRA")

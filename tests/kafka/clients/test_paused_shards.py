@@ -47,8 +47,8 @@ def wait_for_progress(producers):
         )
 
 
-@pytest.mark.sampled("client")
-@pytest.mark.parametrize(("brokers", "pauses"), [(3, 2), (3, 12), (1, 12)])
+@pytest.mark.sampled
+@pytest.mark.parametrize(("brokers", "pauses"), [(3, 2), (1, 2), (3, 12), (1, 12)])
 @pytest.mark.parametrize(
     "client",
     [

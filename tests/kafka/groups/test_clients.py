@@ -42,7 +42,6 @@ def test_members_share_partitions_and_go_on_at_the_committed_offsets(kafka_modul
         assert sorted(group.values) == list(range(20, 40))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("protocol", ["eager", "consumer"])
 def test_a_static_member_comes_back_without_a_rebalance(kafka_module, protocol):
     servers, topic = kafka_module.bootstrap_servers, filled(kafka_module, f"static-{protocol}")
@@ -74,7 +73,6 @@ def test_a_regular_expression_follows_topics_as_they_come_and_go(kafka_module):
         assert group.owned[member] == {("logs-2", 0), ("logs-2", 1)}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("protocol", ["eager", "consumer"])
 def test_both_kinds_of_tools_see_one_group(kafka_module, protocol):
     servers, topic = kafka_module.bootstrap_servers, filled(kafka_module, f"seen-{protocol}")

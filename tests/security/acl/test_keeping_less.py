@@ -203,25 +203,14 @@ def set_all(protocol, topics, wanted):
 
 
 @pytest.mark.simulation
-@pytest.mark.sampled("protocol")
-@pytest.mark.parametrize(
-    ("protocol", "chosen"),
-    [
-        (Native, POLICIES),
-        (KafkaIncremental, POLICIES),
-        (NativeTogether, policies(1)),
-        (KafkaWhole, policies(1)),
-        (NativeTogether, POLICIES),
-        (KafkaWhole, POLICIES),
-    ],
-)
-def test_every_change_needs_delete_exactly_if_it_loses_records(protocol, chosen):
-    topics = [f"t{number}" for number in range(len(chosen))]
+@pytest.mark.parametrize("protocol", [Native, KafkaIncremental, NativeTogether, KafkaWhole])
+def test_every_change_needs_delete_exactly_if_it_loses_records(protocol):
+    topics = [f"t{number}" for number in range(len(POLICIES))]
     with opened(protocol, topics) as asking:
-        for new in chosen:
-            set_all(asking, topics, chosen)
-            rows = [(topic, old, new) for topic, old in zip(topics, chosen, strict=True)]
-            answers = zip(chosen, asking.send("ann", rows), asking.policies(topics), strict=True)
+        for new in POLICIES:
+            set_all(asking, topics, POLICIES)
+            rows = [(topic, old, new) for topic, old in zip(topics, POLICIES, strict=True)]
+            answers = zip(POLICIES, asking.send("ann", rows), asking.policies(topics), strict=True)
             for old, is_allowed, now in answers:
                 wanted = (False, old) if loses_records(old, new) else (True, new)
                 assert (is_allowed, now) == wanted, f"from {old} to {new}"

@@ -33,7 +33,7 @@ def rows_of(database):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled("partitions")
+@pytest.mark.sampled
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("seeds", [range(10), range(10, 80)], ids=str)
 def test_pipelines_equal_sql_after_each_transaction(seeds, partitions, monkeypatch):
@@ -129,7 +129,7 @@ MISTAKES = {
 
 
 @pytest.mark.mistakes
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("quiet", "long_rebuilds")
 @pytest.mark.parametrize("mistake", MISTAKES)

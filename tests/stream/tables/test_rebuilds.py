@@ -31,7 +31,7 @@ from tests.stream.deploying import opened_shop
 from tests.stream.tables.test_running import capture, joined, shown
 from tests.stream.test_reset import enforce
 
-pytestmark = [pytest.mark.simulation, pytest.mark.sampled, pytest.mark.usefixtures("quiet")]
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 REVENUE = {"Chile": 100, "Ghana": 100, "Nepal": 100}
 NO_GHANA = "DELETE FROM orders WHERE user_id = 1"
 
@@ -132,7 +132,7 @@ def test_a_revision_may_change_any_step(shop, partitions):
     assert table(shop) == dict.fromkeys(REVENUE, 10)
 
 
-@pytest.mark.sampled("is_function")
+@pytest.mark.sampled
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("is_function", [True, False])
 def test_a_sink_without_a_name_gets_the_deletions_of_an_added_filter(shop, is_function, partitions):
@@ -191,6 +191,7 @@ def test_a_reset_sends_the_difference_and_fills_an_emptied_topic(shop, partition
         "group reset app --to earliest",
     ],
 )
+@pytest.mark.sampled
 def test_a_gap_waits_for_a_snapshot(shop, command, partitions, caplog):
     caplog.set_level("WARNING", "aegis_cluster")
     capture(shop, partitions=partitions)
@@ -231,7 +232,6 @@ def test_a_snapshot_in_the_feed_serves_until_its_beginning_expires(shop):
     shop.run(running.stop())
 
 
-@pytest.mark.sampled("is_expired")
 @pytest.mark.release
 @pytest.mark.parametrize("is_expired", [True, False])
 def test_a_new_table_joins_those_that_are_kept(shop, is_expired):
@@ -337,7 +337,6 @@ def test_a_stream_of_the_same_feed_decides_on_its_own_gap(shop):
     assert shop.payloads("more") == [1, 1, 1, 2, 2, 2]
 
 
-@pytest.mark.sampled("is_joined")
 @pytest.mark.parametrize("is_joined", [False, True])
 def test_tables_of_topics_are_rebuilt_from_their_rows(shop, is_joined):
     def app(least, **settings):
@@ -395,7 +394,6 @@ def test_a_revision_passes_over_a_long_backlog(shop, monkeypatch):
         assert table(shop) == shown(shop) == dict.fromkeys(REVENUE, 100 + 100 * revision)
 
 
-@pytest.mark.sampled("command")
 @pytest.mark.parametrize("command", ["", "stream reset app --yes"])
 def test_rows_that_a_renamed_key_moves_to_a_quicker_worker_stay(shop, command):
     def app():

@@ -144,7 +144,6 @@ def test_an_enum_finalizes_a_directory_only_if_a_step_orders_it(tmp_path):
         assert asyncio.run(follow(server.dsn)) == [({"a": 2}, 4), ({"a": "high"}, 5)]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("started", [MARIADB, MYSQL])
 def test_the_catalog_of_mysql_follows_migrations_and_masks(started, tmp_path):
     async def described(engine, cdc):

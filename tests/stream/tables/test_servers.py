@@ -53,7 +53,6 @@ def source(request):
         yield server.dsn if request.param is postgres else server.url
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("source", [POSTGRES, MARIADB], indirect=True)
 def test_a_table_goes_from_one_state_of_its_database_straight_to_the_next(source, tmp_path):
     kind = MySQLSource if source.startswith("mysql") else PostgresSource
@@ -80,7 +79,6 @@ def test_a_table_goes_from_one_state_of_its_database_straight_to_the_next(source
     asyncio.run(follow())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("source", [POSTGRES, MARIADB, MYSQL], indirect=True)
 def test_generated_pipelines_show_only_answers_of_the_database(source, tmp_path):
     async def follow(trial):

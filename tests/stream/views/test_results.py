@@ -246,7 +246,7 @@ MISTAKES = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.sampled_mistakes
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_is_found(mistake, monkeypatch):
     query, owner, method, right, wrong = MISTAKES[mistake]

@@ -185,16 +185,18 @@ def _plain(value):
 @pytest.mark.processes
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("kind", "seed", "count", "kills"),
+    ("kind", "seed", "size", "kills"),
     [
         ("sqlite", 0, 3, 1),
         ("sqlite", 1, 8, 3),
+        pytest.param("postgres", 2, 3, 1, marks=POSTGRES.marks),
         pytest.param("postgres", 2, 8, 3, marks=POSTGRES.marks),
+        pytest.param("mariadb", 3, 3, 1, marks=MARIADB.marks),
         pytest.param("mariadb", 3, 8, 3, marks=MARIADB.marks),
     ],
 )
 def test_generated_views_equal_their_source_through_kills(
-    new_database, tmp_path, kind, seed, count, kills
+    new_database, tmp_path, kind, seed, size, kills
 ):
     rng = Random(seed)
     source = with_tables(new_database(kind), kind)
@@ -202,7 +204,7 @@ def test_generated_views_equal_their_source_through_kills(
     dialect = values.DIALECTS[kind]
     run(source, *transaction(dialect, rng, 30))
     queries = {"computed": "SELECT id FROM a LIMIT 100"}
-    while len(queries) <= count:
+    while len(queries) <= size:
         try:
             answer_of(source, query := TypedQueries(kind, rng).query())
         except SourceError:

@@ -153,7 +153,7 @@ def test_the_forms_have_each_function(meanings, dialect):
     assert {name for name in names if not re.search(rf"\b{name}\(", written)} == set()
 
 
-@pytest.mark.sampled("kind")
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("kind", GENERATED)
 def test_generated_expressions(new_database, kind, seed):

@@ -51,7 +51,7 @@ def follow(address, kind, queries, rng, commits=4):
     return checks
 
 
-@pytest.mark.sampled("kind")
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("kind", GENERATED)
 def test_generated_queries(new_database, kind, seed):
