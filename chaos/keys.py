@@ -66,9 +66,9 @@ def link_keys() -> LinkKeys | None:
     return None if keys is None else load_client_keys(keys)
 
 
-def give_keys(socket: zmq.Socket[Any], node: str, *, own: str = "client") -> None:
-    """Prepare a socket for a link to this node, if keys are in use. own: whose key it shows."""
+def give_keys(socket: zmq.Socket[Any], node: str, *, key_name: str = "client") -> None:
+    """Prepare a socket to connect to this node with the named key, if keys are in use."""
     keys = configured_keys(load_streaming_config())
     if keys is not None:
         _, server = load_public(Path(keys.servers) / f"{node}.pub")
-        connect_with(socket, load_pair(Path(keys.key).with_stem(own)), server)
+        connect_with(socket, load_pair(Path(keys.key).with_stem(key_name)), server)

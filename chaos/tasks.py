@@ -1,7 +1,8 @@
 """Tasks with results, limits and cancellations, under faults.
 
-A seed has the plan of `chaos.later`. Workers and clients are also killed, paused and cancelled. An
-attempt counts for the limits if it had its lock to its end, which its handler finds out.
+A seed has the plan of `chaos.delayed_messages`. Workers and clients are also killed, paused and
+cancelled. An attempt counts for the limits if it had its lock to its end, which its handler finds
+out.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from aegis_cluster.errors import AegisError, OutcomeUnknown, Refused
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
-from chaos.later import LATE_US, patiently, plan_for
+from chaos.delayed_messages import LATE_US, patiently, plan_for
 
 if TYPE_CHECKING:
     from aegis_cluster import LeasedMessage, StreamingEngine, Task, TaskStatus

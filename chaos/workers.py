@@ -1,6 +1,6 @@
 """Workers, and events with their messages, under faults.
 
-A seed has the plan of `chaos.later`. Workers are also killed, paused and cancelled.
+A seed has the plan of `chaos.delayed_messages`. Workers are also killed, paused and cancelled.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from aegis_cluster.event import Event, EventStore, Outgoing
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.network import NetworkFaults
-from chaos.later import LATE_US, patiently, plan_for
+from chaos.delayed_messages import LATE_US, patiently, plan_for
 
 if TYPE_CHECKING:
     from aegis_cluster import LeasedMessage, StreamingEngine

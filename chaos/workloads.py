@@ -14,9 +14,9 @@ from aegis_cluster.testing import simulation
 from aegis_cluster.testing.load.workloads import WORKLOADS as OF_CLIENTS
 from aegis_cluster.testing.report import Report
 from chaos import (
+    delayed_messages,
     event_order,
     growth,
-    later,
     moves,
     partial_failures,
     quotas,
@@ -89,8 +89,8 @@ WORKLOADS: Final[dict[str, Row]] = {
         for name in gateways.THROUGH_GATEWAYS
     },
     "two_releases": Row(100, lambda seed: RolledSimulation(seed).run(), obstacle=_without_history),
-    "later": Row(35, later.run_seed),
-    "retries": Row(20, partial(later.run_seed, workload="retries")),
+    "later": Row(35, delayed_messages.run_seed),
+    "retries": Row(20, partial(delayed_messages.run_seed, workload="retries")),
     "workers": Row(30, workers.run_seed),
     "tasks": Row(30, tasks.run_seed),
     "operated_tasks": Row(20, partial(tasks.run_seed, workload="operated tasks")),

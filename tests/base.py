@@ -54,7 +54,7 @@ FEATURES = {
     "schemas": "schemas/test_avro schemas/test_protobuf schemas/test_registering",
     "SQL and search": "cli/test_find_and_sql query/test_confined",
     "keys, ACLs and quotas": "security/test_keys security/acl/test_rules"
-    " security/acl/test_gate security/acl/test_quotas",
+    " security/acl/test_access_control security/acl/test_quotas",
     "backups": "backup/test_cluster backup/restore/test_directory",
     "moves and recovery": "cluster/test_planner broker/recovery/test_commands",
     "nodes": "node/test_supervision node/test_identity",
@@ -69,14 +69,14 @@ EXTRA = "test-base"
 def libraries(extra: str) -> set[str]:
     """Return the names of all that pip installs for an extra of the project."""
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
-    own = {"": project["dependencies"], **project["optional-dependencies"]}
+    requirements = {"": project["dependencies"], **project["optional-dependencies"]}
     seen: set[tuple[str, str]] = set()
 
     def visit(name: str, extra: str) -> None:
         if (name, extra) in seen:
             return
         seen.add((name, extra))
-        lines = own[extra] if name == project["name"] else requires(name) or ()
+        lines = requirements[extra] if name == project["name"] else requires(name) or ()
         for wanted in map(Requirement, lines):
             if not wanted.marker or wanted.marker.evaluate({"extra": extra}):
                 for part in ("", *wanted.extras):

@@ -78,8 +78,8 @@ def _freeze_for_good() -> None:
     call = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)
     call(("Py_IncRef", ctypes.pythonapi))(id(present))  # an untracked object must never be freed
     untrack = call(("PyObject_GC_UnTrack", ctypes.pythonapi))
-    for one in (present, *present):
-        untrack(id(one))
+    for instance in (present, *present):
+        untrack(id(instance))
 
 
 # ---- runs in the background

@@ -374,7 +374,7 @@ def modules_imported(tree: ast.AST) -> set[str]:
 
 def layer_of(dotted: str) -> str:
     """Return the module's layer. Raises `ValueError` if it belongs to none."""
-    layers = (one for one in LAYERS if f"{dotted}.".startswith(f"{one}."))
+    layers = (layer for layer in LAYERS if f"{dotted}.".startswith(f"{layer}."))
     return max(layers, key=len)
 
 
@@ -401,11 +401,11 @@ def climbs(module: Module) -> set[str]:
     """Return the modules that it imports from layers above its own."""
     if module.dotted in ENTRY_POINTS:
         return set()
-    own = LAYERS.index(layer_of(module.dotted))
+    level = LAYERS.index(layer_of(module.dotted))
     return {
         name
         for name in modules_imported(module.tree)
-        if name and LAYERS.index(layer_of(name)) > own
+        if name and LAYERS.index(layer_of(name)) > level
     }
 
 
@@ -553,8 +553,8 @@ def test_client_packages_do_not_import_the_layers_of_the_nodes(modules: list[Mod
         return {layer_of(name) for name in modules_imported(module.tree) if name} & set(NODES)
 
     packages = set(CLIENTS) - MAY_IMPORT_NODES.keys()
-    inner = (one for one in modules if one.dotted not in ENTRY_POINTS)
-    clients = [one for one in inner if layer_of(one.dotted) in packages]
+    inner = (module for module in modules if module.dotted not in ENTRY_POINTS)
+    clients = [module for module in inner if layer_of(module.dotted) in packages]
     assert offenders(clients, of_nodes) == {}
 
 
@@ -568,7 +568,7 @@ def test_stream_processing_does_not_import_mirrors(modules: list[Module]) -> Non
 
 def test_there_are_no_circular_imports(modules: list[Module]) -> None:
     found = circles({module.dotted: modules_imported(module.tree) for module in modules})
-    assert not found, [sorted(one) for one in found]
+    assert not found, [sorted(cycle) for cycle in found]
 
 
 def test_cores_use_no_clock_no_files_no_network_and_no_threads(modules: list[Module]) -> None:
@@ -587,7 +587,9 @@ def test_no_module_uses_forbidden_calls_or_modules(modules: list[Module]) -> Non
     def forbidden(module: Module) -> set[str]:
         called = calls(module.tree) & FORBIDDEN_CALLS.keys()
         imported = packages_imported(module.tree) - ALLOWED_MODULES.get(module.name, set())
-        return {f"{one}: {FORBIDDEN_CALLS[one]}" for one in called} | imported & FORBIDDEN_MODULES
+        return {
+            f"{call}: {FORBIDDEN_CALLS[call]}" for call in called
+        } | imported & FORBIDDEN_MODULES
 
     assert offenders(modules, forbidden) == {}
 

@@ -117,14 +117,14 @@ def public() -> Iterator[tuple[str, Any]]:
     for module in (aegis_cluster, aegis_cluster.sync):
         names = getattr(module, "__all__", None) or [
             name
-            for name, one in vars(module).items()
-            if getattr(one, "__module__", None) == module.__name__ and not name.startswith("_")
+            for name, value in vars(module).items()
+            if getattr(value, "__module__", None) == module.__name__ and not name.startswith("_")
         ]
         for name in names:
-            one = getattr(module, name)
-            yield f"{module.__name__}.{name}", one
-            if inspect.isclass(one):
-                yield from members(f"{module.__name__}.{name}", one)
+            value = getattr(module, name)
+            yield f"{module.__name__}.{name}", value
+            if inspect.isclass(value):
+                yield from members(f"{module.__name__}.{name}", value)
 
 
 def members(owner: str, kind: type[Any]) -> Iterator[tuple[str, Any]]:

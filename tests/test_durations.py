@@ -32,13 +32,21 @@ MADE_BY_ENGINES = {"Producer", "Subscriber", "ChangeSubscription", "Lease"}
 
 @pytest.fixture(scope="module")
 def public():
-    return [it for it in durations() if it.method or it.owner.__name__ not in MADE_BY_ENGINES]
+    return [
+        duration
+        for duration in durations()
+        if duration.method or duration.owner.__name__ not in MADE_BY_ENGINES
+    ]
 
 
 @pytest.mark.slow
 def test_every_duration_has_the_same_annotation(public):
     assert len(public) > 250
-    assert [f"{it}: {it.annotation}" for it in public if it.annotation not in ANNOTATIONS] == []
+    assert [
+        f"{duration}: {duration.annotation}"
+        for duration in public
+        if duration.annotation not in ANNOTATIONS
+    ] == []
 
 
 class Cart(AggregateRoot):
@@ -202,11 +210,11 @@ async def outcome(call, arguments):
     return None
 
 
-async def problems_of(stage, duration, target, own):
+async def problems_of(stage, duration, target, required):
     call = getattr(target, duration.method) if duration.method else target
     if isinstance(getattr(duration.owner, duration.method, None), property):
         return [] if sets_request_timeout(target) else [str(duration)]
-    values, parameters = stage.values | own, inspect.signature(call).parameters.values()
+    values, parameters = stage.values | required, inspect.signature(call).parameters.values()
     needed = (p.name for p in parameters if p.default is p.empty and p.kind != p.VAR_KEYWORD)
     others = {n: values[n] for n in needed if n in values} | WITH.get(str(duration), {})
     length = 0.01 if duration.name == "timeout" else 30
@@ -232,12 +240,15 @@ def sets_request_timeout(engine):
 def test_every_duration_takes_a_number_a_text_and_a_timedelta(public, tmp_path):
     """The blocking classes pass their arguments on. Most `healthy` calls need no time."""
     by_owner = {}
-    for it in sorted(public, key=lambda it: it.method in ENDS and 1 + ENDS.index(it.method)):
-        is_blocking = it.owner.__name__ == "BlockingTaskHandle" or it.owner.__module__.startswith(
-            ("aegis_cluster.sync", "aegis_cluster.testing")
+    for duration in sorted(
+        public, key=lambda duration: duration.method in ENDS and 1 + ENDS.index(duration.method)
+    ):
+        is_blocking = (
+            duration.owner.__name__ == "BlockingTaskHandle"
+            or duration.owner.__module__.startswith(("aegis_cluster.sync", "aegis_cluster.testing"))
         )
-        if not is_blocking and it.method != "healthy" and str(it) not in NOT_CALLED:
-            by_owner.setdefault(it.owner, []).append(it)
+        if not is_blocking and duration.method != "healthy" and str(duration) not in NOT_CALLED:
+            by_owner.setdefault(duration.owner, []).append(duration)
 
     async def problems_with(owner, its, path):
         """A call that has timed out can still take effect, so no two classes share an engine."""
@@ -247,10 +258,12 @@ def test_every_duration_takes_a_number_a_text_and_a_timedelta(public, tmp_path):
             await engine.create_topic("t")
             await engine.publish("t", 0, key="t")
             stage = Stage(engine, stack, path)
-            made = await stage.of(owner.__name__) if any(it.method for it in its) else None
-            for it in its:
-                target, own = made if it.method else (owner, {})
-                problems += await problems_of(stage, it, target, own)
+            prepared = (
+                await stage.of(owner.__name__) if any(duration.method for duration in its) else None
+            )
+            for duration in its:
+                target, required = prepared if duration.method else (owner, {})
+                problems += await problems_of(stage, duration, target, required)
         return problems
 
     async def work():

@@ -47,8 +47,8 @@ def test_an_sdist_gives_a_pure_wheel_without_a_compiler_or_leftovers(tmp_path):
     (source / "build/lib/aegis_cluster/stale.so").touch()
     code = "import tools.backend as b; assert not b.get_requires_for_build_wheel()"
     run(source, sys.executable, "-c", f"{code}; b.build_wheel('..')", CC="nothing")
-    (made,) = tmp_path.glob("*-py3-none-any.whl")
-    with ZipFile(made) as wheel:
+    (built,) = tmp_path.glob("*-py3-none-any.whl")
+    with ZipFile(built) as wheel:
         files = {name for name in wheel.namelist() if ".dist-info/" not in name}
     assert files == {"aegis_cluster/__init__.py", "aegis_cluster/versions.py", "pytest_aegis.py"}
 
@@ -158,8 +158,8 @@ def test_a_wheel_has_the_compiled_modules_beside_the_sources(tmp_path):
     (tag,) = parse_wheel_filename(path.name)[3]
     assert tag in sys_tags()
     assert not tag.platform.startswith(("any", "manylinux"))
-    with ZipFile(path) as made:
-        assert {"aegis_cluster/one.py", *modules} < set(made.namelist())
-        listed = made.read(f"{about}/RECORD").decode().splitlines()
-        assert [line.partition(",")[0] for line in listed] == made.namelist()
-        assert made.read(f"{about}/WHEEL").decode() == f"Root-Is-Purelib: false\nTag: {tag}\n"
+    with ZipFile(path) as archive:
+        assert {"aegis_cluster/one.py", *modules} < set(archive.namelist())
+        listed = archive.read(f"{about}/RECORD").decode().splitlines()
+        assert [line.partition(",")[0] for line in listed] == archive.namelist()
+        assert archive.read(f"{about}/WHEEL").decode() == f"Root-Is-Purelib: false\nTag: {tag}\n"

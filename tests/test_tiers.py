@@ -71,7 +71,7 @@ def test_ci_and_the_command_for_a_release_together_run_every_tier_once():
 
 def test_kubernetes_has_the_machine_to_itself():
     stages = tool.stages([*tool.TIERS], installs=True)
-    (stage,) = (one for one in stages if "kubernetes" in one.name)
+    (stage,) = (stage for stage in stages if "kubernetes" in stage.name)
     (step,) = stage.steps
     assert [word for word in step.command if word.startswith("--tier")] == ["--tier=kubernetes"]
 

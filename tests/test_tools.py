@@ -143,7 +143,7 @@ def test_an_environment_has_the_python_that_is_named(project: Path) -> None:
 def test_every_library_of_the_tests_is_pinned() -> None:
     project = tomllib.loads((TOOLS.parent / "pyproject.toml").read_text())["project"]
     lines = (TOOLS / "constraints.txt").read_text().splitlines()[1:]
-    pinned = {canonicalize_name(name): at for name, at in (one.split("==") for one in lines)}
+    pinned = {canonicalize_name(name): at for name, at in (line.split("==") for line in lines)}
     for line in chain(project["dependencies"], *project["optional-dependencies"].values()):
         if (wanted := Requirement(line)).name != project["name"]:
             assert pinned[canonicalize_name(wanted.name)] in wanted.specifier, "run ./tools/pin"

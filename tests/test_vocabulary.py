@@ -58,7 +58,7 @@ RELEASED_NAMES = {
     "aegis_cluster/wire/protocol.py": {"STANDING", "SURVEY"},
     "aegis_cluster/wire/values.py": {"fold"},
     "chaos/age/programs.py": {"fold"},
-    "chaos/age/residents.py": {"fold"},
+    "chaos/age/long_lived.py": {"fold"},
     "chaos/event_order.py": {"wall_patience_ms"},
 }
 """Names with such words that programs, requests or JSON of earlier releases contain, by file."""

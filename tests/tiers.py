@@ -74,8 +74,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if chosen := config.getoption("--tier"):
-        config.hook.pytest_deselected(items=[one for one in items if tier_of(one) not in chosen])
-        items[:] = [one for one in items if tier_of(one) in chosen]
+        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in chosen])
+        items[:] = [item for item in items if tier_of(item) in chosen]
 
 
 @pytest.hookimpl(tryfirst=True)

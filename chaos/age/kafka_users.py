@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.errors import KafkaError
 
-from chaos.age.residents import Resident, key_of
-from chaos.age.visitors import TOPIC
+from chaos.age.long_lived import Resident, key_of
+from chaos.age.short_lived import TOPIC
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.testing.simulator.node import SimulatedNode
-    from chaos.age.life import Life
+    from chaos.age.environment import Life
 
 HOUR_S: Final = 3_600
 BALLAST: Final = bytes(8 * 1024)

@@ -20,7 +20,7 @@ from aegis_cluster.kafka import leaders
 from aegis_cluster.kafka.groups import membership
 from aegis_cluster.raft import log as raft_log
 from aegis_cluster.testing.knobs import patched
-from chaos.age import absences, kafka_users, outages, residents, visitors
+from chaos.age import absences, kafka_users, long_lived, outages, short_lived
 from chaos.age.growth import USAGES_MIN
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from aegis_cluster.engine import StreamingEngine
-    from chaos.age.life import Life
+    from chaos.age.environment import Life
 
     Visitor = Callable[[StreamingEngine, str, str], Coroutine[Any, Any, None]]
     Outage = Callable[[Life], None]
@@ -45,23 +45,23 @@ long: three times as many censuses, which shows slower growth, and an outage wit
 """
 
 RESIDENTS: Final = (
-    residents.Resident,
-    residents.Member,
-    residents.Table,
-    residents.Teller,
-    residents.Worker,
-    residents.Processor,
-    residents.Follower,
-    residents.Projector,
-    residents.Connector,
+    long_lived.Resident,
+    long_lived.Member,
+    long_lived.Table,
+    long_lived.Teller,
+    long_lived.Worker,
+    long_lived.Processor,
+    long_lived.Follower,
+    long_lived.Projector,
+    long_lived.Connector,
     kafka_users.KafkaMember,
 )
 VISITORS: Final = (
-    visitors.topic,
-    visitors.producer,
-    visitors.group,
-    visitors.queue,
-    visitors.queue_of_a_topic,
+    short_lived.topic,
+    short_lived.producer,
+    short_lived.group,
+    short_lived.queue,
+    short_lived.queue_of_a_topic,
     kafka_users.kafka_producer,
     kafka_users.kafka_group,
 )
@@ -89,7 +89,7 @@ class Plan:
 
     nodes: int = 3
     bursts: int = YOUTH + USAGES_MIN
-    residents: tuple[type[residents.Resident], ...] = ()
+    residents: tuple[type[long_lived.Resident], ...] = ()
     visitors: tuple[Visitor, ...] = ()
     absences: tuple[type[absences.Absence], ...] = ()
     outages: dict[int, Outage] = field(default_factory=dict)

@@ -19,10 +19,10 @@ from aegis_cluster.testing.report import Report, Verdict
 from aegis_cluster.testing.simulator.gateways import SimulatedGateway
 from aegis_cluster.testing.simulator.scheduler import Runaway
 from aegis_cluster.testing.world import simulated
-from chaos.age import visitors
+from chaos.age import short_lived
+from chaos.age.environment import DAY_S, Life, Stuck
 from chaos.age.findings import CHECKERS, Finding
 from chaos.age.growth import growing
-from chaos.age.life import DAY_S, Life, Stuck
 from chaos.age.plan import YOUTH, draw_plan, small_limits
 from chaos.age.usage import Usage
 
@@ -123,7 +123,7 @@ class _Months:
     def _settle(self) -> None:
         life = self._life
         residents = [kind(self._directory, life.world.kafka) for kind in self._plan.residents]
-        life.do(lambda engine: engine.create_topic(visitors.TOPIC))
+        life.do(lambda engine: engine.create_topic(short_lived.TOPIC))
         life.do_all(resident.prepare for resident in residents)
         for resident in residents:
             life.move_in(resident)

@@ -21,13 +21,13 @@ from aegis_cluster.broker.api.table_sizes import table_sizes
 from aegis_cluster.event import Event, EventStore, Outgoing
 from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.testing.world import simulated
-from chaos.age import visitors
-from chaos.age.life import DAY_S, Life
+from chaos.age import short_lived
+from chaos.age.environment import DAY_S, Life
 from chaos.age.memory import held_bytes
 
 if TYPE_CHECKING:
     from aegis_cluster import LeasedMessage, StreamingEngine
-    from chaos.age.life import Client
+    from chaos.age.environment import Client
 
 WEEKS: Final = 52
 MONTHS: Final = {2: range(4, 8), 12: range(48, 52)}
@@ -47,7 +47,7 @@ Months = dict[int, Counter[str]]
 
 async def _prepare(engine: StreamingEngine) -> None:
     retention = f"{RETENTION_DAYS}d"
-    for topic in (visitors.TOPIC, TASKS):
+    for topic in (short_lived.TOPIC, TASKS):
         await engine.create_topic(topic, partitions=2, retention=retention)
     await EventStore(engine, EVENTS, partitions=2).append("first", Event("Begun"))
     await engine.alter_topic(EVENTS, retention=retention)
@@ -63,13 +63,13 @@ async def _work(engine: StreamingEngine) -> None:
 
 async def _job(engine: StreamingEngine, name: str) -> None:
     """Leave a producer, a transactional id, a group, a task's result and a stream behind."""
-    await visitors.producer(engine, name, "")
-    async with engine.subscribe(visitors.TOPIC, group=name, start="earliest") as messages:
+    await short_lived.producer(engine, name, "")
+    async with engine.subscribe(short_lived.TOPIC, group=name, start="earliest") as messages:
         await (await anext(messages)).ack()
     task = await engine.enqueue(TASKS, name, unique=name)
     assert await task.result() == name
     await EventStore(engine, EVENTS).append(
-        name, Event("Done"), publish=Outgoing(visitors.TOPIC, name)
+        name, Event("Done"), publish=Outgoing(short_lived.TOPIC, name)
     )
 
 

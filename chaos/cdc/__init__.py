@@ -6,8 +6,8 @@ the database.
 
 `run` puts everything together. `disturbances` has the faults, and `programs` the processes that
 they affect. `sqlite`, `postgres` and `mysql` are the captured databases, and `application` changes
-their tables. `judge` compares the results, with the rows that `feed_tables` builds from the feed.
+their tables. `checker` compares the results, with the rows that `feed_tables` builds from the feed.
 `generated` has many short runs instead, each with other schemas, settings and statements.
 
-The rule it protects: the judge reads the feed as any user would, and reads the tables directly.
+The rule it protects: the checker reads the feed as any user would, and reads the tables directly.
 """

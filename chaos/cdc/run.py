@@ -24,9 +24,9 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cli.connection import cluster_status as cli_status
 from aegis_cluster.errors import AegisError
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
+from chaos.cdc.checker import Judge
 from chaos.cdc.databases import kind_of, read_tables
 from chaos.cdc.disturbances import DISTURBANCES, Scene, name_of
-from chaos.cdc.judge import Judge
 from chaos.cdc.programs import Programs
 from chaos.cdc.sqlite import SQLite
 from chaos.keys import about_keys, add_keys_option, has_keys, using_keys
@@ -119,7 +119,7 @@ class Run:
             "aegis_cluster.cli", "cdc", "run", config, "--bootstrap", nodes
         )
         self._mirror = self._program("chaos.cdc.mirroring", config, nodes, *database.copies)
-        rogue = self._program("chaos.cdc.rogue", config, nodes)
+        rogue = self._program("chaos.cdc.stale_connector", config, nodes)
         self._scene = Scene(stage, FEED, database, self._programs, plan.away_s, rogue, say)
 
     def _program(self, *arguments: str) -> Start:

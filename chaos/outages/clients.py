@@ -192,8 +192,10 @@ class Clients:
             self._history.in_doubt(reader, values)
             return
         self._history.settled(reader, values)
-        for one in messages:
-            self._progress.note(client, f"{reader}/{one.partition}", _sent_at(one.payload))
+        for received in messages:
+            self._progress.note(
+                client, f"{reader}/{received.partition}", _sent_at(received.payload)
+            )
 
     async def _read_in_group(self, engine: StreamingEngine, name: str) -> None:
         self._begin_reading("group", name)

@@ -18,9 +18,9 @@ from chaos.resizing import checks
 from chaos.resizing.checks import Restored
 from chaos.resizing.feed import DATABASE, SourceDatabase
 from chaos.rolling.checks import GAP_MAX_S, judge_all, read
+from chaos.rolling.client_load import Stage
 from chaos.rolling.cluster import started
 from chaos.rolling.programs import TODAY
-from chaos.rolling.stage import Stage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

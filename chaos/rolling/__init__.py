@@ -5,7 +5,7 @@ project's history. `schedule` decides which node is restarted when, with which p
 `cluster` does it with an operator's commands. `client` runs `workloads` in a process of each
 release, and `checks` judges what they saw. Nodes, clients and checks of `chaos.processes` are used
 where possible. `simulated` does the same with simulated clusters, and has both programs in one
-process (`inside`).
+process (`release_loader`).
 
 The rule it protects: client processes run under every release, so they use only what the first one
 has.

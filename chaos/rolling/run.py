@@ -14,10 +14,10 @@ from aegis_cluster.errors import UnsupportedVersion
 from aegis_cluster.node.directory.identity import read_identity
 from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
 from chaos.rolling.checks import GAP_MAX_S, Rolled, judge_all
+from chaos.rolling.client_load import Stage
 from chaos.rolling.cluster import RollingCluster, started
-from chaos.rolling.greeting import answer_to, greeting_of
+from chaos.rolling.handshake import answer_to, greeting_of
 from chaos.rolling.programs import TODAY, CommandFailed
-from chaos.rolling.stage import Stage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

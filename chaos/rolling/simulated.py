@@ -1,11 +1,11 @@
 """Simulated clusters whose nodes run two releases, and change between them while faults happen.
 
-The idea: a node's processes consist of the modules of its release (`inside`), on the same simulated
-disk, network and clock. The cluster starts with the older program, finalized at its release or at
-an earlier one. Nodes are restarted with either program at random moments, and an operator sometimes
-tries to finalize the cluster, mostly too early. It ends in one of three ways: all nodes run today's
-program and it is finalized, all go back, or they stay mixed. It must keep all its promises in each
-case, and replicas of both releases must have built the same state.
+The idea: a node's processes consist of the modules of its release (`release_loader`), on the same
+simulated disk, network and clock. The cluster starts with the older program, finalized at its
+release or at an earlier one. Nodes are restarted with either program at random moments, and an
+operator sometimes tries to finalize the cluster, mostly too early. It ends in one of three ways:
+all nodes run today's program and it is finalized, all go back, or they stay mixed. It must keep all
+its promises in each case, and replicas of both releases must have built the same state.
 
 The rule it protects: its random decisions come from generators of their own, so that the plans of
 all other runs do not change.
@@ -31,8 +31,8 @@ from aegis_cluster.testing.simulator import operations
 from aegis_cluster.testing.simulator.node import SimulatedNode
 from aegis_cluster.testing.simulator.process import SimulatedProcess
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
-from chaos.rolling.inside import load
 from chaos.rolling.programs import PREVIOUS, NotThere, released
+from chaos.rolling.release_loader import load
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

@@ -24,9 +24,13 @@ def crash(*_):
 
 
 CONSUMERS = {
-    "heartbeats": (GroupSession, "_beat", lambda it: it.subscribe("jobs", group="g")),
-    "fetches": (Fetcher, "_fetch_idle", lambda it: it.subscribe("jobs")),
-    "polls": (SubscriptionSession, "_wanted", lambda it: it.persistent_subscription("jobs", "q")),
+    "heartbeats": (GroupSession, "_beat", lambda engine: engine.subscribe("jobs", group="g")),
+    "fetches": (Fetcher, "_fetch_idle", lambda engine: engine.subscribe("jobs")),
+    "polls": (
+        SubscriptionSession,
+        "_wanted",
+        lambda engine: engine.persistent_subscription("jobs", "q"),
+    ),
 }
 
 

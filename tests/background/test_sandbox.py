@@ -78,15 +78,15 @@ def test_a_chain_runs_to_its_end_in_two_copies_of_an_application(aegis, engine, 
 
     with (
         sync.StreamingEngine.connect() as other,
-        application(engine) as one,
-        application(other) as two,
+        application(engine) as first,
+        application(other) as second,
     ):
         for count in range(1, 3):
             post(shop, "orders", "tea")
             aegis.run_until_idle()
             assert mails == ["TEA"] * count
             assert sql(copy, "SELECT count(*) FROM outbox") == [(2 * count,)]
-        assert (one.healthy().reason, two.healthy().reason) == ("", "")
+        assert (first.healthy().reason, second.healthy().reason) == ("", "")
 
 
 def test_an_outbox_outside_the_block_reports_its_failure(aegis, engine, shop, caplog):

@@ -23,7 +23,7 @@ from aegis_cluster.cli.backup import progress
 from aegis_cluster.errors import BackupDamaged
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
-from tests.backup.held import ByteCounter
+from tests.backup.chunk_memory import ByteCounter
 
 RNG = random.Random(0)
 

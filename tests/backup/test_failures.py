@@ -135,12 +135,12 @@ def test_backups_go_on_where_nothing_may_be_deleted():
 @pytest.mark.parametrize("meanwhile", ["a killed backup", "a new backup"])
 def test_a_full_archive_is_pruned_without_harm_to_other_backups(meanwhile):
     async def work(shelf):
-        archive, made = shelf.archive, await shelf.create()
-        manifest = {path: file for path, file in archive.files.items() if made.name in path}
+        archive, backup = shelf.archive, await shelf.create()
+        manifest = {path: file for path, file in archive.files.items() if backup.name in path}
         archive.write = Mock(side_effect=StorageFailed("Bucket quota exceeded"))
         if meanwhile == "a killed backup":
             archive.files["running/create-12345678"] = b"", 0
-            await remove(archive, partial(plan_delete, names=[made.name]))
+            await remove(archive, partial(plan_delete, names=[backup.name]))
             assert not archive.files
             return
 
@@ -149,9 +149,9 @@ def test_a_full_archive_is_pruned_without_harm_to_other_backups(meanwhile):
             archive.files |= manifest
             return planned
 
-        del archive.files[f"backups/{made.name}"]
+        del archive.files[f"backups/{backup.name}"]
         await remove(archive, plan)
-        assert verify_backups(archive) == {made.name: None}
+        assert verify_backups(archive) == {backup.name: None}
 
     with_shelf(work)
 
@@ -197,15 +197,15 @@ def test_a_restore_that_is_killed_again_and_again_reads_each_chunk_once(monkeypa
 @pytest.mark.slow
 def test_the_backups_of_two_clusters_are_distinguished(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    made = []
+    created = []
     for name in ("production", "staging", "production"):
         with sync.StreamingEngine.open(name) as engine:
-            engine.create_topic(f"topic-{len(made)}")
-            made.append(engine.backup("saved"))
+            engine.create_topic(f"topic-{len(created)}")
+            created.append(engine.backup("saved"))
     command = ["backup", "restore", "saved", "--embedded", "--json", "--into"]
     assert run([*command, "a"]) == run([*command, "a", "--cluster", "none"]) == 2
-    assert f"{made[1].cluster_id} (newest: 2)" in capsys.readouterr().err
-    assert run([*command, "a", "--cluster", made[1].cluster_id[:8]]) == 0
+    assert f"{created[1].cluster_id} (newest: 2)" in capsys.readouterr().err
+    assert run([*command, "a", "--cluster", created[1].cluster_id[:8]]) == 0
     assert json.loads(capsys.readouterr().out)["backup"] == 2
 
     before = sorted(Path("saved").rglob("*"))

@@ -60,13 +60,13 @@ class Shelf:
         await self.engine.publish("orders", self.rng.randbytes(300))
         await asyncio.sleep(0.01)
         before, full, progress = set(self.archive.files), self.rng.random() < 0.3, Mock()
-        made = await create_backup(
+        backup = await create_backup(
             self.engine.cluster, self.archive, timeout_s=9, full=full, on_progress=progress
         )
-        chunks = {chunk.path for log in made.logs for chunk in (*log.runs, *log.state.chunks)}
-        info, runs = summary_of(made), made.logs[-1].runs
+        chunks = {chunk.path for log in backup.logs for chunk in (*log.runs, *log.state.chunks)}
+        info, runs = summary_of(backup), backup.logs[-1].runs
         assert info.written_bytes == self.size(self.archive.files.keys() - before)
-        assert info.size_bytes == self.size({*chunks, f"backups/{made.name}"})
+        assert info.size_bytes == self.size({*chunks, f"backups/{backup.name}"})
         assert (info.number, info.topics) == (
             int(max(self.model, default="0")[:6]) + 1,
             ("orders",),
@@ -77,9 +77,9 @@ class Shelf:
         assert (done, last) == (0, (runs[-1].size, runs[-1].size))
         assert estimate == pytest.approx(runs[-1].size, abs=200)
         if self.rng.random() < 0.3:
-            self.put(made := replace(made, cluster_id="other"))
-        self.model[made.name] = made.cluster_id, chunks
-        return made
+            self.put(backup := replace(backup, cluster_id="other"))
+        self.model[backup.name] = backup.cluster_id, chunks
+        return backup
 
     async def remove(self, command, argument, names):
         freed = self.size(self.used_by(names) - self.used_by(self.model.keys() - set(names)))
@@ -145,27 +145,27 @@ def test_a_manifest_with_a_right_checksum_and_wrong_content_is_refused():
         return encode_checked(kind="backup", version=versions.BACKUPS.since + newer, body=body)
 
     async def work(shelf):
-        made = await shelf.create()
+        backup = await shelf.create()
         for error, data in [
             (UnsupportedVersion, checked(b"", newer=1)),
-            (UnsupportedVersion, encode_manifest(replace(made, release=versions.NEWEST + 1))),
-            (CorruptLog, encode_manifest(replace(made, name="000002-00000000"))),
+            (UnsupportedVersion, encode_manifest(replace(backup, release=versions.NEWEST + 1))),
+            (CorruptLog, encode_manifest(replace(backup, name="000002-00000000"))),
             (CorruptLog, checked(b"not compressed")),
             (CorruptLog, checked(zlib.compress(b"\x01"))),
         ]:
             with pytest.raises(error):
-                decode_manifest(data, made.name)
-        own, log = made.logs
+                decode_manifest(data, backup.name)
+        metadata_log, log = backup.logs
         no_package = replace(log, state=replace(log.state, package=b"?"))
         for logs, says in [
             ([], "is missing"),
             ([replace(log, runs=[])], "is ahead"),
             ([no_package], "at orders/0"),
         ]:
-            shelf.put(replace(made, logs=[own, *logs]))
+            shelf.put(replace(backup, logs=[metadata_log, *logs]))
             with pytest.raises(BackupDamaged, match=f"{says}.* There is no earlier one"):
                 SavedCluster(Backup(shelf.archive)).replay(log.log_id).run()
-        assert verify_backups(shelf.archive)[made.name].startswith("orders/0: ")
+        assert verify_backups(shelf.archive)[backup.name].startswith("orders/0: ")
 
     with_shelf(work)
     with pytest.raises(CorruptLog):
@@ -225,11 +225,11 @@ def test_no_manifest_is_written_if_chunks_may_have_gone(happens, monkeypatch):
 @pytest.mark.parametrize(("pause_s", "lapses"), [(15, False), (15.1, True), (-15.1, True)])
 def test_a_command_remembers_that_it_was_silent_for_too_long(pause_s, lapses, monkeypatch):
     monkeypatch.setattr(presence, "time", clock := Mock(time=lambda: 100))
-    own = ArchiveLockFile(MemoryArchive(), "create")
+    creator = ArchiveLockFile(MemoryArchive(), "create")
     clock.time = lambda: 100 + pause_s
-    own.renew()
+    creator.renew()
     clock.time = lambda: 101 + pause_s
-    assert own.has_lapsed is lapses
+    assert creator.has_lapsed is lapses
 
 
 def test_a_command_renews_its_file_through_failures_of_the_store():
@@ -245,9 +245,9 @@ def test_a_command_renews_its_file_through_failures_of_the_store():
 
 def test_the_status_has_the_age_of_the_last_backup_also_after_a_restart():
     async def back_up(engine):
-        made = await create_backup(engine.cluster, MemoryArchive(), timeout_s=9)
+        backup = await create_backup(engine.cluster, MemoryArchive(), timeout_s=9)
         await asyncio.sleep(5)  # the age is that of the cut
-        await note_finished(engine.cluster, made, 9)
+        await note_finished(engine.cluster, backup, 9)
 
     with simulated(0, nodes=1) as world:
         assert world.run(cluster_status(world.bootstrap, 9))["last_backup"] is None

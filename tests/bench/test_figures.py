@@ -109,11 +109,13 @@ def test_the_written_values_are_the_same_in_every_run() -> None:
 def test_a_plan_refuses_an_unknown_scenario() -> None:
     with pytest.raises(ConfigError, match="publish_many"):
         BenchPlan(only=("publish_some",)).scenarios(FSYNC)
-    assert [one.name for one in BenchPlan(only=("latency",)).scenarios(FSYNC)] == ["latency"]
+    assert [scenario.name for scenario in BenchPlan(only=("latency",)).scenarios(FSYNC)] == [
+        "latency"
+    ]
 
 
 def test_the_names_of_scenarios_are_unique() -> None:
-    names = [one.name for one in SCENARIOS]
+    names = [scenario.name for scenario in SCENARIOS]
     assert len(set(names)) == len(names)
 
 

@@ -31,7 +31,7 @@ def test_a_short_run_measures_and_checks_what_it_wrote(tmp_path: Path) -> None:
     )
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
-    by_scenario = {(one["scenario"], one["unit"]): one for one in found["figures"]}
+    by_scenario = {(figure["scenario"], figure["unit"]): figure for figure in found["figures"]}
     assert by_scenario["publish_many", "records/s"]["median"] > 0
     assert by_scenario["latency", "p50 ms"]["median"] > 0
     large = by_scenario["large", "MB/s"]

@@ -92,7 +92,11 @@ def test_a_missing_program_or_client_is_named(monkeypatch):
 
 def test_every_function_that_a_row_names_exists():
     for row in ROWS.values():
-        assert all(callable(named(one)) for one in (row.work, row.peer_work, row.needs) if one)
+        assert all(
+            callable(named(reference))
+            for reference in (row.work, row.peer_work, row.needs)
+            if reference
+        )
 
 
 def test_a_cold_kafka_does_not_get_onto_the_page():

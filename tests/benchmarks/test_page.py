@@ -29,10 +29,10 @@ def test_the_pages_are_made_from_the_kept_rows(run):
 
 
 def test_a_cell_has_one_whole_number(run):
-    one = r"([\d,]+|–)"
+    number = r"([\d,]+|–)"
     for name in ("latency", "faults"):
         for row in page.parts(run)[name].splitlines()[2:]:
-            assert re.fullmatch(rf"\| [^|]+ (\| {one} )+\|", row)
+            assert re.fullmatch(rf"\| [^|]+ (\| {number} )+\|", row)
 
 
 def test_a_ratio_is_taken_within_each_round(run):

@@ -387,11 +387,11 @@ class Cluster:
         found = self._connections.get(number)
         if found is None:
             return False
-        one, boot, other, other_boot = found
+        caller, boot, other, other_boot = found
         return (
-            one.shard is not None
+            caller.shard is not None
             and other.shard is not None
-            and (one.boots, other.boots) == (boot, other_boot)
+            and (caller.boots, other.boots) == (boot, other_boot)
         )
 
     def _connect(self) -> None:

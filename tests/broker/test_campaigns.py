@@ -88,4 +88,4 @@ def test_a_replica_that_has_found_a_leader_does_not_campaign() -> None:
     for campaigner in waiting:
         campaigns.want(campaigner)
     list(campaigns.those_to_tick(waiting[:-1]))
-    assert [begun([one]) for one in waiting[-2:]] == [1, 0]
+    assert [begun([log]) for log in waiting[-2:]] == [1, 0]

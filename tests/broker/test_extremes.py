@@ -1,6 +1,6 @@
 """Sends every field of every client request at extreme values, in valid sessions.
 
-`test_strangers` sends random fields, most of which are refused early. Here all other fields are
+`test_invalid_input` sends random fields, most of which are refused early. Here all other fields are
 valid, so a value gets as far as it can: into a log, and out of it when the shard restarts.
 """
 

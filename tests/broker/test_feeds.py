@@ -109,13 +109,13 @@ def test_a_repeat_of_an_uncommitted_append_waits_and_is_refused_if_it_is_lost() 
     client = Client(feed.cluster, leader)
     feed.cluster.isolate(leader.key.node)
     fields = [feed.log_id, *OLD, 9, 0, None]
-    own = client.send(Api.FEED_APPEND, fields, [batch(b"a")], ms_left=60_000)
+    append = client.send(Api.FEED_APPEND, fields, [batch(b"a")], ms_left=60_000)
     repeat = client.send(Api.FEED_APPEND, fields, [batch(b"a")], ms_left=60_000)
-    assert client.reply(own) is None
+    assert client.reply(append) is None
     assert client.reply(repeat) is None
     feed.cluster.until(lambda: client.reply(repeat) is not None, "the old leader has given up")
     errors = []
-    for number in (own, repeat):
+    for number in (append, repeat):
         reply = client.reply(number)
         assert reply is not None
         errors.append(error_from_reply(reply.code, reply.fields))

@@ -192,7 +192,7 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.parametrize(("make", "mistake"), MISTAKES, ids=lambda one: one.__name__)
+@pytest.mark.parametrize(("make", "mistake"), MISTAKES, ids=lambda function: function.__name__)
 def test_a_planted_mistake_is_found(
     make: Callable[[], Table], mistake: Callable[[pytest.MonkeyPatch], None]
 ) -> None:

@@ -48,7 +48,11 @@ def new_feed(*, is_finalized=True):
 def closed_kinds(host, log_id):
     log = host.partition(log_id).log
     end = log.segments[-1].header.before.index
-    return [one.kind for _, one in iter_frames(log.read_range(1, end, 10**7).data)] if end else []
+    return (
+        [header.kind for _, header in iter_frames(log.read_range(1, end, 10**7).data)]
+        if end
+        else []
+    )
 
 
 def is_small(host, log_id):
@@ -206,7 +210,9 @@ def test_an_old_tombstone_stays_for_its_time_after_its_first_pass(is_finalized):
     cluster.now_ms += 3 * COMPACTED.tombstone_retention_ms
     cluster.tick(20)
     feed.fill(20)
-    cluster.until(lambda: all(0 not in stored(one, log_id) for one in cluster.alive), "a pass")
+    cluster.until(
+        lambda: all(0 not in stored(replica, log_id) for replica in cluster.alive), "a pass"
+    )
     passed_ms = cluster.now_ms
     pass_time(cluster, 3 * compaction.EVERY_MS)
     for host in cluster.alive if is_finalized else ():
@@ -218,7 +224,9 @@ def test_an_old_tombstone_stays_for_its_time_after_its_first_pass(is_finalized):
     pass_time(cluster, 7_000)
     assert all(1 in stored(host, log_id) for host in cluster.alive)
     hosts = cluster.alive if is_finalized else [cluster.elect(log_id)]
-    cluster.until(lambda: all(1 not in stored(one, log_id) for one in hosts), "now it goes", 300)
+    cluster.until(
+        lambda: all(1 not in stored(replica, log_id) for replica in hosts), "now it goes", 300
+    )
 
 
 def test_a_large_last_segment_is_compacted_once_writes_have_stopped(feed, monkeypatch):

@@ -40,7 +40,12 @@ def test_a_busy_leader_that_only_sends_is_replaced_once_the_links_to_it_are_lost
     monkeypatch.setattr(Liveness, "needs_longer_timeouts", True)
 
     def leaders():
-        ours = [(node, it) for node in world.nodes for _, it in node.partitions() if it.leads]
+        ours = [
+            (node, replica)
+            for node in world.nodes
+            for _, replica in node.partitions()
+            if replica.leads
+        ]
         return [node for node, partition in ours if partition.name.topic == "orders"]
 
     async def main():
@@ -62,7 +67,11 @@ def test_a_follower_without_any_link_to_its_leader_opens_one(monkeypatch):
     """Until a restarted shard has the metadata, it takes a loss of the link to a node's first
     shard for that of all its replicas. One that never campaigns must still answer its leader."""
     cluster = Cluster(shards=2)
-    log_id = next(it.log_id for it in cluster.topic(partitions=2).partitions if it.log_id % 2)
+    log_id = next(
+        partition.log_id
+        for partition in cluster.topic(partitions=2).partitions
+        if partition.log_id % 2
+    )
     leader = cluster.elect(log_id)
     follower = cluster.followers(log_id)[0]
     replica = follower.partition(log_id).replica

@@ -127,11 +127,13 @@ class Replica:
     def check(self) -> None:
         """Checks that no frame is taken to be older than it is."""
         now_ms = self.machine.world.now_ms
-        for one in self.frames:
-            assert self.time.age(one.time_ms) <= now_ms - one.born_ms
+        for frame in self.frames:
+            assert self.time.age(frame.time_ms) <= now_ms - frame.born_ms
         for ms in (0, HOUR_MS, 7 * DAY_MS):
             before_ms = self.time.ago(ms)
-            assert all(now_ms - one.born_ms >= ms for one in self.frames if one.time_ms < before_ms)
+            assert all(
+                now_ms - frame.born_ms >= ms for frame in self.frames if frame.time_ms < before_ms
+            )
 
 
 def alone(wrong_ms: int = 0) -> tuple[ClockModel, Machine, Replica]:
@@ -320,33 +322,35 @@ def test_no_frame_is_taken_to_be_older_than_it_is(seed: int) -> None:
             case 0:
                 rng.choice(machines).wrong_ms = rng.choice(jumps)
             case 1:  # any replica with the longest log may lead
-                longest = max(len(one.frames) for one in replicas)
-                leader = rng.choice([one for one in replicas if len(one.frames) == longest])
+                longest = max(len(replica.frames) for replica in replicas)
+                leader = rng.choice(
+                    [replica for replica in replicas if len(replica.frames) == longest]
+                )
                 leader.lead()
             case 2:  # a leader with an entry of its own is replaced
-                others = [one for one in replicas if one is not leader]
+                others = [replica for replica in replicas if replica is not leader]
                 leader.write()
-                leader = max(others, key=lambda one: len(one.frames))
+                leader = max(others, key=lambda replica: len(replica.frames))
                 if leader.frames:
                     leader.lead()
-                    for one in replicas:
-                        one.follow(leader)
+                    for replica in replicas:
+                        replica.follow(leader)
                 else:
                     leader = replicas[0]
             case 3:
-                one = rng.choice(replicas)
+                replica = rng.choice(replicas)
                 if rng.random() < 0.5:
-                    one.machine.reboot(rng.choice(jumps))
-                one.start()
-                if one is leader:
+                    replica.machine.reboot(rng.choice(jumps))
+                replica.start()
+                if replica is leader:
                     leader.lead()
             case 4 | 5:
                 rng.choice(replicas).follow(leader)
             case _:
                 leader.write()
-                for one in replicas:
-                    if one is not leader and rng.random() < 0.8:
-                        one.follow(leader)
-                if all(len(one.frames) == len(leader.frames) for one in replicas):
+                for replica in replicas:
+                    if replica is not leader and rng.random() < 0.8:
+                        replica.follow(leader)
+                if all(len(replica.frames) == len(leader.frames) for replica in replicas):
                     rng.choice(replicas).save()
                 rng.choice(replicas).check()

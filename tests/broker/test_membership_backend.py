@@ -57,8 +57,10 @@ def test_no_member_leaves_for_a_learner_that_has_not_caught_up() -> None:
 
 def registered(*members: Member) -> MetadataTable:
     table = MetadataTable()
-    for one in members:
-        table.nodes[one.node] = NodeInfo(*one, f"node-{one.node}", "127.0.0.1", 7100, 1, "boot")
+    for member in members:
+        table.nodes[member.node] = NodeInfo(
+            *member, f"node-{member.node}", "127.0.0.1", 7100, 1, "boot"
+        )
     return table
 
 
@@ -114,7 +116,7 @@ def test_a_wiped_node_becomes_a_voter_again_everywhere(shards: int) -> None:
     cluster.until(all_there, "the new member votes everywhere", 2_000)
     cluster.tick(20)
     assert hosts[0].alive.metadata.reader is None
-    said = [one["why"] for host in hosts for one in host.alive.damaged]
+    said = [damage["why"] for host in hosts for damage in host.alive.damaged]
     assert any("single/0 had its only replica" in why for why in said)
     for other in range(1, 4):  # the new one and either of the old ones are a majority
         if other != node:
@@ -174,7 +176,7 @@ def test_two_wiped_nodes_of_three_are_reported_and_the_last_log_is_kept() -> Non
     cluster.tick(400)
     assert cluster.leader(0) is None
     assert cluster.leader(log_id) is None
-    said = {one["group"]: one["why"] for one in kept.alive.damaged}
+    said = {damage["group"]: damage["why"] for damage in kept.alive.damaged}
     assert "2 of its 3 voters came back with empty data directories" in said[0]
     assert "2 of its 3 voters" in said[log_id]
     assert "`aegis partition recover t/0`" in said[log_id]
@@ -196,10 +198,10 @@ def test_replacing_a_member_keeps_the_initial_members_of_a_partition() -> None:
     assert CODEC.decode(CODEC.encode(command)) == command
     table.apply(LogIndex(table.index + 1), command)
     again = reloaded(table)
-    for one in (table, again):
-        assert one.initial_members_of(log_id) == first
-        assert new in one.topics["t"].partitions[0].replicas
-        assert old.member not in one.topics["t"].partitions[0].replicas
+    for candidate in (table, again):
+        assert candidate.initial_members_of(log_id) == first
+        assert new in candidate.topics["t"].partitions[0].replicas
+        assert old.member not in candidate.topics["t"].partitions[0].replicas
 
 
 def test_a_removed_member_does_not_disturb_the_others() -> None:

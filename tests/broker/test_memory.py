@@ -58,17 +58,19 @@ def remembered(root: object) -> Counter[str]:
     seen: set[int] = set()
     rest: list[tuple[str, object]] = [("root", root)]
     while rest:
-        name, one = rest.pop()
-        if id(one) in seen:
+        name, current = rest.pop()
+        if id(current) in seen:
             continue
-        seen.add(id(one))
-        if isinstance(one, dict | list | set | deque | tuple):
-            if not isinstance(one, tuple):
-                found[name] += len(one)
-            parts = [*one.keys(), *one.values()] if isinstance(one, dict) else one
+        seen.add(id(current))
+        if isinstance(current, dict | list | set | deque | tuple):
+            if not isinstance(current, tuple):
+                found[name] += len(current)
+            parts = [*current.keys(), *current.values()] if isinstance(current, dict) else current
             rest += [(f"{name}[]", part) for part in parts]
-        elif _is_the_products(type(one).__module__):
-            rest += [(f"{type(one).__name__}.{key}", value) for key, value in attributes(one)]
+        elif _is_the_products(type(current).__module__):
+            rest += [
+                (f"{type(current).__name__}.{key}", value) for key, value in attributes(current)
+            ]
     return found
 
 
@@ -76,12 +78,12 @@ def _is_the_products(module: str) -> bool:
     return module.startswith("aegis_cluster.") and not module.startswith("aegis_cluster.testing.")
 
 
-def attributes(one: object) -> Iterator[tuple[str, object]]:
-    yield from getattr(one, "__dict__", {}).items()
-    for kind in type(one).__mro__:
+def attributes(instance: object) -> Iterator[tuple[str, object]]:
+    yield from getattr(instance, "__dict__", {}).items()
+    for kind in type(instance).__mro__:
         for name in kind.__dict__.get("__slots__", ()):
-            if hasattr(one, name):
-                yield name, getattr(one, name)
+            if hasattr(instance, name):
+                yield name, getattr(instance, name)
 
 
 # ---- exchanges, each repeated by clients that connect and disconnect
@@ -226,7 +228,9 @@ def test_a_request_is_freed_without_the_garbage_collector(
         exchange(cluster, 1)
         cluster.tick(100)
         gc.collect()
-        assert [Api(one.request.api) for one in gc.garbage if isinstance(one, Exchange)] == []
+        assert [
+            Api(instance.request.api) for instance in gc.garbage if isinstance(instance, Exchange)
+        ] == []
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
@@ -257,7 +261,7 @@ MISTAKES = [
 
 
 @pytest.mark.sampled_mistakes
-@pytest.mark.parametrize(("exchange", "mistake"), MISTAKES, ids=lambda one: one.__name__)
+@pytest.mark.parametrize(("exchange", "mistake"), MISTAKES, ids=lambda function: function.__name__)
 def test_a_planted_mistake_is_found(
     exchange: Callable[[Cluster, int], None], mistake: Callable[[pytest.MonkeyPatch], None]
 ) -> None:

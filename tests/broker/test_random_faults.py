@@ -93,7 +93,7 @@ class RandomFaults:
         assert self.down is not None
         self.sick = self.down
         paths = sorted(path for path in self.down.disk.files() if path.startswith(DIRECTORY))
-        paths = [one for one in paths if "partitions" in one]
+        paths = [path for path in paths if "partitions" in path]
         if not paths:
             return  # it has just been wiped
         path = self.rng.choice(paths)
@@ -146,7 +146,7 @@ class RandomFaults:
             reply = client.ask(Api.FETCH, [0, [[self.log_id, offset, 1 << 20]]])
             (result,) = reply.fields[0]
             assert result[0] == 0, result
-            more = [one for one in records_of(reply.parts[0]) if one.offset >= offset]
+            more = [record for record in records_of(reply.parts[0]) if record.offset >= offset]
             if not more:
                 return
             for record in more:

@@ -108,7 +108,7 @@ def test_a_client_that_is_too_far_ahead_does_no_harm(shard: Sockets, chunk: byte
             found, reported = turn(shard, limit=64)
             taken += len(found)
         assert bool(reported) is not can_wait
-        assert all("was cut" in one for one in reported)
+        assert all("was cut" in line for line in reported)
         heard: list[bytes] = []
         honest.send(b"honest")
 
@@ -164,20 +164,20 @@ def test_a_burst_below_the_bound_is_delivered_whole(shard: Sockets) -> None:
 @pytest.mark.parametrize("keys", [False, True], ids=["plain", "with keys"])
 def test_received_bytes_are_counted_exactly(tmp_path: Path, *, keys: bool) -> None:
     """Otherwise a long-lived connection would be cut for no reason."""
-    one, two = new_pair("one"), new_pair("two")
+    first, second = new_pair("one"), new_pair("two")
     for accepted in ("peers", "clients"):
         (tmp_path / accepted).mkdir()
-    write_public(two, tmp_path / "clients" / "two.pub")
+    write_public(second, tmp_path / "clients" / "two.pub")
     lists = (KeyList(tmp_path / "peers"), KeyList(tmp_path / "clients"))
     shard = ZeroMQSockets(
         {Listener.DATA: "tcp://127.0.0.1:*"},
-        keys=NodeKeys(one, peers=lists[0], clients=lists[1]) if keys else None,
+        keys=NodeKeys(first, peers=lists[0], clients=lists[1]) if keys else None,
     )
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     client = context.socket(zmq.DEALER)
     client.set(zmq.SNDHWM, 0)
     if keys:
-        connect_with(client, two, one.public)
+        connect_with(client, second, first.public)
     client.connect(shard.address(Listener.DATA))
     messages = [[bytes(size % 300), bytes(size * 37 % 70_000)] for size in range(2_000)]
     try:

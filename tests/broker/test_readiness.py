@@ -21,10 +21,10 @@ LONG_MS = 5_000
 @pytest.fixture
 def pair() -> Iterator[tuple[Socket, Socket]]:
     context: zmq.Context[Socket] = zmq.Context()
-    one, other = context.socket(zmq.DEALER), context.socket(zmq.DEALER)
-    one.bind("inproc://readiness")
+    first, other = context.socket(zmq.DEALER), context.socket(zmq.DEALER)
+    first.bind("inproc://readiness")
     other.connect("inproc://readiness")
-    yield one, other
+    yield first, other
     context.destroy(linger=0)
 
 

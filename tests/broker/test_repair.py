@@ -181,7 +181,7 @@ def test_a_leader_that_cannot_read_entries_that_its_followers_lack_steps_down() 
     run_checkpoint(old.store)
     path = segments(old, log_id)[-1]
     cluster.kill(old)  # so that nothing is read from memory
-    place = {one: old.disk.open(one).size() for one in segments(old, log_id)}
+    place = {segment: old.disk.open(segment).size() for segment in segments(old, log_id)}
     assert place[path] > 10_000
     old.disk.flip_bit(path, 3_000)
     for host in (old, *followers):

@@ -150,7 +150,7 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.parametrize(("thing", "mistake"), MISTAKES, ids=lambda one: one.__name__)
+@pytest.mark.parametrize(("thing", "mistake"), MISTAKES, ids=lambda function: function.__name__)
 def test_a_planted_mistake_is_found(
     thing: Callable[[Cluster], Moment], mistake: Callable[[pytest.MonkeyPatch], None]
 ) -> None:

@@ -371,8 +371,8 @@ def test_a_follower_behind_the_log_gets_a_snapshot_despite_faults(seed: int) -> 
             cluster._connect()
             for _ in range(min(len(cluster._queue), rng.randrange(1, 8))):
                 cluster._queue.popleft()()
-            for one in cluster.alive:
-                one.move()
+            for running_host in cluster.alive:
+                running_host.move()
         what = rng.random()
         if what < 0.3:
             cluster.isolate(host.key.node)

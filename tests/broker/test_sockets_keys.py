@@ -100,9 +100,9 @@ class Node:
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Node]]:
-    made = [Node(tmp_path, "one"), Node(tmp_path, "two")]
-    yield made
-    for node in made:
+    pair = [Node(tmp_path, "one"), Node(tmp_path, "two")]
+    yield pair
+    for node in pair:
         node.close()
 
 
@@ -121,12 +121,14 @@ def until(
     wait_until(step, what)
 
 
-def is_let_in(node: Node, listener: Listener, own: KeyPair, server: KeyPair | None = None) -> bool:
+def is_let_in(
+    node: Node, listener: Listener, client_keys: KeyPair, server: KeyPair | None = None
+) -> bool:
     """Whether a client with this key pair gets an answer at this listener."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     dealer = context.socket(zmq.DEALER)
     dealer.set(zmq.LINGER, 0)
-    connect_with(dealer, own, (server or node.pair).public)
+    connect_with(dealer, client_keys, (server or node.pair).public)
     monitor: zmq.Socket[bytes] = dealer.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
     dealer.connect(node.endpoints[listener])
     dealer.send(b"let me in")
@@ -222,49 +224,49 @@ def test_a_withdrawn_key_loses_its_open_connection(nodes: list[Node]) -> None:
         context.destroy(linger=0)
 
 
-def linked(one: Node, two: Node, endpoint: str | None = None) -> None:
-    one.sockets.open_peer(PEER, endpoint or two.endpoints[Listener.PEERS])
-    until("a link", lambda: True in one.connected_peers, one, two)
+def linked(first: Node, second: Node, endpoint: str | None = None) -> None:
+    first.sockets.open_peer(PEER, endpoint or second.endpoints[Listener.PEERS])
+    until("a link", lambda: True in first.connected_peers, first, second)
 
 
 def test_nodes_link_by_the_one_accepted_key_that_fits(nodes: list[Node]) -> None:
-    one, two = nodes
+    first, second = nodes
     for number in range(3):
-        one.accept("peers", new_pair(f"other-{number}"))
-    one.accept("peers", two.pair)
-    two.accept("peers", one.pair)
-    linked(one, two)
-    assert one.sockets.send_peer(PEER, [b"vote"])
-    until("a reply", lambda: one.replies, one, two)
-    assert two.got == [(Listener.PEERS, b"vote")]
-    assert one.replies == [b"vote"]
+        first.accept("peers", new_pair(f"other-{number}"))
+    first.accept("peers", second.pair)
+    second.accept("peers", first.pair)
+    linked(first, second)
+    assert first.sockets.send_peer(PEER, [b"vote"])
+    until("a reply", lambda: first.replies, first, second)
+    assert second.got == [(Listener.PEERS, b"vote")]
+    assert first.replies == [b"vote"]
 
 
 def test_a_node_that_is_not_accepted_reports_it_and_links_once_it_is(
     nodes: list[Node], caplog: pytest.LogCaptureFixture
 ) -> None:
-    one, two = nodes
-    one.accept("peers", two.pair)
-    two.accept("clients", one.pair)
-    one.sockets.open_peer(PEER, two.endpoints[Listener.PEERS])
-    until("a sentence", lambda: "does not accept this node's key" in caplog.text, one, two)
-    assert one.pair.public in caplog.text
-    two.withdraw("clients", one.pair)
-    two.accept("peers", one.pair)
-    until("a link", lambda: one.connected_peers, one, two, keys=two)
-    assert one.connected_peers == [True]
+    first, second = nodes
+    first.accept("peers", second.pair)
+    second.accept("clients", first.pair)
+    first.sockets.open_peer(PEER, second.endpoints[Listener.PEERS])
+    until("a sentence", lambda: "does not accept this node's key" in caplog.text, first, second)
+    assert first.pair.public in caplog.text
+    second.withdraw("clients", first.pair)
+    second.accept("peers", first.pair)
+    until("a link", lambda: first.connected_peers, first, second, keys=second)
+    assert first.connected_peers == [True]
 
 
 def test_a_node_with_an_unknown_key_is_not_trusted(
     nodes: list[Node], caplog: pytest.LogCaptureFixture
 ) -> None:
-    one, two = nodes
-    one.accept("peers", new_pair("two"))
-    two.accept("peers", one.pair)
-    one.sockets.open_peer(PEER, two.endpoints[Listener.PEERS])
-    until("a sentence", lambda: "holds none of the" in caplog.text, one, two)
-    assert not one.connected_peers
-    assert not one.sockets.send_peer(PEER, [b"vote"])
+    first, second = nodes
+    first.accept("peers", new_pair("two"))
+    second.accept("peers", first.pair)
+    first.sockets.open_peer(PEER, second.endpoints[Listener.PEERS])
+    until("a sentence", lambda: "holds none of the" in caplog.text, first, second)
+    assert not first.connected_peers
+    assert not first.sockets.send_peer(PEER, [b"vote"])
 
 
 class Tap:
@@ -300,31 +302,31 @@ class Tap:
             return
 
     def close(self) -> None:
-        for one in self._sockets:
+        for opened in self._sockets:
             with contextlib.suppress(OSError):
-                one.shutdown(socket.SHUT_RDWR)  # wakes the thread that waits on it
-            one.close()
+                opened.shutdown(socket.SHUT_RDWR)  # wakes the thread that waits on it
+            opened.close()
 
 
 @pytest.mark.parametrize("keys", [True, False])
 def test_traffic_between_nodes_with_keys_is_encrypted(tmp_path: Path, keys: bool) -> None:
     """Without keys, the same relay sees the plain text, so the check can fail."""
-    one, two = (Node(tmp_path, name, keys=keys) for name in ("one", "two"))
-    one.accept("peers", two.pair)
-    two.accept("peers", one.pair)
-    two.turn()  # opens its listeners
-    tap = Tap(two.endpoints[Listener.PEERS])
+    first, second = (Node(tmp_path, name, keys=keys) for name in ("one", "two"))
+    first.accept("peers", second.pair)
+    second.accept("peers", first.pair)
+    second.turn()  # opens its listeners
+    tap = Tap(second.endpoints[Listener.PEERS])
     secret = b"account 4711 holds 99.99" * 50
     try:
-        linked(one, two, tap.endpoint)
-        assert one.sockets.send_peer(PEER, [secret])
-        until("a reply", lambda: one.replies, one, two)
-        assert one.replies == [secret]
+        linked(first, second, tap.endpoint)
+        assert first.sockets.send_peer(PEER, [secret])
+        until("a reply", lambda: first.replies, first, second)
+        assert first.replies == [secret]
         assert len(tap.seen) > 2 * len(secret), "all traffic passed through the relay"
         assert (b"account 4711" in tap.seen) is not keys
     finally:
-        one.close()
-        two.close()
+        first.close()
+        second.close()
         tap.close()
 
 

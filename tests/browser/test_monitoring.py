@@ -92,11 +92,11 @@ def prometheus(ends, folder, target):
 
     def firing():
         with suppress(OSError), urlopen(f"http://{address}/api/v1/alerts") as answer:
-            labels = [it["labels"] for it in json.load(answer)["data"]["alerts"]]
+            labels = [alert["labels"] for alert in json.load(answer)["data"]["alerts"]]
             return {
-                (it["alertname"], it["kind"], it["consumer"])
-                for it in labels
-                if it["alertname"] in OF_STATES
+                (alert["alertname"], alert["kind"], alert["consumer"])
+                for alert in labels
+                if alert["alertname"] in OF_STATES
             }
         return None
 
@@ -144,7 +144,9 @@ def test_consumers_are_stopped_starved_and_broken(kinds, browser, tmp_path, monk
 
     def are_well():
         found = map(states.summary_of, scene.run(lookup.take(scene.engine)).observed)
-        return [(it.state, it.lag) for it in found] == [("running", 0)] * (len(NAMES) + 1)
+        return [(summary.state, summary.lag) for summary in found] == [("running", 0)] * (
+            len(NAMES) + 1
+        )
 
     with ExitStack() as ends:
         scene = Scene(ends, tmp_path, monkeypatch)

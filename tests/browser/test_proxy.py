@@ -15,7 +15,7 @@ from aegis_cluster.sync import StreamingEngine
 from tests.browser.test_dashboard import faults_of, press, see
 from tests.gateway_nodes import gateway_nodes
 from tests.http.test_dashboard import begin_group
-from tests.http.visitors import GatewayCluster
+from tests.http.users import GatewayCluster
 from tests.needs import AXE, NGINX, needs_browser
 from tests.ports import free_ports
 from tests.waiting import WAIT_MAX_S, wait_until

@@ -19,13 +19,15 @@ if TYPE_CHECKING:
 SERVERS = [
     pytest.param(mariadb_server.mariadb, id="mariadb", marks=needs_mariadb),
     *(
-        pytest.param(partial(mysql_server.mysql, one), id=f"mysql-{one}", marks=needs_mysql(one))
-        for one in ("8", "9")
+        pytest.param(
+            partial(mysql_server.mysql, version), id=f"mysql-{version}", marks=needs_mysql(version)
+        )
+        for version in ("8", "9")
     ),
 ]
 SAMPLED_SERVERS = [
     SERVERS[0],
-    *(one._replace(marks=[*one.marks, pytest.mark.release]) for one in SERVERS[1:]),
+    *(server._replace(marks=[*server.marks, pytest.mark.release]) for server in SERVERS[1:]),
 ]
 """CI runs all cases of a test on the first server, and leaves the other servers to a release."""
 

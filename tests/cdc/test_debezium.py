@@ -137,7 +137,9 @@ def test_each_change_is_published_once_and_in_order_after_failures(
         source, topic = SQLiteSource(shop), TopicConfig(partitions=partitions)
         async with CDCEngine(engine, source, topic=topic) as cdc:
             connection.execute("DELETE FROM users")
-            connection.executemany("INSERT INTO users VALUES (?, 0, '')", [(one,) for one in users])
+            connection.executemany(
+                "INSERT INTO users VALUES (?, 0, '')", [(user,) for user in users]
+            )
             for number in range(1, rounds):
                 connection.execute("UPDATE users SET name = ?", (number,))
             async with AsyncExitStack() as publishers:
@@ -157,7 +159,7 @@ def test_each_change_is_published_once_and_in_order_after_failures(
             mine = [
                 message.payload for message in found if json.loads(message.key or "")["id"] == user
             ]
-            names = [one["after"]["name"] for one in mine if one and one["op"] in "cu"]
+            names = [change["after"]["name"] for change in mine if change and change["op"] in "cu"]
             assert names == [str(number) for number in range(rounds)]
 
     run(tmp_path, work)
@@ -186,8 +188,8 @@ def test_debezium_schemas_and_truncates_include_tables_without_a_key(
             },
             "payload": {"id": 1},
         }  # fmt: skip
-        for one in (*found, *notes):
-            assert fits(one.payload["payload"], one.payload["schema"])
+        for change in (*found, *notes):
+            assert fits(change.payload["payload"], change.payload["schema"])
         schema, payload = found[0].payload["schema"], found[0].payload["payload"]
         assert [field["field"] for field in schema["fields"]] == list(payload)
         assert [field["field"] for field in schema["fields"][2]["fields"]] == list(
@@ -300,8 +302,8 @@ def test_postgres_changes_are_published_in_debeziums_format(
             assert type(source["txId"]) is type(source["lsn"]) is int
             assert source["txId"] == second["source"]["txId"] > moved["source"]["txId"]
             places = [
-                [int(place) for place in json.loads(one["source"]["sequence"])]
-                for one in (update, delete, moved, first, second)
+                [int(place) for place in json.loads(change["source"]["sequence"])]
+                for change in (update, delete, moved, first, second)
             ]
             assert places == sorted(places)
             assert len({tuple(place) for place in places}) == 5
@@ -367,8 +369,8 @@ def test_mysql_changes_are_published_in_debeziums_format(tmp_path: Path) -> None
                 "pos": 0, "row": 0, "thread": None, "query": None,
             }  # fmt: skip
             places = [
-                (one["source"]["pos"], one["source"]["row"])
-                for one in (read, delete, moved, first, second)
+                (change["source"]["pos"], change["source"]["row"])
+                for change in (read, delete, moved, first, second)
             ]
             assert places == sorted(set(places))
 

@@ -36,22 +36,22 @@ def compared(record: tuple[Any, Any]) -> tuple[Any, Any]:
     key, value = record
     if value is None:
         return key, None
-    source = {name: one for name, one in value["source"].items() if name not in BY_CHANCE}
+    source = {name: part for name, part in value["source"].items() if name not in BY_CHANCE}
     # A source does not know which snapshot row is the last.
     source["snapshot"] = source["snapshot"] != "false"
-    rest = {name: one for name, one in value.items() if name not in BY_CHANCE}
+    rest = {name: part for name, part in value.items() if name not in BY_CHANCE}
     return key, rest | {"source": source}
 
 
 def without_defaults(schema: Any) -> Any:
     """Return a schema without column defaults, which our schemas lack."""
     if isinstance(schema, list):
-        return [without_defaults(one) for one in schema]
+        return [without_defaults(part) for part in schema]
     if not isinstance(schema, dict):
         return schema
     return {
-        name: without_defaults(one)
-        for name, one in schema.items()
+        name: without_defaults(part)
+        for name, part in schema.items()
         if name != "default" or schema["field"] == "snapshot"
     }
 
@@ -61,7 +61,9 @@ async def ours(
 ) -> dict[str, list[Any]]:
     """Return as many records of each topic as Debezium wrote."""
     wanted = {topic: len(records) for topic, records in theirs.items()}
-    rows = sum(bool(one) and one["op"] == "r" for records in theirs.values() for _, one in records)
+    rows = sum(
+        bool(change) and change["op"] == "r" for records in theirs.values() for _, change in records
+    )
     config = DebeziumConfig(prefix=next(iter(theirs)).split(".")[0], schemas=True, truncates=True)
     async with (
         asyncio.timeout(WAIT_MAX_S),
@@ -76,7 +78,7 @@ async def ours(
         while {topic: len(records) for topic, records in found.items()} != wanted:
             await asyncio.sleep(0.05)
             there = await engine.list_topics()
-            found = {one: await engine.history(one, 100) for one in wanted if one in there}
+            found = {topic: await engine.history(topic, 100) for topic in wanted if topic in there}
         return found
 
 
@@ -91,8 +93,8 @@ def compare(path: Path, name: str, server: Any, source: Source) -> None:
     with closing(server.connect()) as connection:
 
         def run(statements: str) -> None:
-            for one in filter(None, statements.split(";\n")):
-                connection.cursor().execute(one)
+            for statement in filter(None, statements.split(";\n")):
+                connection.cursor().execute(statement)
 
         run(before)
         found = asyncio.run(ours(path, source, run, later, theirs))
@@ -101,9 +103,9 @@ def compare(path: Path, name: str, server: Any, source: Source) -> None:
         for record, expected in zip(found[topic], records, strict=True):
             key = None if record.key is None else json.loads(record.key)
             halves = {"key": key, "value": record.payload}
-            for half, one in halves.items():
-                assert one is None or one["schema"] == schemas[half]
-            key, value = (one and one["payload"] for one in halves.values())
+            for half, envelope in halves.items():
+                assert envelope is None or envelope["schema"] == schemas[half]
+            key, value = (envelope and envelope["payload"] for envelope in halves.values())
             assert compared((key, value)) == compared(expected)
 
 

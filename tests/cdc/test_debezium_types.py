@@ -47,7 +47,7 @@ def fits(value: Any, schema: dict[str, Any]) -> bool:
     if value is None:
         return bool(schema.get("optional", True))
     if schema["type"] == "array":
-        return all(fits(one, schema["items"]) for one in value)
+        return all(fits(item, schema["items"]) for item in value)
     if schema["type"] == "struct":
         return all(fits(value.get(field["field"]), field) for field in schema["fields"])
     if schema["type"] == "bytes":

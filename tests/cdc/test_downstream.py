@@ -201,11 +201,11 @@ def test_a_mirror_applies_every_change_once_after_any_crash(
             before = self._change
             left = [rng.randint(0, 2 * len(some))]
 
-            def change(one: Any) -> None:
+            def change(event: Any) -> None:
                 left[0] -= 1
                 if left[0] == 0:
                     raise sqlite3.OperationalError("database is locked")
-                before(one)
+                before(event)
 
             self._change = change  # type: ignore[method-assign,assignment]
             try:
@@ -234,7 +234,9 @@ def test_a_mirror_applies_every_change_once_after_any_crash(
                 if turn == 1:
                     connection.execute("ALTER TABLE users ADD COLUMN more DEFAULT 7")
                 async with Dying(engine, cdc.feed, SQLiteTarget(copy), ["*"]) as mirror:
-                    while any(rows(copy, one) != rows(shop, one) for one in ("users", "notes")):
+                    while any(
+                        rows(copy, table) != rows(shop, table) for table in ("users", "notes")
+                    ):
                         await mirror.caught_up()
             assert rows(copy, "users") == rows(shop, "users")
             assert rows(copy, "notes") == rows(shop, "notes")

@@ -315,7 +315,7 @@ def test_a_stop_command_ends_the_connector_and_is_then_removed(tmp_path: Path, s
             await command(engine, "shop", STOP)
             await stopped.wait()
             newest = {message.key: message.payload for message in await engine.history(TOPIC, 100)}
-            assert [one for key, one in newest.items() if "command" in key] == [None]
+            assert [change for key, change in newest.items() if "command" in key] == [None]
             running.cancel()
             running = controlled(later.set)
             await command(engine, "shop", SNAPSHOT, "nothing")

@@ -181,9 +181,9 @@ def test_types_that_only_mariadb_or_only_mysql_has_are_captured(shared: MySQLSer
     async def play() -> None:
         if isinstance(shared, MariaDBServer):
             text = '{"a": [1, 2.50]}'
-            one = {"u": UUID("6ba7b810-9dad-11d1-80b4-00c04fd430c8"), "ip": "::1", "j": text}
-            row = f"5, '{one['u']}', '::1', REPEAT('é', 300), '{text}'"
-            wanted = {"id": 5, "packed": "é" * 300, **one}
+            first_row = {"u": UUID("6ba7b810-9dad-11d1-80b4-00c04fd430c8"), "ip": "::1", "j": text}
+            row = f"5, '{first_row['u']}', '::1', REPEAT('é', 300), '{text}'"
+            wanted = {"id": 5, "packed": "é" * 300, **first_row}
             await equal(shared, MARIADB, wanted, row, "6, NULL, NULL, '', 'null'")
         else:
             ((text,),) = shared.run(f"SELECT CAST({DOCUMENT} AS CHAR)")

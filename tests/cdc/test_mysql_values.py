@@ -33,7 +33,7 @@ def stored(value: Any, *, large: bool) -> tuple[int, bytes]:
             return 12, bytes([len(data) & 127 | 128, len(data) >> 7]) + data
     number, width = ("<I", 4) if large else ("<H", 2)
     names = [name.encode() for name in value] if isinstance(value, dict) else []
-    values = [stored(one, large=large) for one in (value.values() if names else value)]
+    values = [stored(item, large=large) for item in (value.values() if names else value)]
     heap = 2 * width + len(names) * (width + 2) + len(values) * (width + 1)
     entries, rest = b"", b""
     for name in names:

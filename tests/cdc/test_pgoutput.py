@@ -164,8 +164,10 @@ def random_messages(rng: random.Random) -> list[bytes]:
             message = shape[:1] + b"\0\0\0\7"
             for half in shape[1:]:
                 message += struct.pack(">BH", half, len(kinds)) + b"".join(
-                    one.encode() if isinstance(one, str) else b"t" + len(one).to_bytes(4) + one
-                    for one in map(rng.choice, pools)
+                    value.encode()
+                    if isinstance(value, str)
+                    else b"t" + len(value).to_bytes(4) + value
+                    for value in map(rng.choice, pools)
                 )
             messages.append(message)
         messages.append(commit(lsn))

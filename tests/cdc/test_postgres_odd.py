@@ -49,7 +49,7 @@ def test_a_users_time_limits_do_not_end_a_long_snapshot(found: SlotCapture) -> N
         await found.until(lambda: not found.database.is_busy)
         changes = [change for change in found.runner.feed.changes() if change.source.table == "log"]
         assert len(changes) == 2000
-        assert not any(isinstance(one, Truncate) for one in changes)
+        assert not any(isinstance(change, Truncate) for change in changes)
         await found.runner.die()
 
     run(work())

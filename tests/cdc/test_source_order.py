@@ -52,13 +52,13 @@ class Feed(FeedLog):
             await super().append(partition, *arguments, **options)
 
     def send(self, *changes, point=COMPLETE):
-        made = []
+        created = []
         for op, key, value in changes:
             self.number += 1
             row = {"id": key, "v": value}
             change = RowChange(TABLE, op, (self.number, 0), 0, {"id": key})
-            made.append(replace(change, **{"before" if op == "d" else "after": row}))
-        self.run(self.sender.send(SourceBatch(made, consistency=point)))
+            created.append(replace(change, **{"before" if op == "d" else "after": row}))
+        self.run(self.sender.send(SourceBatch(created, consistency=point)))
 
 
 @pytest.fixture

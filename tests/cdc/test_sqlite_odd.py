@@ -41,7 +41,7 @@ def drained(shop: Path, **options: Any) -> Any:
 @pytest.fixture
 def writer(connection: sqlite3.Connection) -> sqlite3.Connection:
     """This connection has the collation and the function that the odd tables need."""
-    connection.create_collation("mine", lambda one, other: (one > other) - (one < other))
+    connection.create_collation("mine", lambda first, other: (first > other) - (first < other))
     connection.create_function("my_function", 1, str, deterministic=True)
     return connection
 

@@ -155,8 +155,8 @@ def twins(changes: list[ChangeEvent]) -> set[str]:
     In a feed of several partitions the delete of one may come last and remove the other, too.
     """
     found = defaultdict[Any, set[str]](set)
-    for one in changes:
-        found[one.source.table, frozenset((one.key or {}).items())].add(repr(one.key))
+    for change in changes:
+        found[change.source.table, frozenset((change.key or {}).items())].add(repr(change.key))
     return {table for (table, _), keys in found.items() if len(keys) > 1}
 
 

@@ -47,7 +47,7 @@ def apply(path: Path, *changes: Any) -> None:
     try:
         with target.transaction("shop"):
             mirror._emptied(changes, mirror._have())
-            mirror._changes([one for one in changes if isinstance(one, Insert)])
+            mirror._changes([change for change in changes if isinstance(change, Insert)])
     finally:
         target.close()
 

@@ -65,7 +65,7 @@ def test_a_trigger_created_during_the_capture_keeps_the_order_of_changes(
             connection.execute("DELETE FROM _aegis_cdc_log")
         await runner.drain()
         assert replayed_tables(runner.feed.changes()).get("users") == rows(connection)
-        voided = [one for one in runner.feed.changes() if isinstance(one, Truncate)]
+        voided = [change for change in runner.feed.changes() if isinstance(change, Truncate)]
         assert bool(voided) == (when != "quiet")
         connection.executescript("DELETE FROM users WHERE id > 2;" + WRITES)
         await runner.drain()

@@ -19,7 +19,9 @@ def init_goes_on_without_a_silent_peer(patch):
     initial_members_in = initializing.initial_members_in
 
     def of_those_that_answer(answers, peers):
-        heard = [it for it in peers if not isinstance(answers[control_endpoint(*it)], AegisError)]
+        heard = [
+            peer for peer in peers if not isinstance(answers[control_endpoint(*peer)], AegisError)
+        ]
         return initial_members_in(answers, heard)
 
     patch.setattr(initializing, "initial_members_in", of_those_that_answer)

@@ -406,7 +406,7 @@ def old_frames_are_restamped_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
 
 def _restamped(sending: RaftSender, frames: bytes, chain: bytes) -> bytes:
     """Return the same frames, with a later time in those of earlier terms."""
-    made = []
+    created = []
     for position, header in iter_frames(frames):
         frame = encode_frame(
             log_id=sending._log_id,
@@ -418,8 +418,8 @@ def _restamped(sending: RaftSender, frames: bytes, chain: bytes) -> bytes:
             payload=frame_payload(frames, header, position),
         )
         chain = decode_header(frame).chain
-        made.append(frame)
-    return b"".join(made)
+        created.append(frame)
+    return b"".join(created)
 
 
 def producer_table_is_left_out_of_snapshots(patch: pytest.MonkeyPatch) -> None:
@@ -431,7 +431,7 @@ def snapshots_do_not_tell_who_was_used_last(patch: pytest.MonkeyPatch) -> None:
     leader does."""
     right = producers._slices
     patch.setattr(
-        producers, "_slices", lambda items: right(iter(sorted(items, key=lambda one: one[0])))
+        producers, "_slices", lambda items: right(iter(sorted(items, key=lambda item: item[0])))
     )
 
 

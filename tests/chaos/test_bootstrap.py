@@ -37,7 +37,10 @@ def test_one_cluster_forms_and_keeps_its_writes(seed):
     ids=lambda value: getattr(value, "__name__", ""),
 )
 def test_a_planted_mistake_is_found(mistake, rollbacks, finding):
-    find(mistake, lambda seed: any(finding in it for it in run_seed(seed, rollbacks).problems))
+    find(
+        mistake,
+        lambda seed: any(finding in problem for problem in run_seed(seed, rollbacks).problems),
+    )
 
 
 STAGES = [

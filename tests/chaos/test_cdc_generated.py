@@ -12,7 +12,7 @@ from aegis_cluster.errors import SourceError
 from chaos.cdc.feed_tables import FeedTables
 from chaos.cdc.generated.comparison import differences
 from chaos.cdc.generated.servers import Servers
-from chaos.cdc.generated.story import Contents
+from chaos.cdc.generated.statements import Contents
 from chaos.cdc.generated.trial import Ending, run_seed
 from tests.chaos import cdc_mistakes as planted
 from tests.needs import needs_mariadb, needs_mysql, needs_postgres

@@ -61,7 +61,7 @@ MISTAKES: Final[list[tuple[Mistake, Callable[[int], Plan]]]] = [
 
 @pytest.mark.sampled_mistakes
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("mistake", "plan"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES])
+@pytest.mark.parametrize(("mistake", "plan"), MISTAKES, ids=[row[0].__name__ for row in MISTAKES])
 def test_some_seed_finds_the_planted_mistake(mistake: Mistake, plan: Callable[[int], Plan]) -> None:
     def is_found(seed: int) -> bool:
         return run_seed(seed, plan(seed)).verdict not in (Verdict.OK, Verdict.CRASH)

@@ -28,7 +28,9 @@ def run(seed):
 
 @pytest.mark.sampled_mistakes
 @pytest.mark.mistakes
-@pytest.mark.parametrize(("mistake", "says"), MISTAKES, ids=[one.__name__ for one, _ in MISTAKES])
+@pytest.mark.parametrize(
+    ("mistake", "says"), MISTAKES, ids=[mistake.__name__ for mistake, _ in MISTAKES]
+)
 def test_some_seed_finds_the_planted_mistake(mistake, says):
     def is_found(seed):
         return any(part in problem for problem in run(seed).problems for part in says.split("|"))

@@ -66,7 +66,7 @@ def a_new_coordinator_forgets_recent_starts(patch):
 def a_ledger_moves_without_its_cancellations(patch):
     right = TaskTable.pages
     patch.setattr(
-        TaskTable, "pages", lambda self: (replace(it, cancelled=()) for it in right(self))
+        TaskTable, "pages", lambda self: (replace(page, cancelled=()) for page in right(self))
     )
 
 

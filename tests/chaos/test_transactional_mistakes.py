@@ -94,7 +94,7 @@ def aim_at_decisions(simulation: Simulation, patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.sampled_mistakes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("mistake", "faults", "load"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES]
+    ("mistake", "faults", "load"), MISTAKES, ids=[row[0].__name__ for row in MISTAKES]
 )
 def test_some_seed_finds_the_planted_mistake(
     mistake: Mistake, faults: dict[str, int], load: dict[str, Any]

@@ -36,10 +36,12 @@ def markers_leave_before_the_decision_is_durable(patch: pytest.MonkeyPatch) -> N
     right = TransactionCoordinator._after_commit
 
     def after_commit(self: TransactionCoordinator, index: LogIndex, name: str) -> None:
-        one = self.state_machine.get(name)
-        assert one is not None
-        marker = one.marker(self.term % 2**31)
-        self._sender.send([MarkerToSend(part, marker, lambda _: None) for part in one.participants])
+        transaction = self.state_machine.get(name)
+        assert transaction is not None
+        marker = transaction.marker(self.term % 2**31)
+        self._sender.send(
+            [MarkerToSend(part, marker, lambda _: None) for part in transaction.participants]
+        )
         right(self, index, name)
 
     patch.setattr(TransactionCoordinator, "_after_commit", after_commit)

@@ -96,7 +96,7 @@ NOT_FOR_SCRIPTS = {
 
 @pytest.mark.parametrize("name", [name for name, _ in ALL_COMMANDS])
 def test_commands_whose_output_scripts_read_have_a_json_option(name: str) -> None:
-    options = {option for one in dict(ALL_COMMANDS)[name].params for option in one.opts}
+    options = {option for parameter in dict(ALL_COMMANDS)[name].params for option in parameter.opts}
     assert ("--json" in options) == (name not in NOT_FOR_SCRIPTS)
 
 
@@ -255,12 +255,12 @@ class TestErrors:
             return 0
 
         monkeypatch.setattr(app, "run", run)
-        own = signal.signal(signal.SIGINT, before)
+        installed = signal.signal(signal.SIGINT, before)
         try:
             with pytest.raises(SystemExit):
                 cli.main()
         finally:
-            signal.signal(signal.SIGINT, own)
+            signal.signal(signal.SIGINT, installed)
         assert seen == [during]
 
     def test_a_missing_cluster_is_reported_with_the_option_that_names_one(
@@ -389,8 +389,8 @@ class TestStatus:
             node |= {"alive": True, "version": "0.2.0", "load": {"disk_free_bytes": 999 << 30}}
             node |= {"since_ms": 1, "shards": [{"load": load}]}
         for topic in view["topics"]:
-            for one in topic["partitions"]:
-                one |= {"in_sync": one["replicas"], "high_watermark": 10**9}
+            for partition in topic["partitions"]:
+                partition |= {"in_sync": partition["replicas"], "high_watermark": 10**9}
         notify(monkeypatch, view)
         assert run(["cluster", "status"]) == 0
         lines = capsys.readouterr().out.splitlines()
@@ -512,7 +512,9 @@ class TestConsume:
         self, flights: FakeEngine, capsys: pytest.CaptureFixture[str]
     ) -> None:
         payloads = ['{"item": "thé"}'.encode(), b"\x1b[1m", b"\xff"]
-        asyncio.run(flights.publish_many("flights", [Message("a", one) for one in payloads]))
+        asyncio.run(
+            flights.publish_many("flights", [Message("a", payload) for payload in payloads])
+        )
         assert run(["consume", "flights", "--from", "earliest", "--to-end"]) == 0
         shown = [line.split("\t")[2] for line in capsys.readouterr().out.splitlines()]
         assert shown == ['{"item": "thé"}', "\\u001b[1m", '{"base64": "/w=="}']

@@ -20,7 +20,7 @@ ID = "6ba7b810-9dad-11d1-80b4-00c04fd430c8"
 
 def loaded(*data: Any) -> list[Event]:
     """Return events as they are loaded from a stream."""
-    events = [Event("Done", one, {"by": "José"}) for one in data]
+    events = [Event("Done", payload, {"by": "José"}) for payload in data]
     for version, event in enumerate(events):
         event.aggregate_id, event.version, event.partition, event.offset = "a", version, 0, version
     return events
@@ -33,7 +33,10 @@ def content(event: Event) -> tuple[Any, ...]:
 @pytest.mark.parametrize("name", ["events.json", "events.jsonl.gz", "events"])
 def test_loaded_events_can_be_appended_again(tmp_path: Path, name: str) -> None:
     events = loaded({"a": [1, None]}, b"\x00\xff", {"base64": "AP8="}, {"erased": True}, "text")
-    file, text = tmp_path / name, json.dumps([row_of(one) for one in events], ensure_ascii=False)
+    file, text = (
+        tmp_path / name,
+        json.dumps([row_of(event) for event in events], ensure_ascii=False),
+    )
     written = text.encode("utf-8-sig")
     file.write_bytes(gzip.compress(written) if name.endswith(".gz") else written)
     assert list(map(content, events_of(str(file)))) == list(map(content, events))
@@ -50,7 +53,7 @@ def test_loaded_events_can_be_appended_again(tmp_path: Path, name: str) -> None:
 def test_events_may_be_written_in_any_usual_json_layout(tmp_path: Path, text: str) -> None:
     file = tmp_path / "events.txt"
     file.write_text(text, encoding="utf-8", newline="")
-    assert [(one.event_type, one.data) for one in events_of(str(file))] == [
+    assert [(event.event_type, event.data) for event in events_of(str(file))] == [
         ("Paid", {"n": 1}),
         ("Paid", {"n": 2}),
     ]

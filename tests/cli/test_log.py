@@ -186,7 +186,7 @@ def test_inspect_reports_on_a_whole_node(tool: Tool, capsys: pytest.CaptureFixtu
     (shard,) = report["shards"]
     assert {slot["state"] for slot in shard["checkpoints"]} == {"ok"}
     assert {journal["file"] for journal in shard["journals"]} == {"journal-a", "journal-b"}
-    assert [one["topic"] for one in report["partitions"]] == ["__cluster", "orders"]
+    assert [partition["topic"] for partition in report["partitions"]] == ["__cluster", "orders"]
     assert run(["log", "inspect", str(tool.data)]) == 0
     printed = capsys.readouterr().out
     for word in ("checkpoint-a", "journal-b", "orders/0  ok", "sparse index ok", "terms 1"):

@@ -307,7 +307,7 @@ def test_losses_in_values_are_reported(
     assert run(["publish", "flights", "a.jsonl", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     assert result["read_as"] == "JSON Lines"
-    assert [(one["count"], one["first_line"]) for one in result["remarks"]] == [(1, 2)]
+    assert [(remark["count"], remark["first_line"]) for remark in result["remarks"]] == [(1, 2)]
 
 
 @pytest.mark.parametrize("encoding", ["cp99999", "hex", "rot13"])

@@ -137,7 +137,7 @@ def test_a_killed_node_loses_no_message_and_catches_up_after_its_restart(whole: 
     assert not any(runs(process) for process in processes)
     assert whole.alive() == ["node-1", "node-3"]
     described = json.loads(whole.run("topic", "describe", "kept", "--json"))
-    assert not any("node-2" in one["in_sync"] for one in described["partitions"])
+    assert not any("node-2" in partition["in_sync"] for partition in described["partitions"])
     whole.run("publish", "kept", "--file", str(text))
     assert "does not run" in whole.run("cluster", "kill", "node-2", code=1)
     whole.run("cluster", "restart", "node-2")

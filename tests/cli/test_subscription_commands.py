@@ -39,7 +39,7 @@ def test_each_parked_message_is_printed_before_the_next_is_requested(
     assert ["no file [/etc/x]\\u001b[1m" in text for text in printed] == [True, True]
     printed.append(capsys.readouterr().out)
     if as_json:
-        assert [one["offset"] for one in json.loads("".join(printed))] == [7, 8]
+        assert [message["offset"] for message in json.loads("".join(printed))] == [7, 8]
     else:
         rows = "".join(printed).splitlines()
         assert [line.split()[1] for line in rows if line[0] != " "] == ["offset", "7", "8"]
@@ -47,8 +47,8 @@ def test_each_parked_message_is_printed_before_the_next_is_requested(
 
 def test_no_parked_messages_are_an_empty_json_list(capsys: pytest.CaptureFixture[str]) -> None:
     async def found() -> AsyncIterator[ParkedMessage]:
-        for one in list[ParkedMessage]():
-            yield one
+        for message in list[ParkedMessage]():
+            yield message
 
     asyncio.run(print_parked(found(), as_json=True))
     assert capsys.readouterr().out == "[]\n"

@@ -123,8 +123,11 @@ class TestStatus:
         for node in view["nodes"]:
             node["alive"] = True
         for topic in view["topics"]:
-            (one,) = topic["partitions"]
-            well = one | {"in_sync": one["replicas"], "replicas": one["replicas"][::-1]}
+            (partition,) = topic["partitions"]
+            well = partition | {
+                "in_sync": partition["replicas"],
+                "replicas": partition["replicas"][::-1],
+            }
             topic["partitions"] = [well | {"partition": number} for number in range(4)]
         notify(monkeypatch, view)
         return view
@@ -197,7 +200,7 @@ def test_group_list_has_the_lags_that_are_known(engine, at_terminal, capsys, mon
     monkeypatch.setattr(group_commands, "group_lags", lags)
     engine.groups = [GroupListing(name, "empty", 0) for name in ("billing", "mail", "shop")]
     assert run(["group", "list", "--json"]) == 0
-    assert [one["lag"] for one in json.loads(capsys.readouterr().out)] == [1_005, None, 1_005]
+    assert [row["lag"] for row in json.loads(capsys.readouterr().out)] == [1_005, None, 1_005]
     out, err = at_terminal("group list")
     assert [" ".join(row[3:]) for row in rows_of(out)[1:]] == ["1,005", "-", "at least 1,005"]
     assert err == "The lag of mail (and 1 more) is unknown: Why.\n"

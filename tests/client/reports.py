@@ -20,5 +20,5 @@ def snapshot_of(*shards):
     """shards: of the nodes 1, 2 and so on; None for one that does not answer."""
     numbered = enumerate(shards, start=1)
     return StatusSnapshot(
-        {NodeInfo(n, "", f"node-{n}", "h", 7100, 1, ""): [it] for n, it in numbered}, {}
+        {NodeInfo(n, "", f"node-{n}", "h", 7100, 1, ""): [item] for n, item in numbered}, {}
     )

@@ -170,7 +170,7 @@ class SubscriptionHarness:
     def parked(self) -> dict[int, int]:
         """The delivery counts of the parked messages, by offset."""
         found = self.model.partition.state_machine.table.subscriptions[KEY].of(LOG).parked
-        return {offset: one.count for offset, one in found.items()}
+        return {offset: delivery.count for offset, delivery in found.items()}
 
     @property
     def is_done(self) -> bool:

@@ -65,6 +65,10 @@ def test_a_cancelled_status_call_leaves_no_tasks_behind() -> None:
             with pytest.raises(asyncio.CancelledError):
                 await asking
             left = [str(task.get_coro()) for task in asyncio.all_tasks()]
-            assert not [one for one in left if "ask_view" in one or "_ask_node" in one]
+            assert not [
+                remaining
+                for remaining in left
+                if "ask_view" in remaining or "_ask_node" in remaining
+            ]
 
     run(main())

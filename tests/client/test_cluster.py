@@ -76,10 +76,10 @@ def test_a_throttled_request_is_retried(api: Api) -> None:
 @pytest.mark.parametrize("what", ["group", "subscription"])
 def test_a_retried_deletion_that_finds_nothing_succeeds(what: str) -> None:
     """The first try deleted it, and only the answer was lost."""
-    own = [topic_info(name, first_log=9) for name in ("__groups", "__subscriptions")]
+    internal = [topic_info(name, first_log=9) for name in ("__groups", "__subscriptions")]
 
     async def test() -> None:
-        async with fake_node(topic_info("t"), *own) as node:
+        async with fake_node(topic_info("t"), *internal) as node:
             errors: list[AegisError] = []
 
             def gone(_: Request) -> Any:
@@ -88,16 +88,16 @@ def test_a_retried_deletion_that_finds_nothing_succeeds(what: str) -> None:
             node.answers[Api.GROUP_DELETE] = node.answers[Api.SUBSCRIPTION_DELETE] = gone
             async with StreamingEngine.connect(node.endpoint, request_timeout=5) as engine:
                 kind = GroupNotFound if what == "group" else SubscriptionNotFound
-                one = (
+                single = (
                     engine.group("g")
                     if what == "group"
                     else engine.persistent_subscription("t", "s")
                 )
                 errors += [OutcomeUnknown("Leadership was lost."), kind("There is none.")]
-                await one.delete()
+                await single.delete()
                 errors += [kind("There is none.")]
                 with pytest.raises(kind):
-                    await one.delete()
+                    await single.delete()
 
     run(test())
 

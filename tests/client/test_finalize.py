@@ -90,7 +90,9 @@ def test_finalize_is_refused_while_a_controller_of_the_last_release_would_call_i
     ],
 )
 def test_there_is_a_way_back_while_a_node_is_ahead_of_its_cluster(finalized, programs, way_back):
-    nodes = {one: [SimpleNamespace(identity={"program": one}), None] for one in programs}
+    nodes = {
+        program: [SimpleNamespace(identity={"program": program}), None] for program in programs
+    }
     assert status._release(finalized, SimpleNamespace(nodes=nodes))["way_back"] == way_back
 
 

@@ -413,7 +413,8 @@ def test_a_link_follows_a_host_name_to_its_new_address(monkeypatch) -> None:
                 socket,
                 "getaddrinfo",
                 lambda host, port, **_: [
-                    (socket.AF_INET, socket.SOCK_STREAM, 6, "", (one, port)) for one in addresses
+                    (socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port))
+                    for address in addresses
                 ],
             )
             monkeypatch.setattr("aegis_cluster.network.dialer.LOOK_UP_S", 0.05)
@@ -439,8 +440,8 @@ def test_a_link_leaves_an_address_where_every_handshake_fails(monkeypatch) -> No
                 socket,
                 "getaddrinfo",
                 lambda host, port, **_: [
-                    (socket.AF_INET, socket.SOCK_STREAM, 6, "", (one, port))
-                    for one in ("127.0.0.2", "127.0.0.1")
+                    (socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port))
+                    for address in ("127.0.0.2", "127.0.0.1")
                 ],
             )
             monkeypatch.setattr("aegis_cluster.network.dialer.LOOK_UP_S", 0.2)

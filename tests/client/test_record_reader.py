@@ -37,7 +37,7 @@ class Reader(RecordReader):
         self, log: LogId, offset: int, deadline: float
     ) -> tuple[list[CachedBatch], int]:
         self.fetched.append(offset)
-        found = next(one for one in self.stored if one.last_offset >= offset)
+        found = next(batch for batch in self.stored if batch.last_offset >= offset)
         return [CachedBatch(found)], found.last_offset + 1
 
     def values(self, first: int, end: int) -> list[Any]:

@@ -34,7 +34,9 @@ def stored(call, wrap):
                 await (await producer.send("t", b"first"))
                 for _ in range(300):
                     value = rng.randbytes(rng.choice([0, 5, 5, 5, 300, 1_000, 1_001]))
-                    options = {name: it for name, it in OPTIONS.items() if rng.random() < 0.05}
+                    options = {
+                        name: value for name, value in OPTIONS.items() if rng.random() < 0.05
+                    }
                     try:
                         result = getattr(producer, call)("t", wrap(value), **options)
                         if call == "send":

@@ -46,9 +46,9 @@ def test_early_and_late_waiters_get_the_error() -> None:
         batch = BatchOutcome(asyncio.get_running_loop(), UnconfirmedCounter())
         waiter = batch.waiter()
         batch.end(OutcomeUnknown("nobody answered"), 2)
-        for one in (waiter, batch.waiter()):
+        for future in (waiter, batch.waiter()):
             with pytest.raises(OutcomeUnknown, match="nobody answered"):
-                await one
+                await future
 
     asyncio.run(main())
 

@@ -298,7 +298,7 @@ def test_each_lock_of_a_message_gets_its_own_answer() -> None:
         found = await asyncio.gather(
             late.settle("ack"), again.settle("ack"), return_exceptions=True
         )
-        assert [type(one) for one in found] == [LockLost, type(None)]
+        assert [type(outcome) for outcome in found] == [LockLost, type(None)]
         assert world.is_done
 
     play(test, PLAIN, 1)

@@ -378,9 +378,9 @@ def test_replicas_added_to_a_wiped_one_are_placed_on_other_nodes() -> None:
 def test_internal_topics_get_three_replicas_once_there_are_three_nodes() -> None:
     table = table_of(1)
     assert internal_logs.resized(table) is None, "a topic that does not exist was changed"
-    made = controller.internal_topic(table, GROUPS_TOPIC, 1)
-    assert made is not None
-    table.apply(LogIndex(10), made)
+    created = controller.internal_topic(table, GROUPS_TOPIC, 1)
+    assert created is not None
+    table.apply(LogIndex(10), created)
     table.apply(LogIndex(11), RegisterNode(node(2)))
     assert internal_logs.resized(table) is None, (
         "the topic got two replicas, which need each other for a commit"

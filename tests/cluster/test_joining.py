@@ -10,7 +10,7 @@ from aegis_cluster.cluster.metadata import RegisterNode, RemoveNode
 from aegis_cluster.config import NodeAddress
 from aegis_cluster.errors import ConfigError, UnsupportedVersion
 from tests.cluster.test_controller import node, table_of
-from tests.cluster.test_own_logs import do, finalized
+from tests.cluster.test_internal_logs import do, finalized
 
 NEW = replace(node(9), node=1, name="new", boot_id="")
 

@@ -49,7 +49,7 @@ def alter(cluster, partitions=None, replicas=None):
 
 def difference(found, among):
     counts = Counter(found)
-    return max(counts[one] for one in among) - min(counts[one] for one in among)
+    return max(counts[member] for member in among) - min(counts[member] for member in among)
 
 
 def differences(cluster, among, name="t"):

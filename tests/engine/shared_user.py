@@ -58,8 +58,8 @@ class User:
 
     async def members(self, group):
         return [
-            [one.member_id, one.epoch]
-            for one in (await self.engine.group(group).describe()).members
+            [member.member_id, member.epoch]
+            for member in (await self.engine.group(group).describe()).members
         ]
 
     async def look(self, groups):
@@ -69,7 +69,11 @@ class User:
         return {
             "leases": {held["name"]: held["token"] for held in status["view"]["leases"]},
             "members": {group: await self.members(group) for group in groups},
-            "open": [one.transactional_id for one in transactions if one.state == "open"],
+            "open": [
+                transaction.transactional_id
+                for transaction in transactions
+                if transaction.state == "open"
+            ],
         }
 
     async def committed(self):

@@ -165,9 +165,9 @@ def test_closing_ends_in_time_and_logs_how_many_messages_may_be_lost(
                 start = time.monotonic()
                 await (producer if closed == "producer" else engine).close(timeout=0.1)
                 assert time.monotonic() - start < 0.3
-            for one in (waiting, pending[1]):
+            for future in (waiting, pending[1]):
                 with pytest.raises(reason, match=said):
-                    await one
+                    await future
 
     run(test())
     (notices,) = caplog.messages

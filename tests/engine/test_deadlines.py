@@ -27,7 +27,7 @@ from aegis_cluster.monitoring.model import KINDS
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import FakeNode, fake_node, mute, run, topic_info
-from tests.engine.dead_places import (
+from tests.engine.dead_addresses import (
     CALLS,
     CLASSES,
     DEATHS,
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-    from tests.engine.dead_places import Call
+    from tests.engine.dead_addresses import Call
 
     Death = Callable[[], AbstractContextManager[str]]
 

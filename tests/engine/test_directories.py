@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-async def enter(one: StreamingEngine) -> None:
-    async with one:
+async def enter(entered: StreamingEngine) -> None:
+    async with entered:
         pass
 
 

@@ -102,7 +102,9 @@ def break_a_loop(subscriber):
             break
 
 
-@pytest.mark.parametrize("read", [break_a_loop, lambda it: it.poll(timeout=WAIT_MAX_S)])
+@pytest.mark.parametrize(
+    "read", [break_a_loop, lambda subscriber: subscriber.poll(timeout=WAIT_MAX_S)]
+)
 def test_a_dropped_subscriber_leaves_its_group_however_it_has_read(tmp_path, read):
     with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")

@@ -484,18 +484,18 @@ def test_a_tilde_in_the_path_is_the_home_directory(
 ) -> None:
     """A directory named `~` is dangerous to remove."""
 
-    async def made() -> None:
+    async def create_engine() -> None:
         async with opened(Path("~/events")):
             pass
 
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
-    run(made)
+    run(create_engine)
     assert (tmp_path / "home" / "events" / "identity").exists()
     assert list((tmp_path / "here").iterdir()) == []
     (tmp_path / "here" / "~" / "events").mkdir(parents=True)  # as release 0.1.0 made it
-    run(made)
+    run(create_engine)
     assert (tmp_path / "here" / "~" / "events" / "identity").exists()
 
 

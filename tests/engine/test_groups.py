@@ -466,27 +466,27 @@ def test_a_group_can_be_reset_and_deleted_only_without_members(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
-        one = engine.group(group)
+        handle = engine.group(group)
         place = TopicPartition(topic, 0)
         with pytest.raises(GroupNotFound):
-            await one.describe()
+            await handle.describe()
         with pytest.raises(GroupNotFound):
-            await one.reset(Offset.EARLIEST)
+            await handle.reset(Offset.EARLIEST)
         with pytest.raises(GroupNotFound):
-            await one.delete()
+            await handle.delete()
         async with engine.subscribe(topic, member(group)) as subscriber:
             await read(subscriber, 5)
             with pytest.raises(GroupNotEmpty):
-                await one.reset(Offset.EARLIEST)
+                await handle.reset(Offset.EARLIEST)
             with pytest.raises(GroupNotEmpty):
-                await one.delete()
-        assert await one.reset(Offset.at(2)) == {place: 2}
+                await handle.delete()
+        assert await handle.reset(Offset.at(2)) == {place: 2}
         with pytest.raises(OffsetOutOfRange):
-            await one.reset(Offset.at(6))
-        assert await one.positions() == {place: 2}
-        assert await one.reset(Offset.LATEST) == {place: 5}
+            await handle.reset(Offset.at(6))
+        assert await handle.positions() == {place: 2}
+        assert await handle.reset(Offset.LATEST) == {place: 5}
         assert group in [listed.name for listed in await engine.list_groups()]
-        await one.delete()
+        await handle.delete()
         assert group not in [listed.name for listed in await engine.list_groups()]
 
     engine_run(work)
@@ -784,17 +784,17 @@ def test_a_group_reads_each_message_once_and_in_order_while_members_come_and_go(
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
             readers = []
             for number in range(4):
-                one = await stack.enter_async_context(engine.subscribe(topic, config))
-                readers.append((one, tasks.create_task(consume(one))))
+                first = await stack.enter_async_context(engine.subscribe(topic, config))
+                readers.append((first, tasks.create_task(consume(first))))
                 values = range(number * 50, number * 50 + 50)
                 await engine.publish_many(topic, values, keys=map(str, values))
-            for one, _ in readers[:2]:
-                await one.close()
+            for first, _ in readers[:2]:
+                await first.close()
             values = range(200, 250)
             await engine.publish_many(topic, values, keys=map(str, values))
             await until(lambda: sum(map(len, seen.values())) >= 250)
-            for one, _ in readers[2:]:
-                await one.close()
+            for first, _ in readers[2:]:
+                await first.close()
         assert sorted(itertools.chain(*seen.values())) == list(range(250))
         assert all(payloads == sorted(payloads) for payloads in seen.values())
 

@@ -70,7 +70,7 @@ def test_it_works_again_after_an_error_of_the_disk(tmp_path, monkeypatch):
             with pytest.raises(AegisError):
                 engine.publish("t", "during")
         engine.publish("t", "after")
-        assert [it for it in stored(engine) if it != "during"] == ["before", "after"]
+        assert [payload for payload in stored(engine) if payload != "during"] == ["before", "after"]
 
 
 @pytest.mark.parametrize("opened", [sync.StreamingEngine.connect, sync.StreamingEngine.open])

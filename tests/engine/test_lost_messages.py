@@ -30,8 +30,8 @@ JOBS = TopicPartition("jobs", 0)
 
 @pytest.fixture
 def world():
-    with simulated(nodes=1) as made:
-        yield made
+    with simulated(nodes=1) as simulation:
+        yield simulation
 
 
 @pytest.fixture
@@ -353,9 +353,15 @@ def test_the_state_of_such_a_queue_is_dropped(world, run, monkeypatch):
         await asyncio.sleep(3)
 
     run(work)
-    homes = [one for _, one in world.nodes[0].partitions() if one.name.topic == SUBSCRIPTIONS_TOPIC]
+    homes = [
+        partition
+        for _, partition in world.nodes[0].partitions()
+        if partition.name.topic == SUBSCRIPTIONS_TOPIC
+    ]
     kept = [
-        key for one in homes for key in one.state.of(SubscriptionStateMachine).table.subscriptions
+        key
+        for partition in homes
+        for key in partition.state.of(SubscriptionStateMachine).table.subscriptions
     ]
     assert kept == [("stays", "workers")]
 

@@ -61,9 +61,13 @@ def test_every_call_takes_subclasses_of_the_types_of_json(place):
         assert {message.key for message in found} == {"open"}
         assert found[0].headers == {"open": "open"}
         store = EventStore(engine, partitions=1)
-        await store.append(Mixed.OPEN, [Event(Mixed.OPEN, one, {"it": one}) for one in VALUES])
+        await store.append(
+            Mixed.OPEN, [Event(Mixed.OPEN, value, {"it": value}) for value in VALUES]
+        )
         events = await store.load("open")
-        assert [event.data for event in events] == [one.metadata["it"] for one in events] == VALUES
+        assert (
+            [event.data for event in events] == [event.metadata["it"] for event in events] == VALUES
+        )
 
     place.run_with_engine(work)
 
@@ -160,8 +164,12 @@ def test_durations_of_processors_may_be_text():
 
 
 def test_no_blocking_class_inherits_an_async_method():
-    classes = [one for name in sync.__all__ if inspect.isclass(one := getattr(sync, name))]
-    blocking = [one for one in classes if one.__module__.startswith("aegis_cluster.sync")]
+    classes = [
+        exported for name in sync.__all__ if inspect.isclass(exported := getattr(sync, name))
+    ]
+    blocking = [
+        exported for exported in classes if exported.__module__.startswith("aegis_cluster.sync")
+    ]
     assert len(blocking) > 15
     assert not [
         f"{kind.__name__}.{name}"

@@ -37,9 +37,9 @@ messages = st.builds(
 )
 
 
-def same(one: Any, other: Any) -> bool:
+def same(first: Any, other: Any) -> bool:
     """Equal and of the same types all the way down (1 == 1.0 == True otherwise)."""
-    return bool(one == other) and repr(one) == repr(other)
+    return bool(first == other) and repr(first) == repr(other)
 
 
 @pytest.mark.slow

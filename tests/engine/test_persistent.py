@@ -466,7 +466,7 @@ def test_more_ordered_consumers_than_partitions_keep_the_order_of_keys(
                 )
                 for _ in range(4)
             ]
-            tasks = [asyncio.create_task(consume(n, one)) for n, one in enumerate(four)]
+            tasks = [asyncio.create_task(consume(n, consumer)) for n, consumer in enumerate(four)]
             async with asyncio.timeout(WAIT_MAX_S):
                 while sum(by_consumer) < 60:
                     await asyncio.sleep(0.02)

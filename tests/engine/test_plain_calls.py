@@ -58,8 +58,8 @@ def test_a_plain_value_is_the_payload(engine_run: Run, topic: str) -> None:
             ("k", {"a": 1}), (None, "text"), ("k", None), ("new", 4), ("many", [5]),
             ("channel", 6), ("k", 7), ("k", 8),
         ]  # fmt: skip
-        for one in (messages[0], messages[-2], messages[-1]):
-            assert (one.headers, one.timestamp) == ({"a": "b"}, THEN)
+        for chosen in (messages[0], messages[-2], messages[-1]):
+            assert (chosen.headers, chosen.timestamp) == ({"a": "b"}, THEN)
         assert messages[3].timestamp == THEN
 
     engine_run(work)

@@ -60,7 +60,7 @@ async def history(engine: StreamingEngine, topic: str) -> list[ReceivedMessage]:
         ({"value": 5, "headers": {"h": "x"}, "timestamp": TIME}, (None, 5, {"h": "x"})),
         ({"value": Message(payload=1, key="m", headers={"h": b"\xff"})}, ("m", 1, {"h": b"\xff"})),
     ],
-    ids=lambda one: None if isinstance(one, tuple) else "-".join(one),
+    ids=lambda value: None if isinstance(value, tuple) else "-".join(value),
 )
 def test_a_posted_message_comes_back_equal(
     engine_run: Run, topic: str, given: dict[str, Any], found: Any

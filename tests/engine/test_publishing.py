@@ -363,9 +363,9 @@ def test_a_producer_gets_a_new_id_after_the_last_epoch(engine_run: Run, topic: s
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
         await engine.publish(topic, Message(payload="0"))
-        (own,) = engine.session.producers
-        assert own._accumulator is not None
-        queue = own._accumulator._partitions[topic, 0].queue
+        (implicit,) = engine.session.producers
+        assert implicit._accumulator is not None
+        queue = implicit._accumulator._partitions[topic, 0].queue
         first_id = queue.producer_id
         queue.epoch = EPOCH_MAX - 1  # as after many batches with unknown outcomes
         queue.next_sequence = 0

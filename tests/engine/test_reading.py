@@ -350,11 +350,11 @@ def test_a_message_returned_during_a_pause_hides_no_later_ones(engine_run: Run, 
         await engine.create_topic(topic)
         await engine.publish_many(topic, range(4))
         async with engine.subscribe(topic, EARLIEST) as subscriber:
-            _, one = await take(subscriber, 2)
+            _, second = await take(subscriber, 2)
             await subscriber.seek(0, 0)
             assert await payloads(subscriber, 1) == [0]
             subscriber.pause()
-            await one.nack()
+            await second.nack()
             subscriber.resume()
             assert await payloads(subscriber, 3) == [1, 2, 3]
 
@@ -482,19 +482,29 @@ def test_a_poll_that_does_not_wait_returns_available_messages(engine_run: Run, t
 
 def test_a_received_message_is_a_value() -> None:
     time = datetime(2026, 1, 2, tzinfo=UTC)
-    one = ReceivedMessage("k", {"a": 1}, {"h": "x"}, time, "orders", 3, 17)
-    assert (one.key, one.payload, one.headers, one.timestamp) == ("k", {"a": 1}, {"h": "x"}, time)
-    assert (one.topic, one.partition, one.offset, one.source) == ("orders", 3, 17, None)
-    assert one == ReceivedMessage("k", {"a": 1}, {"h": "x"}, time, "orders", 3, 17)
-    assert one != ReceivedMessage("k", {"a": 1}, {"h": "x"}, time, "orders", 3, 18)
-    assert copy.copy(one) == pickle.loads(pickle.dumps(one)) == one
-    assert "offset=17" in repr(one)
-    again = replace(one, key="other")
+    message = ReceivedMessage("k", {"a": 1}, {"h": "x"}, time, "orders", 3, 17)
+    assert (message.key, message.payload, message.headers, message.timestamp) == (
+        "k",
+        {"a": 1},
+        {"h": "x"},
+        time,
+    )
+    assert (message.topic, message.partition, message.offset, message.source) == (
+        "orders",
+        3,
+        17,
+        None,
+    )
+    assert message == ReceivedMessage("k", {"a": 1}, {"h": "x"}, time, "orders", 3, 17)
+    assert message != ReceivedMessage("k", {"a": 1}, {"h": "x"}, time, "orders", 3, 18)
+    assert copy.copy(message) == pickle.loads(pickle.dumps(message)) == message
+    assert "offset=17" in repr(message)
+    again = replace(message, key="other")
     assert isinstance(again, Message)
     assert (again.key, again.payload) == ("other", {"a": 1})
     for name in ("key", "payload", "headers", "timestamp", "topic", "partition", "offset"):
         with pytest.raises(AttributeError):
-            setattr(one, name, None)
+            setattr(message, name, None)
 
 
 @pytest.mark.parametrize("values", [[b"1", b"2", b"3"] * 50, ["a", b"b", None, {"c": 1}] * 40])

@@ -50,9 +50,9 @@ def test_takeovers_and_an_interrupted_way_to_three_nodes_with_keys(tmp_path, mon
     def start(address, count):
         module = "tests.engine.shared_application"
         new = [program(tmp_path, module, AEGIS_BOOTSTRAP=address) for _ in range(count)]
-        for one in list(map(processes.enter_context, new)):
-            one.until_it_says("runs")
-            running[one.process.pid] = one
+        for process in list(map(processes.enter_context, new)):
+            process.until_it_says("runs")
+            running[process.process.pid] = process
 
     monkeypatch.chdir(tmp_path)
     cluster, running = Directory(tmp_path, free_base_port()), {}

@@ -255,11 +255,11 @@ def test_root_gives_away_nothing_but_its_own_entry(home, tmp_path):
 @needs_root
 def test_root_hands_over_to_the_owner_and_other_users_are_refused(home):
     data, owner = home / "data", home.stat().st_uid
-    with user_of(data) as root, user_of(data, owner) as own:
-        assert (root.said, own.said) == ("open\n", "open\n")
-        serves(data, own)
+    with user_of(data) as root, user_of(data, owner) as as_owner:
+        assert (root.said, as_owner.said) == ("open\n", "open\n")
+        serves(data, as_owner)
         tell(root, "engine.publish('jobs', 2)")
-        own.kill()
+        as_owner.kill()
         serves(data, root)
         tell(root, "engine.create_topic('more'); engine.publish('more', 1)")
     subprocess.run(["chmod", "-R", "a+rwX", data], check=True)
@@ -267,5 +267,5 @@ def test_root_hands_over_to_the_owner_and_other_users_are_refused(home):
         assert "belongs to the user nobody" in stranger.said
     os.chown(data / "lock", 0, 0)
     os.chmod(data / "lock", 0o640)
-    with user_of(data, owner) as own:
-        assert f"`sudo chown -R nobody {data}`" in own.said
+    with user_of(data, owner) as as_owner:
+        assert f"`sudo chown -R nobody {data}`" in as_owner.said

@@ -147,7 +147,9 @@ class Directory:
     def server(self):
         note = self.path / "shared" / "server"
         named = re.match(r"process (\d+) ", note.read_text() if note.exists() else "")
-        return next((one for one in self.users if named and one.process.pid == int(named[1])), None)
+        return next(
+            (user for user in self.users if named and user.process.pid == int(named[1])), None
+        )
 
     def step(self, action, whom, state):
         print(action, whom, state)  # noqa: T201 - shown if the test fails

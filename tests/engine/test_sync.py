@@ -72,8 +72,8 @@ def test_blocking_calls_have_the_same_signatures(name: str) -> None:
 @pytest.mark.parametrize("kind", [CDCEngine, EventStore, StreamProcessor])
 def test_blocking_classes_are_created_with_the_same_arguments(kind: type[Any]) -> None:
     inner, outer = (
-        {(p.name, p.kind, p.default) for p in inspect.signature(one).parameters.values()}
-        for one in (kind, getattr(sync, kind.__name__))
+        {(p.name, p.kind, p.default) for p in inspect.signature(variant).parameters.values()}
+        for variant in (kind, getattr(sync, kind.__name__))
     )
     assert inner == outer
 
@@ -96,7 +96,7 @@ def test_a_persistent_subscription_works_without_asyncio(tmp_path: Path) -> None
                 subscription.ack([again])
             assert [entry.reason for entry in subscription.parked()] == ["odd"]
             assert sum(subscription.lag().values()) == 0
-        assert [one.name for one in engine.list_subscriptions("t")] == ["work"]
+        assert [subscription.name for subscription in engine.list_subscriptions("t")] == ["work"]
 
 
 def test_a_consumer_group_works_without_asyncio(tmp_path: Path) -> None:
@@ -303,7 +303,7 @@ def test_every_blocking_call_ends_when_the_engine_closes(tmp_path: Path) -> None
             with pytest.raises(Misuse, match="closed"):
                 portal.run(asyncio.sleep(60))
 
-        threads = [threading.Thread(target=one) for one in (call_again_and_again, wait)]
+        threads = [threading.Thread(target=target) for target in (call_again_and_again, wait)]
         for thread in threads:
             thread.start()
     for thread in threads:
@@ -325,13 +325,13 @@ def test_only_one_thread_at_a_time_may_read(tmp_path: Path) -> None:
                 (subscriber, lambda: next(subscriber.batches())),
                 (events, lambda: events.poll(timeout=WAIT_MAX_S)),
             ]
-            for one, read in reads:
+            for reader, read in reads:
                 waiting = threading.Thread(target=read)
                 waiting.start()
-                wait_until(one._one_reader._lock.locked, "the other thread reads")
+                wait_until(reader._one_reader._lock.locked, "the other thread reads")
                 with pytest.raises(Misuse, match="Another thread reads"):
                     read()
-                if one is subscriber:
+                if reader is subscriber:
                     engine.publish("t", Message(payload=1))
                 else:
                     store.append("s-2", Event("Begun", 1))

@@ -38,7 +38,7 @@ NAIVE = datetime(2020, 1, 1)  # noqa: DTZ001 - the missing time zone is the mist
 HALF = "\ud800"
 
 
-def one(**fields: Any) -> Message:
+def message_with(**fields: Any) -> Message:
     return Message(**{"payload": 1, **fields})
 
 
@@ -62,10 +62,14 @@ def publishing(e: Any, p: Any) -> Iterator[Case]:
         )
         yield f"channel.publish {what}", UnsupportedPayload, partial(e.channel("t").publish, wrong)
     for wrong in (5, None, ["t"], b"t", HALF):
-        yield f"publish to {wrong!r}", Misuse, partial(e.publish, wrong, one())
+        yield f"publish to {wrong!r}", Misuse, partial(e.publish, wrong, message_with())
         yield f"publish_many to {wrong!r}", Misuse, partial(e.publish_many, wrong, [1])
-        yield f"send to {wrong!r}", Misuse, partial(p.send, wrong, one())
-        yield f"publish_to_many {wrong!r}", Misuse, partial(e.publish_to_many, [wrong], one())
+        yield f"send to {wrong!r}", Misuse, partial(p.send, wrong, message_with())
+        yield (
+            f"publish_to_many {wrong!r}",
+            Misuse,
+            partial(e.publish_to_many, [wrong], message_with()),
+        )
     for kind, fields in (
         (UnsupportedPayload, {"key": 5}),
         (UnsupportedPayload, {"key": ["a"]}),
@@ -86,12 +90,12 @@ def publishing(e: Any, p: Any) -> Iterator[Case]:
         (Misuse, {"timestamp": 5}),
         (Misuse, {"timestamp": datetime(1, 1, 1, tzinfo=UTC)}),
     ):
-        yield f"publish {fields}", kind, partial(e.publish, "t", one(**fields))
+        yield f"publish {fields}", kind, partial(e.publish, "t", message_with(**fields))
         if "payload" not in fields:
             yield f"publish 1, {fields}", kind, partial(e.publish, "t", 1, **fields)
-        yield f"send {fields}", kind, partial(p.send, "t", one(**fields))
-        yield f"publish_many {fields}", kind, partial(e.publish_many, "t", [one(**fields)])
-    for wrong in (5, None, "abc", b"abc", {"a": 1}, one()):
+        yield f"send {fields}", kind, partial(p.send, "t", message_with(**fields))
+        yield f"publish_many {fields}", kind, partial(e.publish_many, "t", [message_with(**fields)])
+    for wrong in (5, None, "abc", b"abc", {"a": 1}, message_with()):
         yield f"publish_many {wrong!r}", Misuse, partial(e.publish_many, "t", wrong)
     for wrong in (Receipt("t", 0, 1, datetime.now(UTC)), memoryview(b"ab"), e.history("t", 1)):
         yield f"publish_many {wrong!r}", Misuse, partial(e.publish_many, "t", wrong)
@@ -99,10 +103,18 @@ def publishing(e: Any, p: Any) -> Iterator[Case]:
         yield f"publish_many keys={keys}", Misuse, partial(e.publish_many, "t", [1], keys=keys)
     yield "publish_many keys=[5]", UnsupportedPayload, partial(e.publish_many, "t", [1], keys=[5])
     for topics in ("t", 5):
-        yield f"publish_to_many {topics}", Misuse, partial(e.publish_to_many, topics, one())
+        yield (
+            f"publish_to_many {topics}",
+            Misuse,
+            partial(e.publish_to_many, topics, message_with()),
+        )
     for timeout in ("5", float("nan"), True):
-        yield f"publish in {timeout}", Misuse, partial(e.publish, "t", one(), timeout=timeout)
-        yield f"send in {timeout}", Misuse, partial(p.send, "t", one(), timeout=timeout)
+        yield (
+            f"publish in {timeout}",
+            Misuse,
+            partial(e.publish, "t", message_with(), timeout=timeout),
+        )
+        yield f"send in {timeout}", Misuse, partial(p.send, "t", message_with(), timeout=timeout)
         yield f"flush in {timeout}", Misuse, partial(p.flush, timeout=timeout)
         yield f"stats in {timeout}", Misuse, partial(e.stats, timeout=timeout)
     for wrong in ({"acks": "leader"}, "leader", SubscribeConfig()):
@@ -270,7 +282,9 @@ def test_every_public_call_refuses_invalid_arguments(tmp_path: Path) -> None:
                 assert complaints == []
                 # The calls have sent nothing, and the shared objects still work.
                 assert await engine.list_topics() == ["t"]
-                assert await (await producer.send("t", one(payload=4), timeout=float("inf")))
+                assert await (
+                    await producer.send("t", message_with(payload=4), timeout=float("inf"))
+                )
                 assert [m.payload for m in await subscriber.poll(10, timeout=WAIT_MAX_S)] == [4]
                 assert [m.payload for m in await engine.history("t", 9)] == [1, 2, 3, 4]
 
@@ -286,7 +300,7 @@ def test_nack_refuses_a_delay_without_a_unit(tmp_path: Path) -> None:
     async def work() -> None:
         async with StreamingEngine.open(tmp_path / "data", request_timeout=WAIT_MAX_S) as engine:
             await engine.create_topic("t")
-            await engine.publish("t", one())
+            await engine.publish("t", message_with())
             (message,) = await engine.subscribe("t", SubscribeConfig(start=Offset.EARLIEST)).poll(1)
             with pytest.raises(Misuse, match="delay is '5'"):
                 await message.nack("5")  # type: ignore[arg-type]

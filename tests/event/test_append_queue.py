@@ -30,17 +30,17 @@ def test_a_refused_append_does_not_affect_those_in_its_batch(store_run: Run) -> 
             return store.append(f"s-{number}", events, expected_version=expected)
 
         found = await asyncio.gather(*map(append, range(60)), return_exceptions=True)
-        for number, one in enumerate(found):
+        for number, result in enumerate(found):
             events = await store.load(f"s-{number}")
             if number % 10 == 3:
-                assert isinstance(one, WrongExpectedVersion)
-                assert one.details["stream"] == f"s-{number}"
+                assert isinstance(result, WrongExpectedVersion)
+                assert result.details["stream"] == f"s-{number}"
                 assert events == []
                 continue
-            assert isinstance(one, Appended)
+            assert isinstance(result, Appended)
             assert [event.data for event in events] == [[number, n] for n in range(1 + number % 3)]
-            assert (one.first_version, one.version) == (0, number % 3)
-            assert (one.partition, one.offset) == (events[0].partition, events[0].offset)
+            assert (result.first_version, result.version) == (0, number % 3)
+            assert (result.partition, result.offset) == (events[0].partition, events[0].offset)
 
     store_run(work)
 
@@ -49,7 +49,7 @@ def test_waiting_appends_to_one_partition_share_batches(store_run: Run) -> None:
     async def work(store: EventStore) -> None:
         await asyncio.gather(*(store.append(f"s-{n}", Event("E", n)) for n in range(40)))
         deadline = store.engine.deadline(None)
-        batches = [await store.link.scan(one, 0, 1 << 20, deadline) for one in (0, 1)]
+        batches = [await store.link.scan(partition, 0, 1 << 20, deadline) for partition in (0, 1)]
         assert sum(map(len, batches[0])) + sum(map(len, batches[1])) == 40
         assert len(batches[0]) + len(batches[1]) < 10
 

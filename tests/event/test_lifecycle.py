@@ -323,9 +323,12 @@ def test_several_projections_share_one_file_during_live_queries(
 
     async def work(store: EventStore) -> None:
         await store.append("account-0", [Event("Added", {"n": n}) for n in range(1_500)])
-        made = [ProjectionRunner(store, one, path) for one in (Totals(), Kinds(), Balances())]
-        async with made[0] as totals, made[1] as kinds, made[2] as balances:
-            tasks = [asyncio.create_task(one.run()) for one in made]
+        runners = [
+            ProjectionRunner(store, projection, path)
+            for projection in (Totals(), Kinds(), Balances())
+        ]
+        async with runners[0] as totals, runners[1] as kinds, runners[2] as balances:
+            tasks = [asyncio.create_task(runner.run()) for runner in runners]
             seen = []
             async with asyncio.timeout(100):
                 async for rows in balances.live("SELECT seen FROM balance"):

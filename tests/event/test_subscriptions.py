@@ -52,19 +52,19 @@ def test_subscriptions_catch_up_and_then_follow_live(store_run: Run) -> None:
     async def work(store: EventStore) -> None:
         await write(store, 0, 40)
         everything, accounts = store.subscribe(), store.subscribe("account-*")
-        one, odd = store.subscribe("order-1"), store.subscribe("*", event_types=["Odd"])
+        single, odd = store.subscribe("order-1"), store.subscribe("*", event_types=["Odd"])
         late = store.subscribe("*", from_now=True)
         assert await late.next(timeout=0.2) is None
         for subscription, wanted in (
             (everything, list(range(40))),
             (accounts, [n for n in range(40) if n % 10 < 5]),
-            (one, [6, 16, 26, 36]),
+            (single, [6, 16, 26, 36]),
             (odd, list(range(1, 40, 2))),
         ):
             events = await take(subscription, len(wanted))
             assert numbers(events) == wanted
             assert_ordered(events)
-        waiting = asyncio.create_task(take(one, 2))
+        waiting = asyncio.create_task(take(single, 2))
         await write(store, 40, 60)
         assert numbers(await waiting) == [46, 56]
         assert numbers(await take(everything, 20)) == list(range(40, 60))
@@ -75,7 +75,7 @@ def test_subscriptions_catch_up_and_then_follow_live(store_run: Run) -> None:
         event = await everything.next(timeout=WAIT_MAX_S)
         assert event is not None
         assert event.data == {"n": 60}
-        for subscription in (everything, accounts, one, odd, late):
+        for subscription in (everything, accounts, single, odd, late):
             await subscription.close()
         with pytest.raises(StopAsyncIteration):
             await anext(everything)

@@ -44,9 +44,9 @@ def web_and_worker(path, port, **settings):
     ):
         web.until_it_says("Application startup complete", 2)
         yield worker
-        for one in (web, worker):
-            one.process.terminate()
-            one.code()
+        for process in (web, worker):
+            process.process.terminate()
+            process.code()
         assert "Traceback" not in web.said
 
 

@@ -23,7 +23,11 @@ WITH_DATA = {
 
 
 def test_these_are_all_examples_with_data() -> None:
-    found = [one.stem for one in (ROOT / "examples").glob("*.py") if "__file__)" in one.read_text()]
+    found = [
+        example.stem
+        for example in (ROOT / "examples").glob("*.py")
+        if "__file__)" in example.read_text()
+    ]
     assert sorted(found) == sorted(WITH_DATA)
 
 

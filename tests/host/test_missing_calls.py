@@ -32,7 +32,10 @@ def asked_for(*functions):
     """The arguments with which the package calls these functions, as text."""
     calls = (node for node in ast.walk(SOURCE) if isinstance(node, ast.Call))
     return [
-        [getattr(one, "id", None) or getattr(one, "value", None) for one in call.args]
+        [
+            getattr(argument, "id", None) or getattr(argument, "value", None)
+            for argument in call.args
+        ]
         for call in calls
         if ast.unparse(call.func) in functions
     ]
@@ -177,20 +180,20 @@ def test_an_embedded_engine_needs_none_of_the_calls_that_have_a_substitute(tmp_p
     ids=["a drive", "a network share", "a broken drive"],
 )
 def test_macos_flushes_the_drive_and_hides_no_failure(sync_it, code, calls, monkeypatch):
-    made = []
+    attempts = []
 
     def control(_descriptor, _command):
-        made.append("full")
+        attempts.append("full")
         if code:
             raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(optional, "fcntl", SimpleNamespace(F_FULLFSYNC=51, fcntl=control))
-    monkeypatch.setattr(os, "fsync", lambda _: made.append("fsync"))
+    monkeypatch.setattr(os, "fsync", lambda _: attempts.append("fsync"))
     try:
         sync_it(0)
     except OSError:
-        made.append("raised")
-    assert made == calls
+        attempts.append("raised")
+    assert attempts == calls
 
 
 @pytest.mark.parametrize(("granted", "limit"), [(10_240, 10_240), (70_000, 65_536), (0, 256)])

@@ -57,8 +57,10 @@ class Blocked:
 
 
 def test_every_name_has_a_test():
-    own = Path(internals.__file__).read_text()
-    names = [name for name in vars(internals) if f"\n{name}:" in own or f"\ndef {name}(" in own]
+    source = Path(internals.__file__).read_text()
+    names = [
+        name for name in vars(internals) if f"\n{name}:" in source or f"\ndef {name}(" in source
+    ]
     tests = Path(__file__).read_text()
     assert len(names) > 10
     assert [name for name in names if name[0] != "_" and f"internals.{name}" not in tests] == []
@@ -137,7 +139,9 @@ def test_a_dropped_coroutine_is_reported_with_the_frame_that_dropped_it(monkeypa
 
     monkeypatch.setattr(warnings, "_warn_unawaited_coroutine", warnings._warn_unawaited_coroutine)
     seen = []
-    internals.watch_unawaited(lambda it, frame: seen.append((it.__name__, frame.f_code.co_name)))
+    internals.watch_unawaited(
+        lambda coroutine, frame: seen.append((coroutine.__name__, frame.f_code.co_name))
+    )
     with pytest.warns(RuntimeWarning, match="never awaited") as caught:
         forget()
     assert seen == [("forgotten", "forget")]

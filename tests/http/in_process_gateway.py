@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 @asynccontextmanager
 async def served(session: Session, node: int = 1) -> AsyncIterator[str]:
     """Serve a door for this session. Returns its address."""
-    own = OwnNode(NodeId(node), tuple(session.cluster._bootstrap))
-    table, gate = routes(session, own, SchemaJobRunner(in_this_process)), AccessControl(session)
+    local_node = OwnNode(NodeId(node), tuple(session.cluster._bootstrap))
+    table, gate = routes(session, local_node, SchemaJobRunner(in_this_process)), AccessControl(session)
     app = application(table, GatewayListener(gate, has_users=False), host="127.0.0.1")
     try:
         async with listening(app) as (host, port):

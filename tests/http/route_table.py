@@ -8,7 +8,7 @@ from aegis_cluster.http.app import routes
 from aegis_cluster.http.data.routes import DataRoutes
 from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.security.acl.rules import IMPLIED_BY
-from tests.http.visitors import EVERYTHING
+from tests.http.users import EVERYTHING
 
 SCHEMA = {"schema": '"string"', "metadata": {"properties": {"a": "b"}}}
 BODIES = {"/config": {"compatibility": "NONE"}, "/mode": {"mode": "READWRITE"}}

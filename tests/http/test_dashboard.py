@@ -30,7 +30,7 @@ from aegis_cluster.schemas.jobs import SchemaSource
 from aegis_cluster.stream.deployments.layout import create_internal
 from aegis_cluster.wire.messages.moves import ChangeNode
 from tests.http.route_table import all_but
-from tests.http.visitors import Visitor, visit
+from tests.http.users import Visitor, visit
 
 ROWS = dashboard_routes(None)
 FAILING = PersistentConfig(max_deliveries=1, dead_letter="jobs.dead")
@@ -105,10 +105,10 @@ def test_the_topic_of_a_view_is_queried_as_that_view():
     async def test(site, admin):
         await create_internal(site.engine, "app.best.view", TopicConfig(1))
         await site.engine.create_topic("web.page.view")
-        listed = await until(admin, "/topics?q=.view", lambda it: it["total"] == 2)
+        listed = await until(admin, "/topics?q=.view", lambda body: body["total"] == 2)
         assert [row["table"] for row in listed["topics"]] == ["web.page.view", "app.best"]
         await create_internal(site.engine, "app.changelog", TopicConfig(1))
-        await until(admin, "/topics?q=app.", lambda it: it["total"] == 2)
+        await until(admin, "/topics?q=app.", lambda body: body["total"] == 2)
         tables = await ask(admin, "/topics?q=app.&kind=table")
         assert [row["table"] for row in tables["topics"]] == ["app.best"]
 
@@ -118,27 +118,27 @@ def test_the_topic_of_a_view_is_queried_as_that_view():
 def test_the_death_and_return_of_the_controller_show_within_two_seconds():
     async def test(site, admin):
         await site.engine.create_topic("orders", partitions=6)
-        first = await until(admin, "/cluster", lambda it: not it["under_replicated"])
+        first = await until(admin, "/cluster", lambda body: not body["under_replicated"])
         name = first["controller"]
         (node,) = (node for node in site.world.nodes if node.name == name)
         names = [each["name"] for each in first["nodes"] if each["name"] != name]
         door = admin._replace(address=(names[0], admin.address[1]))
         await ask(door, "/cluster")
 
-        def alive(it):
-            return {each["name"] for each in it["nodes"] if each["alive"]}
+        def alive(body):
+            return {each["name"] for each in body["nodes"] if each["alive"]}
 
         node.kill()
-        await until(door, "/cluster", lambda it: alive(it) == set(names), 2)
+        await until(door, "/cluster", lambda body: alive(body) == set(names), 2)
         led = await until(
-            door, "/cluster", lambda it: it["controller"] in names and not it["leaderless"], 3
+            door, "/cluster", lambda body: body["controller"] in names and not body["leaderless"], 3
         )
         assert (led["under_replicated"], led["troubled"]) == (7, ["__audit", "orders"])
         assert sum(each["leaders"] for each in led["nodes"]) == 7
         assert name in json.dumps(await ask(door, "/explain/partition/orders%2F0"))
         node.start()
-        await until(door, "/cluster", lambda it: len(alive(it)) == 3, 2)
-        await until(door, "/cluster", lambda it: not it["under_replicated"])
+        await until(door, "/cluster", lambda body: len(alive(body)) == 3, 2)
+        await until(door, "/cluster", lambda body: not body["under_replicated"])
 
     look(test, nodes=3)
 
@@ -179,9 +179,9 @@ def test_lists_and_figures_have_only_what_their_user_may_see():
             assert not re.search("secret|hidden|jobs.dead", text), line
         assert (await ann("GET /ui/api/explain/partition/secret%2F0")).status == 403
         assert (await ask(admin, "/topics"))["topics"][-1]["name"] == "__audit"
-        await until(ann, "/rates", lambda it: it["points"] and it["points"][-1]["lag"] == 5)
+        await until(ann, "/rates", lambda body: body["points"] and body["points"][-1]["lag"] == 5)
         await engine.publish_many("secret", [1] * 20)
-        await until(admin, "/rates?topic=secret", lambda it: it["points"][-1]["messages"])
+        await until(admin, "/rates?topic=secret", lambda body: body["points"][-1]["messages"])
         assert not any(point["messages"] for point in (await ask(ann, "/rates"))["points"])
         (waiting,) = (await ask(ann, "/later/a1"))["messages"]
         cancel = {"id": waiting["id"]}
@@ -326,9 +326,9 @@ def test_dead_letters_and_parked_messages_are_listed_mended_and_replayed():
             await (await anext(queue)).nack(reason="no such user")
             await (await anext(queue)).park("odd")
             path = "/queues/jobs/q"
-            listed = await until(admin, f"{path}/dead", lambda it: len(it["letters"]) == 2)
+            listed = await until(admin, f"{path}/dead", lambda body: len(body["letters"]) == 2)
         assert [each["kind"] for each in listed["letters"]] == ["parked", "dead"]
-        await until(admin, "/queues?topic=jobs", lambda it: it["total"] == 1)
+        await until(admin, "/queues?topic=jobs", lambda body: body["total"] == 1)
         assert (await ask(admin, "/queues?topic=obs"))["total"] == 0
         (dead,) = (await ask(admin, f"{path}/dead?q=SUCH"))["letters"]
         assert (dead["offset"], dead["delivery_count"]) == (0, 1)
@@ -340,8 +340,8 @@ def test_dead_letters_and_parked_messages_are_listed_mended_and_replayed():
         mended = await ask(admin, "/topics/jobs/messages/0/2")
         assert (mended["payload"], mended["headers"]) == (5, {"h": "v"})
         assert (await admin(f"POST /ui/api{path}/replay", {})).status == 400
-        one = {"messages": [{"partition": 0, "offset": 0}]}
-        for body, count in ((one, 1), (one, 0), ({"all": True}, 1)):
+        selection = {"messages": [{"partition": 0, "offset": 0}]}
+        for body, count in ((selection, 1), (selection, 0), ({"all": True}, 1)):
             assert (await ask(admin, f"POST {path}/replay", body))["replayed"] == count
         assert (await ask(admin, "/explain/subscription/jobs%2Fq"))["blocked"]
 
@@ -369,7 +369,9 @@ def test_moves_are_shown_while_they_run():
         await moves.ask(
             site.cluster, ChangeNode("node-3", "decommission", rate=100_000), site.deadline
         )
-        work = await until(admin, "/work", lambda it: any(m["topic"] == "t" for m in it["moves"]))
+        work = await until(
+            admin, "/work", lambda body: any(m["topic"] == "t" for m in body["moves"])
+        )
         assert [move["from"] for move in work["moves"] if move["topic"] == "t"] == [["node-3"]]
         unseen = await ask(await site.user("ops", "describe cluster"), "/work")
         assert {move["topic"] for move in unseen["moves"]} == {"(hidden)"}

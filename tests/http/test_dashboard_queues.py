@@ -27,11 +27,13 @@ def test_dead_letters_are_counted_and_come_in_pages_newest_first(monkeypatch):
             for number in range(6):
                 await engine.publish("jobs", number)
                 await (await anext(queue)).nack()
-                await until(user, QUEUE, lambda it, n=number: it["dead_letters"] == n + 1)
+                await until(user, QUEUE, lambda body, n=number: body["dead_letters"] == n + 1)
         await queue.replay_dead_letters(lambda letter: letter.offset == 3)
-        await until(user, "/queues", lambda it: it["queues"][0]["dead_letters"] == 5)
+        await until(user, "/queues", lambda body: body["queues"][0]["dead_letters"] == 5)
         pages = [await ask(user, f"{QUEUE}/dead?limit=3&skip={skip}") for skip in (0, 3)]
-        shown = [([it["message"]["payload"] for it in p["letters"]], p["more"]) for p in pages]
+        shown = [
+            ([letter["message"]["payload"] for letter in p["letters"]], p["more"]) for p in pages
+        ]
         assert shown == [([5, 4, 2], True), ([1, 0], False)]
         assert (await ask(user, f"{QUEUE}/dead?sort=oldest"))["letters"][0]["offset"] == 0
         ann = await site.user("ann", "read topic jobs", "read queue q")
@@ -61,7 +63,7 @@ def test_a_job_is_shown_while_it_runs_and_after_it_has_killed_the_last_worker():
         assert (row["offset"], row["delivery_count"]) == (0, 1)
         assert row["running_ms"] > 1_500  # although its lock was extended
         worker.kill()
-        (letter,) = (await until(user, f"{QUEUE}/dead", lambda it: it["letters"]))["letters"]
+        (letter,) = (await until(user, f"{QUEUE}/dead", lambda body: body["letters"]))["letters"]
         assert (letter["is_unwritten"], letter["message"]["payload"]) == (True, "long")
         assert (await ask(user, QUEUE))["dead_letters"] == 1
         assert (await ask(user, f"{QUEUE}/running"))["total"] == 0
@@ -74,7 +76,7 @@ def test_schedules_are_shown_to_who_may_see_them():
         await site.engine.create_topic("jobs")
         async with Scheduler(site.engine, Schedule("jobs", "often", every=1, grace=1)):
             await asyncio.sleep(1.5)
-        found = await until(admin, "/schedules", lambda it: it["schedules"][0]["is_overdue"])
+        found = await until(admin, "/schedules", lambda body: body["schedules"][0]["is_overdue"])
         assert found["schedules"][0]["last"] < found["schedules"][0]["next"]
         assert (await ask(await site.user("bob"), "/schedules"))["total"] == 0
 
@@ -91,7 +93,7 @@ def test_each_user_gets_the_consumers_and_errors_that_it_may_see():
         await site.allow("admin", "all queue *")
         eye = await site.user("eye", "describe topic jobs", "describe queue packers")
         bob = await site.user("bob", "describe topic jobs")
-        found = await until(admin, "/consumers", lambda it: "ann@" in str(it))
+        found = await until(admin, "/consumers", lambda body: "ann@" in str(body))
         assert (found["troubled"], found["consumers"][0]["writes"]) == (1, ["secret"])
         for path in ("/consumers", "/explain/queue/packers"):
             seen = str(await ask(eye, path))
@@ -132,7 +134,7 @@ def test_failed_and_waiting_tasks_are_retried_dismissed_cancelled_and_purged(dea
         worker = Worker("jobs", "q", fail, max_deliveries=1, dead_letter=dead_letter)
         async with Background(engine, worker):
             failed = await engine.enqueue_many("jobs", range(4))
-            await until(admin, f"{QUEUE}/dead", lambda it: len(it["letters"]) == 4)
+            await until(admin, f"{QUEUE}/dead", lambda body: len(body["letters"]) == 4)
         waiting = await engine.enqueue_many("jobs", range(3), ["a", "b", "a"])
         for path, body, count in (
             ("/tasks/jobs/dismiss", {"id": failed[0].id}, 1),

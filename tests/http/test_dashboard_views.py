@@ -20,11 +20,11 @@ def test_a_view_is_shown_with_its_query_and_its_failure_to_who_may_read_it(tmp_p
         app.sql(QUERY, name="sold")
         async with await app.start():
             found = await until(
-                ann, "/views", lambda it: it["views"] and it["views"][0]["is_loaded"]
+                ann, "/views", lambda body: body["views"] and body["views"][0]["is_loaded"]
             )
             assert [row["name"] for row in found["views"]] == ["app.sold"]
             await site.engine.publish("sales", {"price": "one"})
-            view = await until(ann, "/views/sold", lambda it: it["status"]["error"])
+            view = await until(ann, "/views/sold", lambda body: body["status"]["error"])
         assert (view["application"], view["name"], view["query"]) == ("app", "sold", QUERY)
         assert "in the message at offset 1 of sales/0" in view["status"]["error"]
         assert view["status"]["lag_records"] == 1

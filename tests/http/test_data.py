@@ -13,7 +13,7 @@ from aegis_cluster import TopicConfig
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.http.data import engines, following, publishing, streams
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT
-from tests.http.visitors import Visitor, visit
+from tests.http.users import Visitor, visit
 from tests.planted import assert_found, replacing
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -72,11 +72,11 @@ def test_messages_arrive_as_they_were_sent_whichever_client_reads_them():
             payloads = [(await anext(reader)).payload for _ in sent]
         assert payloads == [sent[0]["payload"], b"\xff\0", None, sent[3]["payload"]]
         for key in "abcd":
-            own = await site.engine.publish("t", b"text", key=key)
+            native = await site.engine.publish("t", b"text", key=key)
             (receipt,) = (await client(f"POST {MESSAGES}", {"payload": 1, "key": key})).json[
                 "receipts"
             ]
-            assert receipt["partition"] == own.partition
+            assert receipt["partition"] == native.partition
         (block,) = await take(client, f"{MESSAGES}?bytes=text", 1, last_event_id=read[-1]["id"])
         assert block["data"]["payload"] == "text"
 

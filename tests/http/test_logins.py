@@ -15,7 +15,7 @@ from aegis_cluster.logins import passwords
 from aegis_cluster.node.gateways import gateways_of
 from aegis_cluster.node_config import node_config_of
 from aegis_cluster.wire.messages.users import User
-from tests.http.visitors import basic, visit
+from tests.http.users import basic, visit
 
 pytestmark = pytest.mark.usefixtures("quiet")
 

@@ -112,9 +112,11 @@ def test_a_scrape_of_a_cluster(tmp_path, monkeypatch):
             assert found['kafka_consumergroup_members{consumergroup="board"}'] == "0"
             lags = [float(value) for name, value in found.items() if "group_lag_seconds" in name]
             assert len([age for age in lags if age > 0]) == 1
-            own = (await asyncio.to_thread(urlopen, f"{address}/metrics/node")).read().decode()
-            assert 'aegis_shard_up{shard="0"} 1' in own
-            assert 'aegis_gateway_table_entries{gateway="http",table="schemas"} 0' in own
+            node_metrics = (
+                (await asyncio.to_thread(urlopen, f"{address}/metrics/node")).read().decode()
+            )
+            assert 'aegis_shard_up{shard="0"} 1' in node_metrics
+            assert 'aegis_gateway_table_entries{gateway="http",table="schemas"} 0' in node_metrics
             assert (await engine.stats()).table_entries["known_topics"] >= 1
 
     asyncio.run(run())
@@ -135,7 +137,7 @@ def test_every_lagging_partition_has_an_age(tmp_path, monkeypatch):
             for partition, before in ((0, 5), (1, None)):
                 request = DeleteRecords(info.partitions[partition].log_id, before)
                 await cluster.ask(cluster.metadata.address_of(info, 0).endpoint, request, deadline)
-            offsets = {TopicPartition("t", one): 1 for one in range(3)}
+            offsets = {TopicPartition("t", number): 1 for number in range(3)}
             await commit_positions(
                 cluster, "g", offsets, cluster.metadata.logs_of(offsets), deadline
             )

@@ -86,11 +86,16 @@ def test_events_go_from_http_to_commands_and_back():
 def test_another_body_under_a_used_number_is_refused_also_for_who_may_only_write():
     async def test(site, admin):
         await site.engine.create_topic("t", partitions=1)
-        writer, one = await site.user("writer", "write topic t"), {"payload": 1}
+        writer, message = await site.user("writer", "write topic t"), {"payload": 1}
         changes = {"payload": 2}, {"headers": {"h": ""}}, {"timestamp": "2030-01-01T00:00:00Z"}
-        for body in (one, *(one | change for change in changes), [one, one], one):
+        for body in (
+            message,
+            *(message | change for change in changes),
+            [message, message],
+            message,
+        ):
             answer = await writer(f"POST {MESSAGES}", body, producer_id="p", producer_seq=1)
-            wanted = (200, False) if body == one else (409, True)
+            wanted = (200, False) if body == message else (409, True)
             assert (answer.status, "Producer-Seq" in answer.text) == wanted
         assert await stored(admin) == 1
 

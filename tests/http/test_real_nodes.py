@@ -21,7 +21,7 @@ from aegis_cluster.network.gateway_arguments import HTTP_LIBRARIES
 from aegis_cluster.node.supervision import EXIT_CONFIG
 from tests.gateway_nodes import TLS, GatewayNodes, certify, gateway_nodes
 from tests.http.route_table import check_every_route
-from tests.http.visitors import EVERYTHING, GatewayCluster
+from tests.http.users import EVERYTHING, GatewayCluster
 from tests.schemas.test_schema_registry import FLIGHT
 from tests.waiting import wait_until
 

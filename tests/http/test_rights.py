@@ -14,7 +14,7 @@ from aegis_cluster.http.app import application
 from aegis_cluster.ids import AUDIT_TOPIC
 from aegis_cluster.security.acl.model import Mode
 from tests.http.route_table import ROWS, check_every_route
-from tests.http.visitors import basic, visit
+from tests.http.users import basic, visit
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -55,10 +55,10 @@ def test_a_hidden_subject_is_in_no_list_id_reference_or_reason():
     async def test(site):
         admin = await site.enforce()
         ann = await site.user("ann", "all subject own*")
-        own, hidden = record("Own", "int"), record("Confidential", "long")
+        visible, hidden = record("Own", "int"), record("Confidential", "long")
         for subject, schema in (
-            ("own", own),  # id 1
-            ("secret-copy", own),
+            ("own", visible),  # id 1
+            ("secret-copy", visible),
             ("secret", hidden),  # 2
             ("secret-user", record("User", "Own", references=[("Own", "own")])),  # 3
             ("own-mixed", record("Mix", "Confidential", references=[("Confidential", "secret")])),
@@ -101,7 +101,7 @@ def test_a_hidden_subject_is_in_no_list_id_reference_or_reason():
         assert refusal.startswith("User is denied operation Read on Subject: secret")
 
         await said("PUT /mode/own-old", {"mode": "IMPORT"})
-        await said("POST /subjects/own-old/versions", own | {"id": 2**31 - 1}, 403)
+        await said("POST /subjects/own-old/versions", visible | {"id": 2**31 - 1}, 403)
 
     visit(test)
 
@@ -149,9 +149,13 @@ def test_the_shard_audits_what_a_user_deletes_in_the_dashboard():
         await site.enforce()
         await ann("DELETE /ui/api/topics/own")
         await asyncio.sleep(1)
-        entries = [json.loads(it.payload) for it in await site.engine.history(AUDIT_TOPIC, 99)]
+        entries = [
+            json.loads(entry.payload) for entry in await site.engine.history(AUDIT_TOPIC, 99)
+        ]
         reported = [
-            (it["door"], it["request"], it["name"]) for it in entries if it["user"] == "ann"
+            (entry["door"], entry["request"], entry["name"])
+            for entry in entries
+            if entry["user"] == "ann"
         ]
         assert reported == [("http", "DELETE_TOPIC", "own")]
 

@@ -84,7 +84,9 @@ def test_the_figures_of_a_group_that_cannot_be_asked_go_away():
         await asyncio.sleep(11)
         status, text = await get("/metrics")
         names = {line.partition("{")[0] for line in text.splitlines() if "billing" in line}
-        unknown = {f"aegis_consumer{it}" for it in ("group_lag_unknown", "_lag_unknown", "_state")}
+        unknown = {
+            f"aegis_consumer{suffix}" for suffix in ("group_lag_unknown", "_lag_unknown", "_state")
+        }
         assert (status, names) == (200, unknown)
 
     with simulated(1) as world:

@@ -20,7 +20,7 @@ from aegis_cluster.http.data.routes import DataRoutes
 from aegis_cluster.http.sql import protocol, reading, route
 from aegis_cluster.stream import MaterializedView, StreamProcessor
 from tests.http.listening import listening
-from tests.http.visitors import GatewayCluster
+from tests.http.users import GatewayCluster
 from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
@@ -97,9 +97,9 @@ async def test_results_come_as_json_csv_and_parquet(site, ann, monkeypatch):
     assert [column["type"] for column in typed["columns"]] == ["UUID", "UUID[]", "VARCHAR[]"]
     many = (await ann("POST /sql", {"query": "FROM range(1000000000000)"})).json
     assert (len(many["rows"]), many["truncated"]) == (protocol.JSON_ROWS_MAX, True)
-    one = {"query": 'SELECT "=text" FROM t LIMIT 1'}
-    assert (await ann("POST /sql?format=csv", one)).text == "'=text\r\n'=1+1\r\n"
-    reader, writer = await ann.send("POST /sql?format=parquet", one)
+    one_row = {"query": 'SELECT "=text" FROM t LIMIT 1'}
+    assert (await ann("POST /sql?format=csv", one_row)).text == "'=text\r\n'=1+1\r\n"
+    reader, writer = await ann.send("POST /sql?format=parquet", one_row)
     with closing(writer):
         file = (await reader.read()).partition(b"\r\n\r\n")[2]
     assert parquet.read_table(io.BytesIO(file)).to_pylist() == [{"=text": "=1+1"}]

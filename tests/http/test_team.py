@@ -202,7 +202,9 @@ def test_the_history_keeps_an_hour_in_few_samples_with_every_message():
     samples = history.samples
     assert len(samples) < 500
     assert 3_590_000 <= samples[-1].time_ms - samples[0].time_ms <= 3_600_000
-    assert round(sum(it.rates.get("t", 0) * it.span_ms / 1000 for it in samples)) == 36_000
+    assert (
+        round(sum(sample.rates.get("t", 0) * sample.span_ms / 1000 for sample in samples)) == 36_000
+    )
     history.note(snapshot, 3_000_000)
     assert 2_990_000 <= history.samples[-1].time_ms <= 3_000_000
 

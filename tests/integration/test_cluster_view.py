@@ -150,8 +150,8 @@ def test_a_paused_view_and_supervisor_affect_only_load_figures(whole: RunningClu
         found = status(whole)
         assert all(node["alive"] for node in found["nodes"])
         assert all(part["leader"] for topic in found["topics"] for part in topic["partitions"])
-        own = {node["name"]: node["view"]["state"] for node in found["nodes"]}
-        assert own[leader] == "down"
+        view_states = {node["name"]: node["view"]["state"] for node in found["nodes"]}
+        assert view_states[leader] == "down"
         run(publish("paused"))
     finally:
         supervisor.resume()

@@ -67,7 +67,9 @@ def test_docker_compose_publishes_what_clients_need(option: str, monkeypatch) ->
         assert routes.control(node) == f"tcp://{published[config.base_port + 1]}"
         assert routes.data(node, 0) == f"tcp://{published[config.base_port + 2]}"
         mapped = [(19092, published[19092])] if has_kafka else []
-        assert [(one.address.port, str(one.advertised)) for one in config.kafka_listeners] == mapped
+        assert [
+            (listener.address.port, str(listener.advertised)) for listener in config.kafka_listeners
+        ] == mapped
 
 
 def test_the_image_has_the_extras_of_all_commands_for_operators() -> None:

@@ -97,7 +97,7 @@ def complaints(nodes: RunningCluster, name: str) -> list[str]:
     (node,) = (node for node in nodes.status()["nodes"] if node["name"] == name)
     if not node["alive"]:
         return ["it does not answer"]
-    return [one["why"] for shard in node["shards"] for one in shard["damaged"]]
+    return [damage["why"] for shard in node["shards"] for damage in shard["damaged"]]
 
 
 def wait_whole(nodes: RunningCluster, name: str, topic: str, seconds: float = 60) -> None:
@@ -123,10 +123,11 @@ def memberships_settled(nodes: RunningCluster, name: str) -> bool:
     for node in nodes.nodes():
         endpoint = node.config.control_endpoint(ShardId(0))
         status = asyncio.run(shard_status(endpoint, 5.0))
-        leading += [one for one in status["replicas"] if one["role"] == "leader"]
+        leading += [replica for replica in status["replicas"] if replica["role"] == "leader"]
     return all(
-        identity.incarnation in one["incarnations"] and len(one["incarnations"]) == len(NAMES)
-        for one in leading
+        identity.incarnation in replica["incarnations"]
+        and len(replica["incarnations"]) == len(NAMES)
+        for replica in leading
     )
 
 
@@ -258,8 +259,8 @@ def test_two_emptied_nodes_of_three_are_refused_and_no_record_is_lost(tmp_path: 
             wait_until(lambda: words in node_log(nodes, "node-1"), "it says so", 60)
             process.terminate()
         assert log_bytes(nodes, "node-1", "kept") == before
-        for one in nodes.all_processes():
-            one.kill()
+        for node_process in nodes.all_processes():
+            node_process.kill()
         for name, path in kept.items():
             shutil.rmtree(data_of(nodes, name))
             path.rename(data_of(nodes, name))

@@ -109,7 +109,7 @@ def test_concurrent_appends_are_linearizable_while_leaders_are_killed(
     async def test() -> None:
         race = Race(seed)
         async with nodes.engine() as engine, nodes.engine() as other:
-            stores = [EventStore(one, partitions=2) for one in (engine, other)]
+            stores = [EventStore(client, partitions=2) for client in (engine, other)]
             await stores[0].info()
             tasks = [
                 *(asyncio.create_task(race.write(stores[n % 2], n)) for n in range(WRITERS)),
@@ -131,7 +131,7 @@ def test_concurrent_appends_are_linearizable_while_leaders_are_killed(
             assert race.conflicts > 100, "the writers must conflict"
             follow = stores[0].subscribe("account-*", live=False)
             counts = Counter([event.aggregate_id async for event in follow])
-            assert counts == {name: len(one.final) for name, one in race.histories.items()}
+            assert counts == {name: len(history.final) for name, history in race.histories.items()}
 
     run(test(), seconds=150)
 
@@ -154,11 +154,11 @@ def test_appends_to_several_partitions_are_atomic_while_leaders_are_killed(
         known = dict.fromkeys(accounts, -1)
         while not stop.is_set():
             pair, name = rng.sample(accounts, 2), f"transfer-{next(numbers)}"
-            halves = {one: Event("Moved", {"transfer": name, "pair": pair}) for one in pair}
+            halves = {account: Event("Moved", {"transfer": name, "pair": pair}) for account in pair}
             for _ in range(3):
                 try:
                     found = await store.append_many(
-                        halves, {one: known[one] for one in pair}, timeout=8
+                        halves, {account: known[account] for account in pair}, timeout=8
                     )
                 except WrongExpectedVersion as error:
                     refused.add(name)
@@ -168,23 +168,23 @@ def test_appends_to_several_partitions_are_atomic_while_leaders_are_killed(
                     continue  # the same ids may be accepted already, refused, or appended now
                 else:
                     done.add(name)
-                    known.update({one: at.version for one, at in found.items()})
+                    known.update({account: at.version for account, at in found.items()})
                     news.set()
                 break
 
     async def look(store: EventStore) -> None:
         rng = random.Random(seed - 1)
         while not stop.is_set():
-            one, other = rng.sample(accounts, 2)
+            payer, other = rng.sample(accounts, 2)
             with contextlib.suppress(RequestTimeout):
-                before = await store.load(one, timeout=8)
+                before = await store.load(payer, timeout=8)
                 after = {event.data["transfer"] for event in await store.load(other, timeout=8)}
                 shared = {e.data["transfer"] for e in before if other in e.data["pair"]}
                 assert shared <= after, "half of an append was visible"
 
     async def test() -> None:
         async with nodes.engine() as engine, nodes.engine() as other:
-            stores = [EventStore(one, "wallets", partitions=3) for one in (engine, other)]
+            stores = [EventStore(client, "wallets", partitions=3) for client in (engine, other)]
             await stores[0].info()
             tasks = [
                 *(asyncio.create_task(transfer(stores[n % 2], n)) for n in range(6)),
@@ -231,7 +231,9 @@ def test_events_are_appended_loaded_and_projected_at_the_command_line(
     found = json.loads(nodes.run("event", "load", "cart-1", "--from", "1", "--json"))
     nodes.run("event", "load", "cart-1", "--topic", "evens", code=1)
     nodes.run("topic", "describe", "evens", code=1)
-    assert [(one["version"], one["data"]) for one in found] == [(n + 1, {"n": n}) for n in range(3)]
+    assert [(event["version"], event["data"]) for event in found] == [
+        (n + 1, {"n": n}) for n in range(3)
+    ]
     assert nodes.run("event", "load", "cart-1", "--backwards", "--limit", "1").startswith(
         "3\tAdded"
     )

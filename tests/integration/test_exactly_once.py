@@ -81,7 +81,7 @@ class ClusterWithWorkers:
         """Return the node that leads a partition of the output, or the one that coordinates
         worker `one`."""
         if leads:
-            topics = {one["name"]: one for one in self.directory.status()["topics"]}
+            topics = {topic["name"]: topic for topic in self.directory.status()["topics"]}
             return str(topics["pipeline-out"]["partitions"][0]["leader"])
 
         async def work() -> int:

@@ -34,7 +34,9 @@ async def until_said(nodes: RunningCluster, code: str, *what: str) -> dict[str, 
     async with asyncio.timeout(40):
         while code not in codes(found or {"findings": []}):
             found = await explained(nodes, *what)
-    wanted: dict[str, Any] = next(one for one in found["findings"] if one["code"] == code)
+    wanted: dict[str, Any] = next(
+        finding for finding in found["findings"] if finding["code"] == code
+    )
     return wanted | found
 
 

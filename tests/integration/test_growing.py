@@ -26,7 +26,11 @@ def voters(running: RunningCluster, topic: str) -> set[tuple[int, ...]]:
     """Return the voters of the topic's partitions, as node 1 reports them."""
     endpoint = running.nodes()[0].config.endpoint
     found = asyncio.run(shard_status(endpoint, 5.0))
-    return {tuple(sorted(one["voters"])) for one in found["replicas"] if one["topic"] == topic}
+    return {
+        tuple(sorted(replica["voters"]))
+        for replica in found["replicas"]
+        if replica["topic"] == topic
+    }
 
 
 def all_three(running: RunningCluster, topic: str) -> bool:

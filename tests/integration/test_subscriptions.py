@@ -137,9 +137,9 @@ def test_kills_lose_no_message_and_redeliver_no_acknowledged_one(tmp_path: Path)
             process.wait()
         await asyncio.to_thread(wait_until, lambda: not consumers(nodes), "nobody is in it", 40)
         moved = nodes.run("subscription", "reset", "numbers", "work", "--to", "earliest", "--json")
-        assert [one["offset"] for one in json.loads(moved)] == [0, 0]
+        assert [message["offset"] for message in json.loads(moved)] == [0, 0]
         shown = json.loads(nodes.run("subscription", "describe", "numbers", "work", "--json"))
-        assert sum(one["lag"] for one in shown["partitions"]) == COUNT
+        assert sum(partition["lag"] for partition in shown["partitions"]) == COUNT
         nodes.run("subscription", "delete", "numbers", "work")
         nodes.run("subscription", "describe", "numbers", "work", code=1)
 

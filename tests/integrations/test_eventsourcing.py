@@ -223,7 +223,12 @@ class TestEventStoreSpecifics(OnAegis):
         recorder._datastore.run(recorder._datastore.store.delete("a"))
         assert recorder.insert_events([StoredEvent("b", 0, "t", b"s")]) == [5]
         assert recorder.select_events("a") == []
-        assert [one.id for one in recorder.select_notifications(1, 10)] == [1, 2, 3, 5]
+        assert [notification.id for notification in recorder.select_notifications(1, 10)] == [
+            1,
+            2,
+            3,
+            5,
+        ]
         recorder._datastore.run(recorder._datastore.store.delete("b"))
         assert recorder.max_notification_id() == 5
 
@@ -253,4 +258,4 @@ class TestEventStoreSpecifics(OnAegis):
             subscription.stop()
             thread.join(timeout=WAIT_MAX_S)
             assert not thread.is_alive()
-        assert [one.id for one in found] == [1]
+        assert [notification.id for notification in found] == [1]

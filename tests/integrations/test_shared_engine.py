@@ -43,10 +43,10 @@ def test_a_forked_process_has_its_own_engine(monkeypatch: pytest.MonkeyPatch) ->
     with monkeypatch.context() as forked:
         pid = os.getpid()
         forked.setattr(os, "getpid", lambda: pid + 1)
-        own = opened()
-        assert own.run(answer()) == 42
+        engine = opened()
+        assert engine.run(answer()) == 42
         parents.release()
-        assert opened() is own
-        own.release()
-        own.release()
+        assert opened() is engine
+        engine.release()
+        engine.release()
     parents.close()

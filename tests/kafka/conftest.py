@@ -20,7 +20,7 @@ def broker():
         node.limits = replace(node.limits, segment_bytes=16 * MIB, journal_bytes=MIB)
         node.start()
         yield SimulatedBroker(world)
-        assert [failure for one in node.gateways for failure in one.failures] == []
+        assert [failure for gateway in node.gateways for failure in gateway.failures] == []
 
 
 @pytest.fixture
@@ -33,4 +33,6 @@ def wire(broker):
 def guarded():
     with simulated(nodes=1) as world:
         yield GuardedBroker(world)
-        assert [failure for one in world.nodes[0].gateways for failure in one.failures] == []
+        assert [
+            failure for gateway in world.nodes[0].gateways for failure in gateway.failures
+        ] == []

@@ -39,7 +39,7 @@ def values_in(records) -> list[bytes]:
 
 
 def create(name, partitions=1, replicas=-1, configs=None, **options) -> CreateTopicsRequest:
-    listed = [CreatableTopicConfig(*one) for one in (configs or {}).items()]
+    listed = [CreatableTopicConfig(*config) for config in (configs or {}).items()]
     return CreateTopicsRequest([CreatableTopic(name, partitions, replicas, (), listed)], **options)
 
 
@@ -68,10 +68,10 @@ def offset_at(topic, time_ms, partition=0) -> ListOffsetsRequest:
 
 def produced(response):
     """Return the outcome of the only batch."""
-    ((one,),) = [topic.partition_responses for topic in response.responses]
-    return one
+    ((partition,),) = [topic.partition_responses for topic in response.responses]
+    return partition
 
 
 def fetched(response):
     """Return the data of each partition."""
-    return [one for topic in response.responses for one in topic.partitions]
+    return [partition for topic in response.responses for partition in topic.partitions]

@@ -103,7 +103,7 @@ def test_a_rolling_kill_loses_nothing_repeats_nothing_and_keeps_the_order_of_key
         consumer.close()
         # librdkafka asks for offsets only once, and leaders are still moving back to their nodes.
         with StreamingEngine.connect(nodes.bootstrap) as engine:
-            stored = sum(one.high_watermark for one in engine.offsets("load").values())
+            stored = sum(offsets.high_watermark for offsets in engine.offsets("load").values())
     assert stored == load.sent
     assert found == {key: list(range(key, load.sent, 10)) for key in range(10)}
 
@@ -112,8 +112,8 @@ def leaders_of(wire, topic):
     """Return the address of each partition's leader, once all have one."""
     while True:
         answer = wire.ask(metadata(topic))
-        brokers = {one.node_id: f"{one.host}:{one.port}" for one in answer.brokers}
-        leaders = [brokers.get(one.leader_id) for one in answer.topics[0].partitions]
+        brokers = {broker.node_id: f"{broker.host}:{broker.port}" for broker in answer.brokers}
+        leaders = [brokers.get(partition.leader_id) for partition in answer.topics[0].partitions]
         if all(leaders):
             return leaders
 
@@ -131,29 +131,35 @@ def test_leaders_are_reported_truly_and_a_node_without_a_gateway_has_a_stand_in(
             leaders = leaders_of(second, "spread")
             assert leaders == leaders_of(first, "spread")
             described = json.loads(nodes.run("topic", "describe", "spread", "--json"))
-            for one, leader in zip(described["partitions"], leaders, strict=True):
-                assert one["leader"] in ("node-3", f"node-{nodes.addresses.index(leader) + 1}")
+            for partition, leader in zip(described["partitions"], leaders, strict=True):
+                assert partition["leader"] in (
+                    "node-3",
+                    f"node-{nodes.addresses.index(leader) + 1}",
+                )
                 for address, wire in wires.items():
-                    code = produced(wire.ask(produce("spread", batch(b"1"), one["partition"])))
+                    code = produced(
+                        wire.ask(produce("spread", batch(b"1"), partition["partition"]))
+                    )
                     wanted = 0 if address == leader else ErrorCode.NOT_LEADER_OR_FOLLOWER
                     assert code.error_code == wanted
 
             # One fetch waits at several shards, and ends when any of them has a record.
-            own = [number for number, at in enumerate(leaders) if at == nodes.addresses[0]]
-            offsets = dict.fromkeys(own, 1)
+            led_by_first = [number for number, at in enumerate(leaders) if at == nodes.addresses[0]]
+            offsets = dict.fromkeys(led_by_first, 1)
             with Wire(nodes.addresses[0]) as reader:
-                for number in own:
+                for number in led_by_first:
                     request = fetch("spread", *[0] * 12, min_bytes=1, max_wait_ms=30_000)
                     (topic,) = request.topics
-                    topic.partitions = [topic.partitions[one] for one in own]
-                    for one in topic.partitions:
-                        one.fetch_offset = offsets[one.partition]
+                    topic.partitions = [topic.partitions[index] for index in led_by_first]
+                    for partition in topic.partitions:
+                        partition.fetch_offset = offsets[partition.partition]
                     reader.send(request)
                     first.ask(produce("spread", batch(b"2"), number))
                     found = [
-                        values_in(one.records) for one in fetched(reader.receive(FetchRequest()))
+                        values_in(partition.records)
+                        for partition in fetched(reader.receive(FetchRequest()))
                     ]
-                    assert found == [[b"2"] * (one == number) for one in own]
+                    assert found == [[b"2"] * (index == number) for index in led_by_first]
                     offsets[number] += 1
     finally:
         nodes.down()
@@ -167,13 +173,17 @@ def test_one_command_starts_a_broker_whose_records_survive_a_kill(tmp_path):
     try:
         assert f"bootstrap.servers={address}" in here.run("kafka", "up", "--port", address[10:])
         with Wire(address) as wire:
-            ask_until(wire, metadata("kept", creates=True), lambda one: one.topics[0].partitions)
+            ask_until(
+                wire, metadata("kept", creates=True), lambda response: response.topics[0].partitions
+            )
             assert produced(wire.ask(produce("kept", batch(b"1")))).error_code == 0
         here.run("cluster", "kill", "node-1")
         assert "aegis kafka up" in here.run("kafka", "status", code=1)
         here.run("kafka", "up")
         with Wire(address) as wire:
-            answer = ask_until(wire, fetch("kept", 0), lambda one: not fetched(one)[0].error_code)
+            answer = ask_until(
+                wire, fetch("kept", 0), lambda response: not fetched(response)[0].error_code
+            )
             assert values_in(fetched(answer)[0].records) == [b"1"]
     finally:
         here.run("kafka", "down")
@@ -190,7 +200,7 @@ def test_a_running_cluster_gets_keys_and_then_gateways_and_keeps_its_topics(tmp_
         said = here.run("kafka", "up", "--port", str(kafka), "--http-port", str(http))
         assert f"1 broker runs: bootstrap.servers=127.0.0.1:{kafka}" in said
         with Wire(f"127.0.0.1:{kafka}") as wire:
-            ask_until(wire, metadata("kept"), lambda one: one.topics[0].partitions)
+            ask_until(wire, metadata("kept"), lambda response: response.topics[0].partitions)
         with closing(HTTPConnection("127.0.0.1", http, timeout=30)) as door:
             door.request("GET", "/subjects")
             assert door.getresponse().read() == b"[]"

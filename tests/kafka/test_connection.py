@@ -63,7 +63,7 @@ def correlations(connection) -> list[int]:
 @pytest.mark.parametrize("version", range(5))
 def test_all_apis_are_offered_in_the_versions_that_clients_need(wire, version):
     answer = wire.ask(ApiVersionsRequest(), version)
-    assert {one.api_key: (one.min_version, one.max_version) for one in answer.api_keys} == OFFERED
+    assert {api.api_key: (api.min_version, api.max_version) for api in answer.api_keys} == OFFERED
 
 
 def test_a_client_that_is_too_new_gets_the_versions_in_the_oldest_encoding(wire):
@@ -82,7 +82,9 @@ def test_requests_are_the_same_however_their_bytes_are_cut(seed):
     ]
     sent = [(kind, rng.choice(kind.api.versions)) for kind in rng.choices(kinds, k=30)]
     requests = [random_message(kind, version, rng) for kind, version in sent]
-    data = b"".join(framed(one, version) for one, (_, version) in zip(requests, sent, strict=True))
+    data = b"".join(
+        framed(request, version) for request, (_, version) in zip(requests, sent, strict=True)
+    )
     connection, found = fed(), []
     while data:
         size = rng.choice((1, 3, 50, 5_000))
@@ -98,7 +100,7 @@ def test_requests_are_the_same_however_their_bytes_are_cut(seed):
 
 def test_only_writes_overlap_and_responses_keep_their_order():
     requests = (ProduceRequest(), ProduceRequest(), MetadataRequest(), ProduceRequest())
-    connection = fed(*(framed(one, correlation=n) for n, one in enumerate(requests)))
+    connection = fed(*(framed(request, correlation=n) for n, request in enumerate(requests)))
     first, second = calls(connection)
     assert connection.is_ahead
     connection.answer(second, ProduceResponse())

@@ -37,9 +37,9 @@ async def a_follower():
     await ask(create("kept", 1, 3), lambda answer: not answer.topics[0].error_code)
     await write()
     await asyncio.sleep(5)
-    one, _ = await described(EVERYTHING)
-    assert sorted(one.isr_nodes) == [1, 2, 3]
-    return max({2, 3} - {one.leader_id})
+    partition, _ = await described(EVERYTHING)
+    assert sorted(partition.isr_nodes) == [1, 2, 3]
+    return max({2, 3} - {partition.leader_id})
 
 
 @pytest.mark.slow
@@ -52,8 +52,11 @@ def test_a_replica_is_out_of_sync_while_it_is_cut_off_from_the_others():
         await write()
         await asyncio.sleep(2 * FRESH_S)
         for request in (EVERYTHING, metadata("kept")):
-            one, _ = await described(request)
-            assert (set(one.isr_nodes), sorted(one.replica_nodes)) == (others, [1, 2, 3])
+            partition, _ = await described(request)
+            assert (set(partition.isr_nodes), sorted(partition.replica_nodes)) == (
+                others,
+                [1, 2, 3],
+            )
         world.network.mend()
         await asyncio.sleep(20)
         assert sorted((await described(EVERYTHING))[0].isr_nodes) == [1, 2, 3]
@@ -72,8 +75,11 @@ def test_a_node_that_hangs_does_not_hold_up_metadata():
         assert (await described(metadata("kept")))[1] < STATUS_WAIT_S / 2
         assert (await described(EVERYTHING))[1] < 2 * STATUS_WAIT_S
         await asyncio.sleep(3 * FRESH_S)
-        one, took_s = await described(EVERYTHING)
-        assert (set(one.isr_nodes), took_s < 2 * STATUS_WAIT_S) == ({1, 2, 3} - {hanging}, True)
+        partition, took_s = await described(EVERYTHING)
+        assert (set(partition.isr_nodes), took_s < 2 * STATUS_WAIT_S) == (
+            {1, 2, 3} - {hanging},
+            True,
+        )
 
     with simulated(1) as world:
         world.start(serve(world.bootstrap), "gateway")

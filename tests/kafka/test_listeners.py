@@ -114,14 +114,18 @@ def check_advertised(wire, addresses):
     hidden = {(ErrorCode.LISTENER_NOT_FOUND, -1)} if len(addresses) < 3 else set()
     expected = {(ErrorCode.NONE, node) for node in addresses} | hidden
     metadata = ask_until(wire, MetadataRequest(None), lambda answer: leaders(answer) == expected)
-    assert {one.node_id: (one.host, one.port) for one in metadata.brokers} == addresses
+    assert {broker.node_id: (broker.host, broker.port) for broker in metadata.brokers} == addresses
     described = wire.ask(DescribeClusterRequest())
-    assert {one.broker_id: (one.host, one.port) for one in described.brokers} == addresses
+    assert {
+        broker.broker_id: (broker.host, broker.port) for broker in described.brokers
+    } == addresses
     assert {metadata.controller_id, described.controller_id} <= addresses.keys()
 
     def coordinators(answer):
         return {
-            one.node_id: (one.host, one.port) for one in answer.coordinators if not one.error_code
+            coordinator.node_id: (coordinator.host, coordinator.port)
+            for coordinator in answer.coordinators
+            if not coordinator.error_code
         }
 
     request = FindCoordinatorRequest(coordinator_keys=[f"group-{n}" for n in range(50)])

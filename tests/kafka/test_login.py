@@ -84,7 +84,7 @@ def test_a_wrong_password_and_an_unknown_user_get_one_answer(encrypted, mechanis
 
     def refusals():
         producer.poll(0.05)
-        return [one.str() for one in errors if one.name() == "_AUTHENTICATION"]
+        return [error.str() for error in errors if error.name() == "_AUTHENTICATION"]
 
     wait_until(refusals, "the login is refused")
     assert "the user's name or the password is wrong" in refusals()[0]
@@ -146,7 +146,7 @@ def test_java_logs_in(encrypted, tmp_path):
 def test_tools_see_the_users(encrypted):
     admin = AdminClient(settings(encrypted, "PLAIN"))
     (ann,) = admin.describe_user_scram_credentials().result(100).values()
-    mechanisms = [one.mechanism.name for one in ann.scram_credential_infos]
+    mechanisms = [credential.mechanism.name for credential in ann.scram_credential_infos]
     assert (ann.user, mechanisms) == ("ann", ["SCRAM_SHA_256", "SCRAM_SHA_512"])
     error = admin.describe_user_scram_credentials(["bob"])["bob"].exception(100)
     assert error.args[0].name() == "RESOURCE_NOT_FOUND"

@@ -49,10 +49,10 @@ def test_a_changed_or_repeated_dialogue_fails(first, own_nonce, final):
 
 def test_an_unknown_user_looks_like_a_known_one():
     for real in new_user("ann", b"pencil").credentials:
-        made = decoy(real.mechanism, "bob", b"secret")
-        assert (len(made.salt), made.iterations) == (len(real.salt), real.iterations)
-        assert made == decoy(real.mechanism, "bob", b"secret")
-        assert made.salt != decoy(real.mechanism, "eve", b"secret").salt
+        invented = decoy(real.mechanism, "bob", b"secret")
+        assert (len(invented.salt), invented.iterations) == (len(real.salt), real.iterations)
+        assert invented == decoy(real.mechanism, "bob", b"secret")
+        assert invented.salt != decoy(real.mechanism, "eve", b"secret").salt
 
 
 def test_plain():

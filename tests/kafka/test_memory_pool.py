@@ -46,7 +46,7 @@ def slow_consumers(broker, request, consumers):
 
 
 def size_of(response):
-    return sum(len(one.records) for one in fetched(response))
+    return sum(len(partition.records) for partition in fetched(response))
 
 
 def test_slow_consumers_get_smaller_responses_and_at_last_empty_ones(broker, wire, connect):

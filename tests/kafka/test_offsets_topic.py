@@ -41,10 +41,10 @@ def wire(kafka_module):
 def test_it_is_found_by_name_by_id_and_among_all(wire):
     (named,) = wire.ask(metadata(NAME)).topics
     (by_id,) = wire.ask(MetadataRequest([MetadataRequestTopic(named.topic_id, None)])).topics
-    (listed,) = [one for one in wire.ask(MetadataRequest(None)).topics if one.is_internal]
-    for one in (named, by_id, listed):
-        assert (one.error_code, one.name, one.is_internal) == (0, NAME, True)
-        assert len(one.partitions) == 8
+    (listed,) = [topic for topic in wire.ask(MetadataRequest(None)).topics if topic.is_internal]
+    for topic in (named, by_id, listed):
+        assert (topic.error_code, topic.name, topic.is_internal) == (0, NAME, True)
+        assert len(topic.partitions) == 8
     assert described(wire, NAME)["cleanup.policy"].value == "compact"
     assert wire.ask(metadata("__groups")).topics[0].error_code == 3
 
@@ -59,7 +59,11 @@ def test_it_is_empty_beside_a_topic_that_is_not(wire):
     assert (empty.error_code, empty.high_watermark, bytes(empty.records)) == (0, 0, b"")
     assert (beyond.error_code, unknown.error_code) == (ErrorCode.OFFSET_OUT_OF_RANGE, 3)
     found = [wire.ask(offset_at(NAME, time)).topics[0].partitions[0] for time in (-2, -1, 0)]
-    assert [(one.error_code, one.offset) for one in found] == [(0, 0), (0, 0), (0, -1)]
+    assert [(partition.error_code, partition.offset) for partition in found] == [
+        (0, 0),
+        (0, 0),
+        (0, -1),
+    ]
     asked = transactions.DescribeProducersRequest([transactions.TopicRequest(NAME, [0])])
     assert wire.ask(asked).topics[0].partitions[0].error_code == 0
 
@@ -87,6 +91,6 @@ def test_a_pattern_of_a_group_matches_it_and_its_reader_can_commit(kafka_module)
     with closing(Consumer({**settings, "group.protocol": "consumer"})) as consumer:
         consumer.subscribe(["^__.*"])
         wait_until(lambda: consumer.poll(0.05) or consumer.assignment(), "it has partitions")
-        assert {one.topic for one in consumer.assignment()} == {NAME}
+        assert {partition.topic for partition in consumer.assignment()} == {NAME}
         (done,) = consumer.commit(offsets=[TopicPartition(NAME, 0, 0)], asynchronous=False)
         assert done.error is None

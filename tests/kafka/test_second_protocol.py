@@ -27,14 +27,16 @@ def client(broker, wire):
 
 
 def levels(answer):
-    return {one.name: one.max_version_level for one in answer.finalized_features}
+    return {feature.name: feature.max_version_level for feature in answer.finalized_features}
 
 
 def test_the_first_answer_of_a_gateway_has_the_features(wire):
     answer = wire.ask(ApiVersionsRequest())
     assert levels(answer) == {"group.version": 1, "share.version": 1, "transaction.version": 2}
     assert answer.finalized_features_epoch == versions.NEWEST
-    assert {one.name: one.max_version for one in answer.supported_features} == levels(answer)
+    assert {feature.name: feature.max_version for feature in answer.supported_features} == levels(
+        answer
+    )
     older = wire.ask(ApiVersionsRequest(), 3)
     assert (levels(older), older.supported_features) == (levels(answer), ())
 

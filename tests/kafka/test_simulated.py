@@ -69,11 +69,11 @@ async def write_and_read(world) -> list[bytes]:
     world.heal()
     found, end = [], 1
     while len(found) < end:
-        (one,) = fetched(
+        (partition,) = fetched(
             await ask(fetch("numbers", len(found)), lambda r: not fetched(r)[0].error_code)
         )
-        found += values_in(one.records)
-        end = one.high_watermark
+        found += values_in(partition.records)
+        end = partition.high_watermark
     return found
 
 

@@ -36,7 +36,7 @@ def described(wire, name, kind=TOPIC):
     asked = messages.DescribeConfigsResource(kind, name, None)
     (result,) = wire.ask(messages.DescribeConfigsRequest([asked], False, True)).results
     assert result.error_code == 0
-    return {one.name: one for one in result.configs}
+    return {config.name: config for config in result.configs}
 
 
 def alter(wire, name, *steps, **options):
@@ -51,7 +51,9 @@ def has_coordinator(answer) -> bool:
 
 
 def has_leaders(answer) -> bool:
-    return all(one.leader_id >= 0 for topic in answer.topics for one in topic.partitions)
+    return all(
+        partition.leader_id >= 0 for topic in answer.topics for partition in topic.partitions
+    )
 
 
 def test_every_version_names_the_broker_and_the_leaders(broker, wire):
@@ -67,7 +69,9 @@ def test_every_version_names_the_broker_and_the_leaders(broker, wire):
         (named,) = answer.brokers
         assert f"{named.host}:{named.port}" == broker.bootstrap_servers
         topics = {topic.name: topic for topic in answer.topics}
-        assert [one.leader_id for one in topics["known"].partitions] == [named.node_id] * 3
+        assert [partition.leader_id for partition in topics["known"].partitions] == [
+            named.node_id
+        ] * 3
         assert [name for name in topics if name.startswith("__")] == ["__consumer_offsets"]
     assert wire.ask(metadata()).topics == []
     cluster = wire.ask(DescribeClusterRequest())
@@ -124,8 +128,8 @@ def test_a_topic_that_is_impossible_is_refused_with_its_code(wire, dry):
         (("bad", 1, 1, {"min.cleanable.dirty.ratio": "7"}), ErrorCode.INVALID_CONFIG),
     ]
     found = [wire.ask(create(*asked, validate_only=dry)).topics[0] for asked, _ in cases]
-    assert [one.error_code for one in found] == [code for _, code in cases]
-    assert all(one.error_message for one in found)
+    assert [result.error_code for result in found] == [code for _, code in cases]
+    assert all(result.error_message for result in found)
     assert wire.ask(create("bad", validate_only=True)).topics[0].error_code == 0
     assert wire.ask(metadata("bad")).topics[0].error_code == 3
 
@@ -177,27 +181,29 @@ def test_configs_are_changed_one_by_one_or_all_together(wire):
 
 
 def test_every_config_is_described_as_it_was_set(broker, wire):
-    def own():
+    def topic_configs():
         found = described(wire, "tuned").values()
-        return {one.name: one.value for one in found if one.config_source == 1}
+        return {config.name: config.value for config in found if config.config_source == 1}
 
     configs = {"segment.ms": "100", "min.cleanable.dirty.ratio": "0.01", "cleanup.policy": "delete"}
     (created,) = wire.ask(create("tuned", configs=configs)).topics
-    assert {one.name: one.value for one in created.configs if one.config_source == 1} == configs
-    assert own() == configs
+    assert {
+        config.name: config.value for config in created.configs if config.config_source == 1
+    } == configs
+    assert topic_configs() == configs
     assert "no effect" in described(wire, "tuned")["flush.ms"].documentation
     assert "no effect" not in described(wire, "tuned")["segment.ms"].documentation
     throttled = "leader.replication.throttled.replicas"
     assert alter(wire, "tuned", ("segment.ms", DELETE, None), (throttled, APPEND, "0:1")) == 0
     broker.engine.alter_topic("tuned", cleanup="compact")
-    assert own() == {
+    assert topic_configs() == {
         "min.cleanable.dirty.ratio": "0.01",
         "cleanup.policy": "compact",
         throttled: "0:1",
     }
     flush = messages.AlterableConfig("flush.ms", "7")
     wire.ask(messages.AlterConfigsRequest([messages.AlterConfigsResource(TOPIC, "tuned", [flush])]))
-    assert own() == {"flush.ms": "7"}
+    assert topic_configs() == {"flush.ms": "7"}
 
 
 @pytest.mark.parametrize(
@@ -228,8 +234,8 @@ def test_all_configs_together_can_be_stored_and_an_empty_policy_removes_nothing(
     longest = {
         name: ",".join(f"{n}:1" for n in range(1_000, 1_142))
         if "throttled" in name
-        else one.default
-        for name, one in CONFIGS.items()
+        else config.default
+        for name, config in CONFIGS.items()
     }
     changes = changes_for("t", DEFAULTS, longest | {"cleanup.policy": ""}, stores=True)
     settings = settings_with(DEFAULTS, changes)

@@ -42,8 +42,8 @@ def producer_of(kafka, name, **settings):
 
 
 def consumer_of(kafka, group, **settings):
-    own = {"group.id": group, "enable.auto.commit": False, "auto.offset.reset": "earliest"}
-    return closing(Consumer({"bootstrap.servers": kafka.bootstrap_servers, **own, **settings}))
+    defaults = {"group.id": group, "enable.auto.commit": False, "auto.offset.reset": "earliest"}
+    return closing(Consumer({"bootstrap.servers": kafka.bootstrap_servers, **defaults, **settings}))
 
 
 def write(producer, topic, value):
@@ -72,7 +72,7 @@ def test_readers_of_both_kinds_see_what_is_committed(kafka, topic):
     write(producer, topic, b"open")
     assert read(kafka, topic) == [b"a", b"b"]
     assert read(kafka, topic, "read_uncommitted") == [b"a", b"no", b"b", b"open"]
-    assert [one.offset for one in kafka.engine.history(topic, 10)] == [0, 4]
+    assert [message.offset for message in kafka.engine.history(topic, 10)] == [0, 4]
     producer.commit_transaction(WAIT_S)
     assert read(kafka, topic) == [b"a", b"b", b"open"]
 

@@ -47,7 +47,7 @@ class Client:
         topics = [messages.AddPartitionsToTxnTopic(self.name, partitions)]
         request = messages.AddPartitionsToTxnRequest(self.name, *self.identity, topics)
         (topic,) = self.wire.ask(request, version).results_by_topic
-        return [one.partition_error_code for one in topic.results_by_partition]
+        return [result.partition_error_code for result in topic.results_by_partition]
 
     def add_offsets(self, version=None):
         request = messages.AddOffsetsToTxnRequest(self.name, *self.identity, "group")
@@ -62,8 +62,8 @@ class Client:
         return self.produced()
 
     def produced(self):
-        (one,) = self.wire.receive(self.request(b"")).responses[0].partition_responses
-        return one.error_code, one.base_offset
+        (result,) = self.wire.receive(self.request(b"")).responses[0].partition_responses
+        return result.error_code, result.base_offset
 
     def write(self, value=b"1"):
         data = batch(self.identity, self.sequence, value, attributes=TRANSACTIONAL_BIT)
@@ -87,8 +87,10 @@ class Client:
         topic = records.DeleteRecordsTopic(
             self.name, [records.DeleteRecordsPartition(partition, offset)]
         )
-        (one,) = self.wire.ask(records.DeleteRecordsRequest([topic], 30_000)).topics[0].partitions
-        return one.error_code, one.low_watermark
+        (result,) = (
+            self.wire.ask(records.DeleteRecordsRequest([topic], 30_000)).topics[0].partitions
+        )
+        return result.error_code, result.low_watermark
 
 
 @pytest.fixture
@@ -110,7 +112,7 @@ def opened(client):
 
 
 def visible(engine, topic):
-    return [one.offset for one in engine.history(topic, 100)]
+    return [message.offset for message in engine.history(topic, 100)]
 
 
 def test_five_batches_in_flight_are_stored_once(client):
@@ -149,13 +151,13 @@ def test_no_batch_overtakes_a_first_one_that_was_refused(client):
     damaged = batch(client.identity, 0)[:-1] + b"\xff"
     assert client.produce(damaged)[0] == ErrorCode.CORRUPT_MESSAGE
     assert client.produce(batch(client.identity, 1))[0] == ErrorCode.NOT_LEADER_OR_FOLLOWER
-    assert [client.produce(batch(client.identity, one)) for one in (0, 1)] == [(0, 0), (0, 1)]
+    assert [client.produce(batch(client.identity, number)) for number in (0, 1)] == [(0, 0), (0, 1)]
 
 
 def test_a_client_that_does_not_repeat_a_damaged_first_batch_goes_on(client):
     client.init(name=None)
     client.produce(batch(client.identity, 0)[:-1] + b"\xff")
-    codes = [client.produce(batch(client.identity, one))[0] for one in (1, 2, 1, 2)]
+    codes = [client.produce(batch(client.identity, number))[0] for number in (1, 2, 1, 2)]
     assert codes == [ErrorCode.NOT_LEADER_OR_FOLLOWER] * 2 + [0, 0]
 
 
@@ -181,7 +183,11 @@ def test_transactions_share_an_epoch_and_a_repeated_end_succeeds(client, engine,
         assert client.end(not committed, version) == ErrorCode.INVALID_TXN_STATE
     assert visible(engine, client.name) == [0, 4]
     outcomes = engine.describe_transaction(client.name).outcomes
-    assert [(one.epoch, one.committed) for one in outcomes] == [(0, True), (0, False), (0, True)]
+    assert [(outcome.epoch, outcome.committed) for outcome in outcomes] == [
+        (0, True),
+        (0, False),
+        (0, True),
+    ]
 
 
 def test_another_process_commits_with_the_saved_identity(broker, client, engine):
@@ -228,7 +234,9 @@ def test_a_producer_raises_its_epoch_once_however_often_it_asks(client, engine):
 def test_an_operators_abort_fences_the_producer(client, engine):
     opened(client)
     assert [
-        one.state for one in engine.list_transactions() if one.transactional_id == client.name
+        transaction.state
+        for transaction in engine.list_transactions()
+        if transaction.transactional_id == client.name
     ] == ["open"]
     engine.abort_transaction(client.name)
     assert client.end() == ErrorCode.PRODUCER_FENCED
@@ -252,7 +260,10 @@ def test_an_open_transaction_is_described_and_listed(client):
     def listed(*states):
         request = messages.ListTransactionsRequest(states, [client.identity[0]])
         found = client.wire.ask(request)
-        rows = [(one.transactional_id, one.transaction_state) for one in found.transaction_states]
+        rows = [
+            (transaction.transactional_id, transaction.transaction_state)
+            for transaction in found.transaction_states
+        ]
         return rows, list(found.unknown_state_filters)
 
     def producers():
@@ -260,15 +271,15 @@ def test_an_open_transaction_is_described_and_listed(client):
         found, unknown = client.wire.ask(request).topics[0].partitions
         assert unknown.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         return [
-            (one.producer_id, one.last_sequence, one.current_txn_start_offset)
-            for one in found.active_producers
+            (producer.producer_id, producer.last_sequence, producer.current_txn_start_offset)
+            for producer in found.active_producers
         ]
 
     opened(client)
     found = client.describe()
     assert (found.transaction_state, found.transaction_timeout_ms) == ("Ongoing", 60_000)
     assert (found.producer_id, found.producer_epoch) == client.identity
-    assert [(one.topic, list(one.partitions)) for one in found.topics] == [(client.name, [0])]
+    assert [(topic.topic, list(topic.partitions)) for topic in found.topics] == [(client.name, [0])]
     assert listed("Ongoing", "Odd") == ([(client.name, "Ongoing")], ["Odd"])
     assert producers() == [(client.identity[0], 0, 0)]
     client.end()

@@ -39,11 +39,11 @@ def test_both_kinds_of_clients_write_it_and_read_it_in_groups(kafka_module):
         settings |= {"bootstrap.servers": address, "auto.offset.reset": "earliest"}
         with closing(Consumer(settings)) as consumer:
             consumer.subscribe([NAME])
-            assert [one.value() for one in consumer.consume(2, 60)] == [b"theirs", b"ours"]
-            assert not any(one.error for one in consumer.commit(asynchronous=False))
+            assert [message.value() for message in consumer.consume(2, 60)] == [b"theirs", b"ours"]
+            assert not any(partition.error for partition in consumer.commit(asynchronous=False))
     for name, group in ((NAME, "native"), ("__deb*", None)):
         with engine.subscribe(name, group=group, start="earliest") as subscriber:
-            assert [one.payload for one in subscriber.poll(1, timeout=60)] == [b"theirs"]
+            assert [message.payload for message in subscriber.poll(1, timeout=60)] == [b"theirs"]
     with Wire(address) as wire:
         assert not wire.ask(metadata(NAME)).topics[0].is_internal
         assert wire.ask(DeleteTopicsRequest([], [NAME]), 1).responses[0].error_code == 0

@@ -66,7 +66,9 @@ def node_of(objects, number, tmp_path):
     variables = {"POD_NAME": f"{nodes['metadata']['name']}-{number}", "POD_ZONE": "eu-1a"}
 
     def expanded(text):
-        return re.sub(r"\$\$|\$\((\w+)\)", lambda it: variables[it[1]] if it[1] else "$", text)
+        return re.sub(
+            r"\$\$|\$\((\w+)\)", lambda match: variables[match[1]] if match[1] else "$", text
+        )
 
     for variable in container["env"]:
         if "value" in variable:
@@ -107,7 +109,11 @@ def test_a_node_accepts_its_settings_and_guards_its_listeners(values, tmp_path):
 
 
 def test_each_pod_advertises_its_own_service(tmp_path):
-    (service,) = [it for it in rendered(ALL) if it["metadata"]["name"] == "shop-aegis-outside-4"]
+    (service,) = [
+        manifest
+        for manifest in rendered(ALL)
+        if manifest["metadata"]["name"] == "shop-aegis-outside-4"
+    ]
     assert service["spec"]["selector"]["statefulset.kubernetes.io/pod-name"] == "shop-aegis-4"
     reported = node_of(rendered(ALL), 4, tmp_path).advertised_listeners["outside"]
     assert reported == ("10.9.0.1", service["spec"]["ports"][0]["nodePort"])
@@ -146,18 +152,26 @@ def test_every_pod_is_restricted_and_only_nodes_count_as_nodes():
 
 def test_pods_start_together_find_each_other_and_spread():
     (nodes,) = of_kind(rendered(ALL), "StatefulSet")
-    (own,) = [it for it in rendered(ALL) if it["metadata"]["name"] == nodes["spec"]["serviceName"]]
+    (headless,) = [
+        manifest
+        for manifest in rendered(ALL)
+        if manifest["metadata"]["name"] == nodes["spec"]["serviceName"]
+    ]
     assert nodes["spec"]["podManagementPolicy"] == "Parallel"
-    assert own["spec"]["publishNotReadyAddresses"]
+    assert headless["spec"]["publishNotReadyAddresses"]
     spread = nodes["spec"]["template"]["spec"]["topologySpreadConstraints"]
-    assert {it["topologyKey"]: it["whenUnsatisfiable"] for it in spread} == {
+    assert {
+        constraint["topologyKey"]: constraint["whenUnsatisfiable"] for constraint in spread
+    } == {
         "topology.kubernetes.io/zone": "DoNotSchedule",
         "kubernetes.io/hostname": "ScheduleAnyway",
     }
 
 
 def test_scaling_restarts_no_pod_and_no_version_is_where_nothing_may_change():
-    three, five = (of_kind(rendered(it), "StatefulSet")[0]["spec"] for it in ("", "replicas=5"))
+    three, five = (
+        of_kind(rendered(setting), "StatefulSet")[0]["spec"] for setting in ("", "replicas=5")
+    )
     assert three | {"replicas": 5} == five
     release = versions.name_of(versions.NEWEST)
     assert release not in json.dumps([three["selector"], three["volumeClaimTemplates"]])
@@ -167,7 +181,7 @@ def test_scaling_restarts_no_pod_and_no_version_is_where_nothing_may_change():
 def test_only_an_installation_founds_a_cluster_and_it_waits_for_no_pod():
     def init_jobs(*arguments):
         return [
-            it for it in of_kind(rendered(*arguments), "Job") if "init" in it["metadata"]["name"]
+            job for job in of_kind(rendered(*arguments), "Job") if "init" in job["metadata"]["name"]
         ]
 
     (job,) = init_jobs("")
@@ -186,13 +200,15 @@ def test_any_release_gives_valid_names(release):
 
 def test_the_certificate_has_every_name_that_clients_use():
     objects = rendered(f"{BALANCED},tls.extraNames={{10.0.0.9}}")
-    (secret,) = [it for it in objects if it["metadata"]["name"] == "shop-aegis-tls"]
-    own, authority = (
+    (secret,) = [
+        manifest for manifest in objects if manifest["metadata"]["name"] == "shop-aegis-tls"
+    ]
+    certificate, authority = (
         x509.load_pem_x509_certificate(base64.b64decode(secret["data"][name]))
         for name in ("tls.crt", "ca.crt")
     )
-    own.verify_directly_issued_by(authority)
-    names = own.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    certificate.verify_directly_issued_by(authority)
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     wanted = {
         "*.shop-aegis-nodes.team.svc.cluster.local",
         "shop-aegis.team.svc",
@@ -247,19 +263,21 @@ def test_wrong_values_are_refused(values, words):
 
 def test_each_rule_of_the_manual_fires_for_this_release_and_no_other(tmp_path):
     def of_pod(pod, series):
-        own = f'namespace="team",pod="{pod}"'
+        pod_labels = f'namespace="team",pod="{pod}"'
         return {
-            name.replace("{", f"{{{own},") if "{" in name else f"{name}{{{own}}}": values.strip()
+            name.replace("{", f"{{{pod_labels},")
+            if "{" in name
+            else f"{name}{{{pod_labels}}}": values.strip()
             for name, values in series.items()
         }
 
-    def case(own, other, *alerts, at="30m"):
-        series = of_pod("shop-aegis-0", own) | of_pod("other-aegis-0", other)
+    def case(of_this_pod, other, *alerts, at="30m"):
+        series = of_pod("shop-aegis-0", of_this_pod) | of_pod("other-aegis-0", other)
         firing = 'count by (alertname) (ALERTS{alertstate="firing",aegis_cluster="shop-aegis"})'
         samples = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts]
         return {
             "interval": "1m",
-            "input_series": [{"series": name, "values": it} for name, it in series.items()],
+            "input_series": [{"series": name, "values": values} for name, values in series.items()],
             "promql_expr_test": [{"expr": firing, "eval_time": at, "exp_samples": samples}],
         }
 
@@ -281,12 +299,12 @@ def test_each_rule_of_the_manual_fires_for_this_release_and_no_other(tmp_path):
 
 
 def test_alerts_name_the_pod_and_not_the_number_of_its_node(tmp_path):
-    own = 'namespace="team",pod="shop-aegis-0",instance="10.0.0.7:9100"'
+    pod_labels = 'namespace="team",pod="shop-aegis-0",instance="10.0.0.7:9100"'
     series = {
-        f'aegis_disk_nearly_full{{{own},node="1"}}': "0x20",
-        f'aegis_disk_nearly_full{{{own},node="2"}}': "1x20",
-        f'kafka_broker_info{{{own},id="1",address="shop-aegis-0:7100"}}': "1x20",
-        f'kafka_broker_info{{{own},id="2",address="shop-aegis-1:7100"}}': "1x20",
+        f'aegis_disk_nearly_full{{{pod_labels},node="1"}}': "0x20",
+        f'aegis_disk_nearly_full{{{pod_labels},node="2"}}': "1x20",
+        f'kafka_broker_info{{{pod_labels},id="1",address="shop-aegis-0:7100"}}': "1x20",
+        f'kafka_broker_info{{{pod_labels},id="2",address="shop-aegis-1:7100"}}': "1x20",
     }
     labels = {"severity": "warning", "namespace": "team", "aegis_cluster": "shop-aegis"}
     alert = {
@@ -298,7 +316,7 @@ def test_alerts_name_the_pod_and_not_the_number_of_its_node(tmp_path):
     }
     case = {
         "interval": "1m",
-        "input_series": [{"series": name, "values": it} for name, it in series.items()],
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
         "alert_rule_test": [
             {"alertname": "AegisDiskNearlyFull", "eval_time": "10m", "exp_alerts": [alert]}
         ],

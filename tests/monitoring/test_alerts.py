@@ -104,7 +104,9 @@ def test_promtool_accepts_the_rules_and_each_fires_alone(tmp_path):
         samples = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts]
         return {
             "interval": "1m",
-            "input_series": [{"series": name, "values": it.strip()} for name, it in series.items()],
+            "input_series": [
+                {"series": name, "values": values.strip()} for name, values in series.items()
+            ],
             "promql_expr_test": [{"expr": firing, "eval_time": at, "exp_samples": samples}],
         }
 
@@ -112,7 +114,11 @@ def test_promtool_accepts_the_rules_and_each_fires_alone(tmp_path):
         'aegis_later_dropped_total{instance="old address"}': "4x80 stale",
         'aegis_later_dropped_total{instance="new address"}': "_x81 4x40",
     }
-    tests = [case(CALM), case(moved, at="100m"), *(case(it, name) for name, it in CASES.items())]
+    tests = [
+        case(CALM),
+        case(moved, at="100m"),
+        *(case(series, name) for name, series in CASES.items()),
+    ]
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))
     subprocess.run([PROMTOOL, "check", "rules", RULES], check=True)
     subprocess.run([PROMTOOL, "test", "rules", tmp_path / "test.yml"], check=True)

@@ -25,7 +25,7 @@ from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.states import STUCK_S, summary_of
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.wire.report_rights import REDACTED
-from tests.security.acl.world import allow, keyed
+from tests.security.acl.cluster import allow, keyed
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -67,7 +67,10 @@ def append(cluster, count=1, data={"total": 1}, stream="account-{}"):  # noqa: B
 def look(cluster, user="admin"):
     async def work(engine):
         async with collector_of(engine.session) as collector:
-            return {it.name: it for it in map(summary_of, (await collector.take()).observed)}
+            return {
+                summary.name: summary
+                for summary in map(summary_of, (await collector.take()).observed)
+            }
 
     return cluster.run(user, work)
 
@@ -248,7 +251,7 @@ def test_the_topics_that_handlers_publish_to_are_their_outputs(cluster):
     cluster.world.nodes[0].kill()
     cluster.world.nodes[0].start()
     cluster.sleep(3)
-    assert {name: (it.reads, it.writes) for name, it in look(cluster).items()} == {
+    assert {name: (summary.reads, summary.writes) for name, summary in look(cluster).items()} == {
         "billing": (["orders"], ["bills"]),
         "bills/send": (["bills"], ["mails", "sent"]),
     }
@@ -273,7 +276,7 @@ def test_a_processor_is_retired_with_its_group(cluster, tmp_path):
     task = cluster.start("app", running(labels(tmp_path)))
     cluster.sleep(3)
     end(cluster, task)
-    assert [it.label for it in look(cluster).values()] == ["processor labels"]
+    assert [summary.label for summary in look(cluster).values()] == ["processor labels"]
     with pytest.raises(Misuse, match="aegis stream delete labels"):
         cluster.run("admin", lambda engine: lookup.forget(engine, "labels", "processor"))
     cluster.run("admin", lambda engine: engine.group("labels").delete())
@@ -374,9 +377,9 @@ def test_in_an_outage_consumers_stay_and_are_unknown(cluster, tmp_path):
     cluster.sleep(4)
     before, after = cluster.run("admin", watch)
     assert after.unknown
-    assert [(it.label, it.state, it.lag) for it in map(summary_of, after.observed)] == [
-        (it.label, "unknown", None) for it in map(summary_of, before.observed)
-    ]
+    assert [
+        (summary.label, summary.state, summary.lag) for summary in map(summary_of, after.observed)
+    ] == [(summary.label, "unknown", None) for summary in map(summary_of, before.observed)]
     assert len(after.observed) == 3
 
 
@@ -393,7 +396,7 @@ def test_in_an_outage_the_last_error_grows_older(cluster, tmp_path):
                 found.append(
                     await collector.at(snapshot, await collector._groups.groups_at(snapshot))
                 )
-            return [summary_of(*it.observed).last_error.age_seconds for it in found]
+            return [summary_of(*snapshot.observed).last_error.age_seconds for snapshot in found]
 
     append(cluster, data={})
     with pytest.raises(KeyError):
@@ -416,13 +419,18 @@ def test_a_stopped_consumer_needs_attention_after_retention_has_taken_its_work(c
         cluster.run("app", lambda engine, name=name: read(engine, name))
     cluster.sleep(150)
     found = cluster.run("admin", lookup.take)
-    assert {it.label: (it.lag, it.needs_attention) for it in map(summary_of, found.observed)} == {
+    assert {
+        summary.label: (summary.lag, summary.needs_attention)
+        for summary in map(summary_of, found.observed)
+    } == {
         "group done": (0, False),
         "group late": (0, True),
         "queue orders/done": (0, False),
         "queue orders/late": (0, True),
     }
-    (metric,) = (it for it in consumer_metrics(found) if it.name == "aegis_consumer_overtaken")
+    (metric,) = (
+        metric for metric in consumer_metrics(found) if metric.name == "aegis_consumer_overtaken"
+    )
     overtaken = [labels["consumer"] for labels, value in metric.samples if value]
     assert sorted(overtaken) == ["late", "orders/late"]
     explained = lookup.explain_in(found, "orders/late", "queue")
@@ -447,7 +455,10 @@ def test_a_consumer_that_hangs_stays_stuck_when_retention_takes_its_work(cluster
     cluster.start("app", lambda engine: read(engine, "hung", 2))
     cluster.start("app", lambda engine: read(engine, "well", None))
     cluster.sleep(150)
-    found = {it.name: (it.state, it.cause, it.lag) for it in look(cluster).values()}
+    found = {
+        summary.name: (summary.state, summary.cause, summary.lag)
+        for summary in look(cluster).values()
+    }
     assert found == {"hung": ("stuck", "overtaken", 0), "well": ("running", "running", 0)}
 
 

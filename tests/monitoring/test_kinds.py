@@ -21,11 +21,15 @@ async def look(engine):
     async with collector_of(engine.session) as collector:
         found = await collector.take()
     assert found.unknown is None
-    return {it.kind: it for it in map(summary_of, found.observed) if it.name == NAMES.get(it.kind)}
+    return {
+        summary.kind: summary
+        for summary in map(summary_of, found.observed)
+        if summary.name == NAMES.get(summary.kind)
+    }
 
 
 def states(consumers):
-    return {kind: it.state for kind, it in consumers.items()}
+    return {kind: summary.state for kind, summary in consumers.items()}
 
 
 @pytest.mark.parametrize("kinds", [tuple(NAMES), *((kind,) for kind in NAMES)], ids="+".join)
@@ -38,9 +42,10 @@ def test_consumers_are_stopped_broken_and_starved(kinds, tmp_path, monkeypatch):
             await asyncio.sleep(4)
             well = await look(engine)
             assert states(well) == only("running")
-            assert {(it.lag, it.lag_seconds, it.needs_attention) for it in well.values()} == {
-                (0, 0, False)
-            }
+            assert {
+                (summary.lag, summary.lag_seconds, summary.needs_attention)
+                for summary in well.values()
+            } == {(0, 0, False)}
             assert well["outbox"].writes == ["invoices"]
 
             await shop.stop(*kinds)

@@ -26,7 +26,8 @@ def names(monkeypatch):
         if not answer:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [
-            (V6 if ":" in one else V4, socket.SOCK_STREAM, 6, "", (one, port)) for one in answer
+            (V6 if ":" in address else V4, socket.SOCK_STREAM, 6, "", (address, port))
+            for address in answer
         ]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)

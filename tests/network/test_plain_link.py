@@ -80,13 +80,13 @@ def guest(server: socket.socket) -> Owner:
 def pair() -> Iterator[tuple[Owner, Owner]]:
     """A link and the other end of its connection."""
     with listening() as (server, address):
-        one = Owner(PlainLink(address, time.monotonic()))
-        two = guest(server)
-        until("a connection", lambda: one.events and two.events, one, two)
-        assert one.events == two.events == [CONNECTED]
-        yield one, two
-        one.link.close()
-        two.link.close()
+        first = Owner(PlainLink(address, time.monotonic()))
+        second = guest(server)
+        until("a connection", lambda: first.events and second.events, first, second)
+        assert first.events == second.events == [CONNECTED]
+        yield first, second
+        first.link.close()
+        second.link.close()
 
 
 MESSAGES = [
@@ -100,13 +100,18 @@ MESSAGES = [
 
 
 def test_messages_pass_in_both_directions(pair: tuple[Owner, Owner]) -> None:
-    one, two = pair
+    first, second = pair
     for message in MESSAGES:
-        assert one.link.send(message)
-        assert two.link.send(message)
-    until("all", lambda: len(one.messages) + len(two.messages) == 2 * len(MESSAGES), one, two)
-    assert one.messages == two.messages == MESSAGES
-    assert one.link.received > 5 * MIB
+        assert first.link.send(message)
+        assert second.link.send(message)
+    until(
+        "all",
+        lambda: len(first.messages) + len(second.messages) == 2 * len(MESSAGES),
+        first,
+        second,
+    )
+    assert first.messages == second.messages == MESSAGES
+    assert first.link.received > 5 * MIB
 
 
 @pytest.mark.parametrize("we_dial", [True, False], ids=["we dial", "libzmq dials"])
@@ -119,24 +124,24 @@ def test_libzmq_understands_us_and_we_understand_it(*, we_dial: bool) -> None:
     try:
         if we_dial:
             port = other.bind_to_random_port("tcp://127.0.0.1")
-            one = Owner(PlainLink(f"tcp://127.0.0.1:{port}", time.monotonic()))
+            owner = Owner(PlainLink(f"tcp://127.0.0.1:{port}", time.monotonic()))
         else:
             with listening() as (server, address):
                 other.connect(address)
-                one = guest(server)
-        until("a connection", lambda: one.events, one)
+                owner = guest(server)
+        until("a connection", lambda: owner.events, owner)
         for message in MESSAGES:
-            assert one.link.send(message)
+            assert owner.link.send(message)
         for message in MESSAGES:
-            until("a message", lambda: other.poll(0), one)
+            until("a message", lambda: other.poll(0), owner)
             received = other.recv_multipart()
             origin = [received.pop(0)] if we_dial else []
             assert received == message
             other.send_multipart([*origin, *message])
-        until("all answers", lambda: len(one.messages) == len(MESSAGES), one)
-        assert one.messages == MESSAGES
-        assert one.events == [CONNECTED]
-        one.link.close()
+        until("all answers", lambda: len(owner.messages) == len(MESSAGES), owner)
+        assert owner.messages == MESSAGES
+        assert owner.events == [CONNECTED]
+        owner.link.close()
     finally:
         context.destroy(linger=0)
 
@@ -199,21 +204,21 @@ def test_a_handshake_that_is_never_finished_ends() -> None:
 
 def test_a_silent_end_is_lost_and_one_that_pings_is_not() -> None:
     with listening() as (server, address):
-        one = Owner(Quick(address, time.monotonic()))
+        owner = Owner(Quick(address, time.monotonic()))
         with server.accept()[0] as raw:
             raw.sendall(GREETING + command(b"READY", b"\x0bSocket-Type\0\0\0\x06ROUTER"))
-            until("a connection", lambda: one.events, one)
-            beats = one.link.received
+            until("a connection", lambda: owner.events, owner)
+            beats = owner.link.received
 
             def pinged() -> bool:
                 raw.sendall(PING)
-                return one.link.received - beats > 100 * len(PING)
+                return owner.link.received - beats > 100 * len(PING)
 
-            until("many pings", pinged, one)
-            assert one.events == [CONNECTED]
-            until("the end", lambda: len(one.events) > 1, one)
-            assert one.events == [CONNECTED, LOST]
-        one.link.close()
+            until("many pings", pinged, owner)
+            assert owner.events == [CONNECTED]
+            until("the end", lambda: len(owner.events) > 1, owner)
+            assert owner.events == [CONNECTED, LOST]
+        owner.link.close()
 
 
 def hears(owner: Owner) -> bool:
@@ -221,14 +226,14 @@ def hears(owner: Owner) -> bool:
 
 
 def test_two_idle_ends_hear_each_other(pair: tuple[Owner, Owner]) -> None:
-    one, two = pair
+    first, second = pair
     now = time.monotonic()
     for beat in range(1, 20):
         for owner in pair:
             assert owner.link.events(now + beat) == []
         if beat % 2:  # an answer is enough for the next beat
-            until("a ping and its answer", lambda: hears(one) and hears(two), one, two)
-    assert not one.link.was_silent
+            until("a ping and its answer", lambda: hears(first) and hears(second), first, second)
+    assert not first.link.was_silent
 
 
 def test_a_connection_on_which_nobody_waits_has_few_pings(pair, monkeypatch) -> None:
@@ -281,26 +286,26 @@ def test_a_resting_link_notices_silence_late_unless_it_is_woken(
 
 def test_a_connection_was_silent_if_little_came_before_its_end(pair: tuple[Owner, Owner]) -> None:
     """The network may have broken it, and its client may still be alive."""
-    one, two = pair
+    first, second = pair
     now = time.monotonic()
     for beat in range(1, 4):
-        assert two.link.events(now + beat) == []
-    assert not two.link.was_silent
-    assert two.link.events(now + 4) == []
-    assert two.link.was_silent
+        assert second.link.events(now + beat) == []
+    assert not second.link.was_silent
+    assert second.link.events(now + 4) == []
+    assert second.link.was_silent
     for beat in range(5, 12):
-        assert two.link.was_silent, "a sign of life may come with the end"
-        assert one.link.send([b"delayed by the network"])
-        until("it", lambda: hears(two), two)
-        assert two.link.events(now + beat) == []
-    assert not two.link.was_silent
+        assert second.link.was_silent, "a sign of life may come with the end"
+        assert first.link.send([b"delayed by the network"])
+        until("it", lambda: hears(second), second)
+        assert second.link.events(now + beat) == []
+    assert not second.link.was_silent
 
 
 def test_another_thread_can_ping_for_a_busy_owner(pair: tuple[Owner, Owner]) -> None:
-    one, two = pair
-    before = two.link.received
-    one.link.ping_aside()
-    until("it", lambda: two.link.received > before, two)
+    first, second = pair
+    before = second.link.received
+    first.link.ping_aside()
+    until("it", lambda: second.link.received > before, second)
 
 
 def test_a_descriptor_stays_open_while_another_thread_pings(pair: tuple[Owner, Owner]) -> None:
@@ -329,16 +334,16 @@ def test_what_the_kernel_does_not_take_waits_and_is_counted(
     pair: tuple[Owner, Owner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(plain_link, "QUEUE_FRAMES_MAX", 100)
-    one, two = pair
+    first, second = pair
     sent = 0
-    while one.link.send([b"%d" % sent, bytes(MIB)]):
+    while first.link.send([b"%d" % sent, bytes(MIB)]):
         sent += 1
         assert sent < 200
-    assert one.link.unsent > MIB
-    assert one.link.wants_to_write
-    until("everything", lambda: len(two.messages) == sent, one, two)
-    assert [int(message[0]) for message in two.messages] == list(range(sent))
-    assert (one.link.unsent, one.link.wants_to_write) == (0, False)
+    assert first.link.unsent > MIB
+    assert first.link.wants_to_write
+    until("everything", lambda: len(second.messages) == sent, first, second)
+    assert [int(message[0]) for message in second.messages] == list(range(sent))
+    assert (first.link.unsent, first.link.wants_to_write) == (0, False)
 
 
 def fill(link: PlainConnection) -> int:
@@ -352,23 +357,23 @@ def fill(link: PlainConnection) -> int:
 
 def test_nothing_is_left_to_write_after_an_empty_part(pair: tuple[Owner, Owner]) -> None:
     """A loop would write it again and again, and send no pings."""
-    one, two = pair
-    sent = fill(one.link)
-    assert one.link.send([bytes(MIB), b""])
-    until("everything", lambda: len(two.messages) == sent + 1, one, two)
-    assert two.messages[-1] == [bytes(MIB), b""]
-    assert not one.link.wants_to_write
+    first, second = pair
+    sent = fill(first.link)
+    assert first.link.send([bytes(MIB), b""])
+    until("everything", lambda: len(second.messages) == sent + 1, first, second)
+    assert second.messages[-1] == [bytes(MIB), b""]
+    assert not first.link.wants_to_write
 
 
 def test_a_few_messages_with_many_parts_leave_space_for_others(pair: tuple[Owner, Owner]) -> None:
     """An answer has a part for each partition, and no answer may be dropped because of it."""
-    one, two = pair
-    sent = fill(one.link)
+    first, second = pair
+    sent = fill(first.link)
     many = [bytes(100)] * 1_025
     for message in (many, many, [b"acknowledged"]):
-        assert one.link.send(message)
-    until("everything", lambda: len(two.messages) == sent + 3, one, two)
-    assert two.messages[-3:] == [many, many, [b"acknowledged"]]
+        assert first.link.send(message)
+    until("everything", lambda: len(second.messages) == sent + 3, first, second)
+    assert second.messages[-3:] == [many, many, [b"acknowledged"]]
 
 
 def test_nothing_more_is_read_of_a_message_that_is_too_large(
@@ -384,13 +389,13 @@ def test_nothing_more_is_read_of_a_message_that_is_too_large(
 
 
 def test_what_came_before_an_end_is_read_first(pair: tuple[Owner, Owner]) -> None:
-    one, two = pair
+    first, second = pair
     for _ in range(3):
-        assert one.link.send([bytes(5_000)])
-    one.link.close()
+        assert first.link.send([bytes(5_000)])
+    first.link.close()
     for _ in range(3):
-        two.link.send([b"nobody reads this"])
-    until("the end", lambda: LOST in two.events, two)
-    assert len(two.messages) == 3
-    assert not two.link.send([b"x"])
-    assert two.link.read() == []
+        second.link.send([b"nobody reads this"])
+    until("the end", lambda: LOST in second.events, second)
+    assert len(second.messages) == 3
+    assert not second.link.send([b"x"])
+    assert second.link.read() == []

@@ -49,16 +49,16 @@ def wire(message: list[bytes]) -> bytes:
 def heard_from(kind: int, message: list[bytes], size: int) -> bytes:
     """What a socket of libzmq sends to a new connection: its handshake and one message."""
     context = zmq.Context()
-    one = context.socket(kind)
-    one.set(zmq.LINGER, 0)
+    opened = context.socket(kind)
+    opened.set(zmq.LINGER, 0)
     try:
         with socket.create_server(("127.0.0.1", 0)) as server:
-            one.connect(f"tcp://127.0.0.1:{server.getsockname()[1]}")
+            opened.connect(f"tcp://127.0.0.1:{server.getsockname()[1]}")
             raw, _ = server.accept()
             with raw:
                 raw.settimeout(WAIT_MAX_S)
                 raw.sendall(GREETING + command(b"READY", b"\x0bSocket-Type\0\0\0\x06ROUTER"))
-                one.send_multipart(message)
+                opened.send_multipart(message)
                 heard = b""
                 while len(heard) < size:
                     chunk = raw.recv(65_536)
@@ -121,7 +121,7 @@ def test_messages_arrive_whole_however_their_bytes_are_divided(
         else:
             found += zmtp.receive(data[at : at + size])
         at += size
-    assert [[bytes(one) for one in message] for message in found] == messages
+    assert [[bytes(part) for part in message] for message in found] == messages
     assert zmtp.failure is None
     assert (zmtp.held, zmtp.missing) == (0, 0)
     assert zmtp.answers[1:] == [command(b"PONG", b"%d" % i) for i in range(len(messages))]
@@ -217,7 +217,7 @@ def test_a_server_answers_the_ready_of_its_client_with_its_own_or_with_an_error(
         zmtp.receive(GREETING)
         assert zmtp.answers == []
         zmtp.receive(command(b"READY", b"\x0bSocket-Type\0\0\0\x03" + kind))
-        assert [one[2:8] for one in zmtp.answers] == [answer]
+        assert [answer[2:8] for answer in zmtp.answers] == [answer]
 
 
 def test_a_ready_may_have_large_properties() -> None:

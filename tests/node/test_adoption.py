@@ -44,12 +44,14 @@ def application(path):
 
 @pytest.mark.parametrize("name", ["data", 'the "shöp"', "data/log", "data/node-1"])
 def test_the_directory_stays_and_the_other_nodes_are_outside_of_it(tmp_path, up, name):
-    own = cluster_id_in(source := application(tmp_path / name))
+    cluster_id = cluster_id_in(source := application(tmp_path / name))
     for _ in range(2):
         assert "AEGIS_BOOTSTRAP=tcp://" in up("--from", name)
     nodes = load_nodes(tmp_path)
-    assert [cluster_id_in(node.config.data) for node in nodes] == [own] * 3
-    first, *others = (it.config.data.resolve() for it in (*nodes, added_node(nodes, 4, {}).node))
+    assert [cluster_id_in(node.config.data) for node in nodes] == [cluster_id] * 3
+    first, *others = (
+        node.config.data.resolve() for node in (*nodes, added_node(nodes, 4, {}).node)
+    )
     assert first == source
     assert not any(data.is_relative_to(source) for data in others)
 

@@ -84,12 +84,12 @@ def check_founded(identities: list[Identity]) -> None:
     """Check that all are initial members of one cluster and that each has its own incarnation."""
     assert len({identity.cluster_id for identity in identities}) == 1
     assert len({identity.incarnation for identity in identities}) == len(identities)
-    own = [(identity.node, identity.incarnation) for identity in identities]
+    members = [(identity.node, identity.incarnation) for identity in identities]
     for identity in identities:
         assert [
             (initial_member.node, initial_member.incarnation)
             for initial_member in identity.initial_members
-        ] == own
+        ] == members
 
 
 def test_empty_directories_become_initial_members(tmp_path: Path) -> None:

@@ -241,7 +241,9 @@ def test_a_node_does_not_skip_a_release_while_others_run(cluster: Cluster) -> No
 
     def probe(endpoint: str, timeout: float) -> dict[str, Any]:
         view = cluster.probe(endpoint, timeout)
-        return view | {"nodes": [one | {"version": programs[one["name"]]} for one in view["nodes"]]}
+        return view | {
+            "nodes": [node | {"version": programs[node["name"]]} for node in view["nodes"]]
+        }
 
     cluster._probe = probe
     cluster.up(ClusterOptions())

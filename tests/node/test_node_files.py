@@ -132,7 +132,7 @@ def test_keys_and_gateways_can_be_added_in_any_order(tmp_path: Path, order: list
     ensure_nodes(tmp_path, ClusterOptions(nodes=2))
     for feature in order:
         nodes = switch_on(tmp_path, ClusterOptions(**{feature: True}))
-    assert [(one.config.kafka.port, one.config.http.port) for one in nodes] == [
+    assert [(node.config.kafka.port, node.config.http.port) for node in nodes] == [
         (9092, 8081),
         (9093, 8082),
     ]

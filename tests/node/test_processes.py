@@ -129,7 +129,7 @@ def test_a_process_without_a_command_line_is_checked_again(
     real = psutil.Process.cmdline
     early: Iterator[list[str]] = iter([[], []])
     with parent_of_one() as (mark, _child), monkeypatch.context() as patched:
-        patched.setattr(psutil.Process, "cmdline", lambda one: next(early, real(one)))
+        patched.setattr(psutil.Process, "cmdline", lambda process: next(early, real(process)))
         assert is_alive(mark)
 
 

@@ -36,19 +36,19 @@ class Engines:
 
 @pytest.fixture
 def engines(tmp_path):
-    made = Engines(tmp_path)
-    yield made
-    for engine in made.all:
+    all_engines = Engines(tmp_path)
+    yield all_engines
+    for engine in all_engines.all:
         engine.withdraw()
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize(("own", "other"), list(product(range(3), repeat=2)))
-def test_only_a_better_engine_that_has_stayed_is_a_successor(engines, own, other):
-    server, newcomer = engines.add(own), engines.add(other)
-    assert (server.has_better(), server.has_successor()) == (other < own, False)
+@pytest.mark.parametrize(("current", "other"), list(product(range(3), repeat=2)))
+def test_only_a_better_engine_that_has_stayed_is_a_successor(engines, current, other):
+    server, newcomer = engines.add(current), engines.add(other)
+    assert (server.has_better(), server.has_successor()) == (other < current, False)
     engines.wait(SETTLED_BEATS, server, newcomer)
-    assert server.has_successor() == (other < own)
+    assert server.has_successor() == (other < current)
     newcomer.withdraw()
     assert not server.has_better()
 

@@ -160,14 +160,14 @@ def test_a_shard_that_ignores_signals_is_killed(tmp_path: Path) -> None:
 def test_a_node_can_be_stopped_at_once_while_a_shard_cannot_be_started(tmp_path: Path) -> None:
     """In this state there is no process that could be asked to hand over."""
     log = NodeLog(tmp_path)
-    made = Supervisor(
+    created = Supervisor(
         shards=1,
         command=lambda *_: [str(tmp_path / "no-such-program")],
         step_aside=lambda *_: None,
         log=log,
     )
-    made.stop()
-    made.stop()
-    assert made.run()
+    created.stop()
+    created.stop()
+    assert created.run()
     log.close()
     assert "shard 0 cannot be started" in log_of(tmp_path)

@@ -85,4 +85,6 @@ def search(question):
 @pytest.mark.parametrize("question", QUESTIONS)
 def test_the_answer_is_among_the_first_five_results(question):
     results = search(question)
-    assert QUESTIONS[question] in "".join(results), [one.partition("\n")[0] for one in results]
+    assert QUESTIONS[question] in "".join(results), [
+        result.partition("\n")[0] for result in results
+    ]

@@ -29,7 +29,10 @@ REMARK = re.compile(r" {2,}\(.*\)$", re.MULTILINE)
 @pytest.mark.parametrize("path", COMMANDS)
 def test_a_command_has_examples_with_its_own_arguments_and_options(path: str) -> None:
     paragraphs = COMMANDS[path].help.split("\n\n")
-    code = REMARK.sub("", "\n".join(one for one in paragraphs if re.search(r"\x08\s+Example", one)))
+    code = REMARK.sub(
+        "",
+        "\n".join(paragraph for paragraph in paragraphs if re.search(r"\x08\s+Example", paragraph)),
+    )
     examples = re.findall(rf'{path}\b((?:"[^"\n]*"|[^\n|<>)#])*)', code.replace("\\\n", ""))
     assert examples
     command = COMMANDS[path]
@@ -37,11 +40,14 @@ def test_a_command_has_examples_with_its_own_arguments_and_options(path: str) ->
         parser = command.make_parser(click.Context(command))
         given, left, _ = parser.parse_args(shlex.split(example))
         assert left == []
-        for one in command.params:
-            value = given.get(one.name)
-            assert isinstance(value, str | list | tuple) or not one.required, (example, one.name)
-            if isinstance(value, str) and isinstance(one.type, click.Choice):
-                one.type.convert(value, one, None)
+        for parameter in command.params:
+            value = given.get(parameter.name)
+            assert isinstance(value, str | list | tuple) or not parameter.required, (
+                example,
+                parameter.name,
+            )
+            if isinstance(value, str) and isinstance(parameter.type, click.Choice):
+                parameter.type.convert(value, parameter, None)
 
 
 def test_commands_in_fragments_have_only_existing_options() -> None:

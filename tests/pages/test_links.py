@@ -23,7 +23,9 @@ def anchors(page: Path) -> set[str]:
     """Return the anchors that GitHub gives the headings: in lower case, without punctuation,
     and with a number if they are repeated."""
     headings = re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE)
-    counts = Counter(re.sub(r"[^\w\- ]", "", one.lower()).replace(" ", "-") for one in headings)
+    counts = Counter(
+        re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings
+    )
     return {*counts, *(f"{name}-{n}" for name, count in counts.items() for n in range(1, count))}
 
 
@@ -86,7 +88,7 @@ def test_pages_named_in_messages_and_comments_exist() -> None:
     folders = ("aegis_cluster", "chaos", "examples", "tools")
     files = [
         ROOT / "pyproject.toml",
-        *(one for name in folders for one in (ROOT / name).rglob("*")),
+        *(path for name in folders for path in (ROOT / name).rglob("*")),
     ]
     named = {
         found

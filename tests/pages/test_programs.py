@@ -39,9 +39,9 @@ MARKS = {
     "flights_as_aggregates": [pytest.mark.release],
 }
 EXAMPLES = [
-    pytest.param(one, id=one.stem, marks=MARKS.get(one.stem, []))
-    for one in sorted((ROOT / "examples").glob("*.py"))
-    if one.stem not in RUN_ELSEWHERE
+    pytest.param(example, id=example.stem, marks=MARKS.get(example.stem, []))
+    for example in sorted((ROOT / "examples").glob("*.py"))
+    if example.stem not in RUN_ELSEWHERE
 ]
 
 LEFT_OUT = {
@@ -60,12 +60,14 @@ def cases():
     and programs run once more on the data that they have left."""
     for page in PAGES:
         name = str(page.relative_to(ROOT))
-        found = [one for one in blocks(page.read_text("utf-8")) if one.language in LANGUAGES]
+        found = [block for block in blocks(page.read_text("utf-8")) if block.language in LANGUAGES]
         if page.stem in WHOLE_IN_CI and found:
             yield pytest.param(page, True, id=name, marks=WHOLE_IN_CI[page.stem])
         elif found:
             yield pytest.param(page, True, id=f"{name}-whole", marks=pytest.mark.release)
-            if "internals" not in name and not all(STARTS_NODES.search(one.text) for one in found):
+            if "internals" not in name and not all(
+                STARTS_NODES.search(block.text) for block in found
+            ):
                 yield pytest.param(page, False, id=name)
 
 
@@ -79,8 +81,10 @@ def directory(tmp_path: Path) -> Iterator[Path]:
 @pytest.mark.parametrize(("page", "is_whole"), list(cases()))
 def test_the_programs_and_commands_of_a_page_work(page, is_whole, directory):
     text = moved(page.read_text("utf-8"), free_base_port())
-    sessions = [one for one in blocks(text) if not is_whole and STARTS_NODES.search(one.text)]
-    run_page(text, directory, LEFT_OUT | {typed for one in sessions for typed, _ in commands(one)})
+    sessions = [block for block in blocks(text) if not is_whole and STARTS_NODES.search(block.text)]
+    run_page(
+        text, directory, LEFT_OUT | {typed for block in sessions for typed, _ in commands(block)}
+    )
     # Others may need a cluster, as those of the quickstart do once their directory has become one.
     own_directory = re.compile(
         r"Engine\.open\(" + ("" if page.stem == "quickstart" else "|default=")

@@ -94,12 +94,12 @@ def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     found = [
         (
-            one["file"].removeprefix(f"{tmp_path}/"),
-            one["range"]["start"]["line"] + 1,
-            one["message"],
+            diagnostic["file"].removeprefix(f"{tmp_path}/"),
+            diagnostic["range"]["start"]["line"] + 1,
+            diagnostic["message"],
         )
-        for one in json.loads(done.stdout)["generalDiagnostics"]
-        if one["severity"] == "error"
+        for diagnostic in json.loads(done.stdout)["generalDiagnostics"]
+        if diagnostic["severity"] == "error"
     ]
     wrong = [f"{file}:{line}: {what}" for file, line, what in found if file != "mistakes.py"]
     assert not wrong, "\n".join(wrong)

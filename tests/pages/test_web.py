@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 BLOCKS = list(blocks((ROOT / "docs/guides/web.md").read_text("utf-8")))
-SERVERS = [one.text.strip() for one in BLOCKS if one.text.startswith(("uvicorn", "gunicorn"))]
+SERVERS = [block.text.strip() for block in BLOCKS if block.text.startswith(("uvicorn", "gunicorn"))]
 RELOADING, ASYNC_WORKERS, FLASK, DJANGO = SERVERS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -83,7 +83,7 @@ def test_fastapi_needs_no_node_while_it_is_developed(programs: Path) -> None:
     with serving(RELOADING, programs) as url:
         assert order(url, "tea") == {"offset": 0}
     with StreamingEngine.open(programs / "shop-log") as engine:
-        assert [one.payload for one in engine.history("orders", 9)] == [{"item": "tea"}]
+        assert [message.payload for message in engine.history("orders", 9)] == [{"item": "tea"}]
 
 
 @pytest.mark.parametrize("command", [ASYNC_WORKERS, FLASK, DJANGO])
@@ -100,9 +100,9 @@ def test_several_workers_store_each_order_once(command: str, programs: Path, nod
                 with engine.subscribe("parcels", start="earliest") as parcels:
                     packed = set()
                     while len(packed) < len(items) and (more := parcels.poll(timeout=120)):
-                        packed |= {one.payload for one in more}
+                        packed |= {message.payload for message in more}
                 assert sorted(packed) == items
-        assert sorted(one.payload["item"] for one in engine.history("orders", 99)) == items
+        assert sorted(message.payload["item"] for message in engine.history("orders", 99)) == items
 
 
 @pytest.mark.release

@@ -47,9 +47,14 @@ def some_log(chance, first_ms, rows, *, is_feed, partition, changed):
             pairs = [(name.encode(), text.encode()) for name, text in headers.items()]
             records.append((offset, time, None if key is None else key.encode(), value, pairs))
             if offset in offsets and not (is_feed and payload is None):
-                own = {"partition": partition, "offset": offset, "key": key, "headers": headers}
+                metadata = {
+                    "partition": partition,
+                    "offset": offset,
+                    "key": key,
+                    "headers": headers,
+                }
                 rows.append(
-                    own | {"time": time if appended is None else appended} | (payload or {})
+                    metadata | {"time": time if appended is None else appended} | (payload or {})
                 )
             offset += 2 if offset < offsets.stop - 2 and chance.random() < odd else 1
         batch = batch_of(records, chance.choice(["none", "none", "lz4"]))
@@ -125,10 +130,10 @@ def test_random_queries_over_an_engine_with_transactions(engine):
             "x": 0.5,
             "o": TYPICAL["o"],
         }
-        own = {"key": f"k{chance.randrange(6)}", "headers": {"h": str(number)}}
+        metadata = {"key": f"k{chance.randrange(6)}", "headers": {"h": str(number)}}
         time = NOW_MS + 5 * number + chance.randrange(-20, 20)
-        sent = transaction.send("t", Message(payload=payload, timestamp=moment(time), **own))
-        return sent, own | payload | {"time": time}
+        sent = transaction.send("t", Message(payload=payload, timestamp=moment(time), **metadata))
+        return sent, metadata | payload | {"time": time}
 
     with engine.producer(transactional_id="t") as producer:
         for number in range(9):

@@ -28,7 +28,7 @@ class Violation(AssertionError):
     """A guarantee of Raft is broken."""
 
 
-class World:
+class RaftSimulation:
     """The cluster, its network, and the facts that must stay true."""
 
     def __init__(self, seed: int, replica_type: type[Replica] = Replica) -> None:

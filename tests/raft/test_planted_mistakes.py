@@ -22,7 +22,7 @@ from aegis_cluster.raft.messages import (
 from aegis_cluster.raft.replica import Replica
 from tests.planted import assert_found, fails, find, replacing
 from tests.raft.script import Script
-from tests.raft.simulation import Violation, World
+from tests.raft.simulation import RaftSimulation, Violation
 from tests.raft.test_scripts import SCRIPTS
 
 if TYPE_CHECKING:
@@ -167,7 +167,7 @@ MISTAKES = [
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_some_seed_of_the_simulation_finds_the_mistake(mistake: type[Mistake]) -> None:
     def run(seed: int) -> None:
-        World(seed, replica.Replica).run(STEPS)
+        RaftSimulation(seed, replica.Replica).run(STEPS)
 
     find(planted(mistake), fails(run, Violation, InvariantBroken, AssertionError), SEEDS_MAX)
 

@@ -30,7 +30,7 @@ def replaced() -> tuple[Cluster, LogIndex]:
     for letter in [cluster.letters.popleft() for _ in range(len(cluster.letters))]:
         cluster.deliver(letter)
     cluster.collect()
-    late = [one for one in cluster.letters if isinstance(one.message, HeartbeatReply)]
+    late = [letter for letter in cluster.letters if isinstance(letter.message, HeartbeatReply)]
     assert late, "the followers have not replied"
     cluster.letters.clear()
 
@@ -98,7 +98,7 @@ KEPT: list[Any] = []
 CHECKS = [(check_late_answers, JoinsTheRoundUnderWay), (check_leads_again, KeepsReadsOverTerms)]
 
 
-@pytest.mark.parametrize(("check", "mistake"), CHECKS, ids=lambda one: one.__name__)
+@pytest.mark.parametrize(("check", "mistake"), CHECKS, ids=lambda function: function.__name__)
 def test_reads_are_never_stale_during_a_change_of_leader(
     check: Callable[[], None], mistake: type[Reads]
 ) -> None:

@@ -41,9 +41,9 @@ def test_replicas_that_have_committed_more_are_rebuilt_and_never_lead(since, com
     cluster = recovered(lost=8, since=since)
     if compacts:
         cluster.hosts[2].compact(cluster[2].commit_hint)
-    own = cluster.hosts[1].entries()
+    entries = cluster.hosts[1].entries()
     readmit(cluster)
-    assert cluster.hosts[1].entries()[: len(own)] == own
+    assert cluster.hosts[1].entries()[: len(entries)] == entries
     assert [cluster[node].damaged for node in (1, 2, 3)] == [False, True, True]
     assert cluster.leaders() == [1]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.raft.simulation import World
+from tests.raft.simulation import RaftSimulation
 
 SEEDS_PER_TEST = 20
 STEPS = 4_000
@@ -14,13 +14,13 @@ STEPS = 4_000
 @pytest.mark.parametrize("first", range(0, 300, SEEDS_PER_TEST))
 def test_safety_under_faults_then_progress(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
-        print(f"SEED {seed}; replay: World({seed}).run({STEPS})")  # noqa: T201
-        World(seed).run(STEPS)
+        print(f"SEED {seed}; replay: RaftSimulation({seed}).run({STEPS})")  # noqa: T201
+        RaftSimulation(seed).run(STEPS)
 
 
 def test_the_simulation_elects_leaders_commits_entries_and_serves_reads() -> None:
     """A simulation without elections, commits and reads would find no mistake."""
-    worlds = [World(seed) for seed in range(SEEDS_PER_TEST)]
+    worlds = [RaftSimulation(seed) for seed in range(SEEDS_PER_TEST)]
     for world in worlds:
         world.run(STEPS)
     assert sum(len(world.leaders) for world in worlds) > 40
@@ -29,7 +29,7 @@ def test_the_simulation_elects_leaders_commits_entries_and_serves_reads() -> Non
 
 
 def test_the_same_seed_gives_the_same_run() -> None:
-    first, second = World(7), World(7)
+    first, second = RaftSimulation(7), RaftSimulation(7)
     first.run(STEPS)
     second.run(STEPS)
     assert first.committed == second.committed

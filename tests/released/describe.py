@@ -127,9 +127,13 @@ def parameters(function: Any) -> list[list[Any]]:
     except (TypeError, ValueError):
         return []
     return [
-        [one.name, one.kind.name, one.default is not one.empty or "VAR" in one.kind.name]
-        for one in signature.parameters.values()
-        if one.name not in ("self", "cls")
+        [
+            parameter.name,
+            parameter.kind.name,
+            parameter.default is not parameter.empty or "VAR" in parameter.kind.name,
+        ]
+        for parameter in signature.parameters.values()
+        if parameter.name not in ("self", "cls")
     ]
 
 

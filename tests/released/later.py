@@ -36,7 +36,7 @@ async def main(folder: Path) -> dict:
         return {
             "program": __version__,
             "releases": [before, engine.cluster.metadata.release],
-            "last": [one.payload for one in await program.read_all(engine, "plain")][70:],
+            "last": [record.payload for record in await program.read_all(engine, "plain")][70:],
             "first client": [
                 PROTOCOL_VERSION,
                 agree(Hello.from_fields([1, "client", "", 0, "", "", 0])),

@@ -285,12 +285,12 @@ def shape(value: Any) -> Any:
     return "number" if type(value) in (int, float) else type(value).__name__
 
 
-def merge(one: Any, other: Any) -> Any:
-    if isinstance(one, dict) and isinstance(other, dict):
-        return {name: merge(one.get(name), other.get(name)) for name in {**one, **other}}
-    if isinstance(one, list) and isinstance(other, list):
-        return [merge(one[0], other[0])]
-    return other if one in (None, "NoneType") else one
+def merge(first: Any, other: Any) -> Any:
+    if isinstance(first, dict) and isinstance(other, dict):
+        return {name: merge(first.get(name), other.get(name)) for name in {**first, **other}}
+    if isinstance(first, list) and isinstance(other, list):
+        return [merge(first[0], other[0])]
+    return other if first in (None, "NoneType") else first
 
 
 def read(text: str) -> Any:

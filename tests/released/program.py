@@ -4,7 +4,7 @@ continues with them.
 `python -m tests.released.program FOLDER` runs `store` with the code of a release;
 `tests/released/test_data.py` runs `go_on` with the present code. Only public names of 0.1.0 are
 used. A later version must continue where the old program stopped: it loses nothing, repeats
-nothing, and does not count from the start again. `tests/versions/test_way_back.py` tests the
+nothing, and does not count from the start again. `tests/versions/test_downgrade.py` tests the
 opposite direction.
 """
 
@@ -133,7 +133,7 @@ async def store_jobs(engine: StreamingEngine) -> None:
 
 async def go_on_with_jobs(engine: StreamingEngine) -> None:
     async with engine.persistent_subscription("jobs", "workers", RULES) as jobs:
-        assert [one.message.payload for one in await jobs.parked()] == ["job-1"]
+        assert [parked.message.payload for parked in await jobs.parked()] == ["job-1"]
         found: dict[str, int] = {}
         while len(found) < 7:
             for message in await jobs.poll(10, timeout=60):
@@ -231,11 +231,11 @@ async def go_on_with_events(engine: StreamingEngine, folder: Path) -> None:
 def processor(engine: StreamingEngine, folder: Path) -> StreamProcessor:
     """Build a processor with counts by key and sums in windows, whose state has tuples and
     numbers."""
-    made = StreamProcessor(engine, application_id="shop", state_dir=folder / "state")
-    sales = made.source("sales")
+    app = StreamProcessor(engine, application_id="shop", state_dir=folder / "state")
+    sales = app.source("sales")
     sales.key_by(lambda sale: sale["article"]).aggregate(Count()).sink("counts")
     sales.window(timedelta(minutes=1)).aggregate(Sum("price")).sink("sums")
-    return made
+    return app
 
 
 async def sell(engine: StreamingEngine, minute: int) -> None:

@@ -16,7 +16,7 @@ from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 from chaos.rolling.programs import Program, released
 from tests.integration.golden import pack
 from tests.needs import DJANGO6_PYTHON
-from tests.released import FOLDER, doors, secret_cluster, stopped
+from tests.released import FOLDER, gateways, secret_cluster, stopped
 
 
 def run(program: Program, module: str, *arguments: object, python=sys.executable, **options) -> str:
@@ -38,12 +38,12 @@ def cluster(program: Program, folder: Path) -> None:
         program.aegis(folder, "cluster", "up", "--base-port", str(stopped.BASE_PORT))
         run(program, "tests.released.program", folder, "store", bootstrap_of(load_nodes(folder)))
         if has_doors:
-            add = "aegis_cluster.cli", "user", "add", doors.USER
-            run(program, *add, input=doors.PASSWORD, cwd=folder)
+            add = "aegis_cluster.cli", "user", "add", gateways.USER
+            run(program, *add, input=gateways.PASSWORD, cwd=folder)
             program.aegis(folder, "cluster", "down")
             stopped.add_doors(folder)
             program.aegis(folder, "cluster", "up")
-            run(program, "tests.released.doors", "store", *stopped.listeners_of(folder))
+            run(program, "tests.released.gateways", "store", *stopped.listeners_of(folder))
     finally:
         program.aegis(folder, "cluster", "down")
 
@@ -66,7 +66,7 @@ TEXTS = {
 ARCHIVES = {
     "data.tar.gz": module_of("program"),
     "capture.tar.gz": module_of("capture"),
-    "doors.tar.gz": module_of("doors", "store"),
+    "doors.tar.gz": module_of("gateways", "store"),
     "never-finalized.tar.gz": never_finalized,
     "cluster.tar.gz": cluster,
     "shop.tar.gz": module_of("shop"),

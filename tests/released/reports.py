@@ -88,8 +88,8 @@ REVENUE = "SELECT country, orders, revenue, largest FROM revenue ORDER BY countr
 
 
 def revenue_of(engine: StreamingEngine, folder: Path, database: Database) -> StreamProcessor:
-    made = StreamProcessor(engine, "revenue", state_dir=folder / "revenue")
-    orders, users = (made.table(changes("shop", name)) for name in ("orders", "users"))
+    app = StreamProcessor(engine, "revenue", state_dir=folder / "revenue")
+    orders, users = (app.table(changes("shop", name)) for name in ("orders", "users"))
     revenue = (
         orders.join(users, lambda order, user: order | {"country": user["country"]}, on="user_id")
         .group_by("country")
@@ -97,7 +97,7 @@ def revenue_of(engine: StreamingEngine, folder: Path, database: Database) -> Str
     )
     revenue.sink("revenue")
     revenue.sink(TableSink(database.address, "revenue"))
-    return made
+    return app
 
 
 @asynccontextmanager
@@ -159,22 +159,22 @@ def call_back(timer, state):
 
 
 def carts_of(engine: StreamingEngine, folder: Path, database: Database) -> StreamProcessor:
-    made = StreamProcessor(engine, "carts", state_dir=folder / "carts")
-    fired = made.source("items").process(add, on_timer=on_timer, name="carts")
+    app = StreamProcessor(engine, "carts", state_dir=folder / "carts")
+    fired = app.source("items").process(add, on_timer=on_timer, name="carts")
     fired.sink("abandoned")
     upsert = "INSERT INTO carts VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET items = ?"
     sink = DatabaseSink(
         database.connect, database.spelled(upsert), lambda row: (row.key, row.value, row.value)
     )
     fired.sink(sink, with_record=True)
-    return made
+    return app
 
 
 def calls_of(engine: StreamingEngine, folder: Path) -> StreamProcessor:
-    made = StreamProcessor(engine, "calls", state_dir=folder / "calls")
-    calls = made.source("calls", timestamp=PROCESSING_TIME)
+    app = StreamProcessor(engine, "calls", state_dir=folder / "calls")
+    calls = app.source("calls", timestamp=PROCESSING_TIME)
     calls.process(note_call, on_timer=call_back, name="calls").sink("callbacks")
-    return made
+    return app
 
 
 async def put(engine: StreamingEngine, customer: str, item: str, minute: int) -> None:

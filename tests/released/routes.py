@@ -24,7 +24,7 @@ from aegis_cluster.http.ui.pages import page_routes
 from aegis_cluster.http.ui.routes import dashboard_routes
 from aegis_cluster.kafka.handlers import HANDLERS
 from tests.released.describe import by_lines
-from tests.released.doors import SCHEMAS, Doors, embedded, store_schemas
+from tests.released.gateways import SCHEMAS, Doors, embedded, store_schemas
 from tests.released.outputs import shape
 
 ADDRESS = SCHEMAS[0][2]

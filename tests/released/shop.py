@@ -1,4 +1,4 @@
-"""What release 0.3.0 stores beyond `program` and `doors`: delayed messages, dead letters, share
+"""What release 0.3.0 stores beyond `program` and `gateways`: delayed messages, dead letters, share
 groups, ACLs, quotas, tokens, richer state files, and a chain of three backups of all that.
 
 `python -m tests.released.shop FOLDER` stores it at the date `STORED`; `test_shop.py` continues.
@@ -19,7 +19,7 @@ from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjec
 from aegis_cluster.stream import Session, StreamProcessor, Sum
 from chaos.kafka.share_member import ShareMember, acquired_in, configure
 from tests.kafka.wire import Wire, ask_until
-from tests.released import doors, program
+from tests.released import gateways, program
 from tests.released.dates import STORED, booted_at
 from tests.released.outputs import aegis
 from tests.waiting import WAIT_MAX_S
@@ -133,12 +133,12 @@ class Cart:
 
 def processor(engine: StreamingEngine, folder: Path) -> StreamProcessor:
     """Its state has a table, models that wait for a partner, and an open session."""
-    made = StreamProcessor(engine, "billing", state_dir=folder / "billing")
-    carts = made.source("carts", type=Cart)
-    paid = carts.join(made.source("receipts"), lambda cart, how: f"{cart!r} {how}", within="1h")
-    paid.join(made.table("customers"), lambda text, name: f"{name}: {text}").sink("invoices")
+    app = StreamProcessor(engine, "billing", state_dir=folder / "billing")
+    carts = app.source("carts", type=Cart)
+    paid = carts.join(app.source("receipts"), lambda cart, how: f"{cart!r} {how}", within="1h")
+    paid.join(app.table("customers"), lambda text, name: f"{name}: {text}").sink("invoices")
     carts.window(Session("10m")).aggregate(Sum("total")).map(str).sink("visits")
-    return made
+    return app
 
 
 async def send(engine: StreamingEngine, topic: str, key: str, payload, minute: int) -> None:
@@ -231,9 +231,9 @@ async def store(folder: Path) -> None:
         await store_states(engine, folder)
         await engine.publish_many("parcels", [b"accepted", b"released", b"rejected", b"accepted"])
     await back_up(folder, 2)
-    async with doors.embedded(folder) as both:
+    async with gateways.embedded(folder) as both:
         await asyncio.to_thread(store_couriers, both.kafka)
-        await asyncio.to_thread(doors.store_schemas, both)
+        await asyncio.to_thread(gateways.store_schemas, both)
     await asyncio.to_thread(store_rights, folder)
     await back_up(folder, 3)
 

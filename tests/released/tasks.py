@@ -85,7 +85,7 @@ def described(result) -> dict:
 
 def work(queues: list[str], ids: dict[str, str], statuses: dict[str, str]) -> None:
     def is_done() -> bool:
-        return all(results(ids)[name]["outcome"][0] == one for name, one in statuses.items())
+        return all(results(ids)[name]["outcome"][0] == status for name, status in statuses.items())
 
     with sync.Background(default_task_backend.engine, *workers(queues=queues)):
         wait_until(is_done, f"the tasks are {statuses}")
@@ -146,7 +146,9 @@ def ask() -> None:
         assert worker.stdout.readline()
         portal.run(result_of(lambda: engine.cluster.finalize("", engine.deadline(None))))
         ids = {"done": echo.enqueue(1).id, "failed": succeed_at.enqueue(3).id}
-        wait_until(lambda: all(it["times"][-1] for it in results(ids).values()), "both have ended")
+        wait_until(
+            lambda: all(result["times"][-1] for result in results(ids).values()), "both have ended"
+        )
     assert not default_task_backend.cancel(ids["done"])
     json.dump([ids, results(ids)], sys.stdout)
 

@@ -51,6 +51,6 @@ def test_it_writes_and_reads_the_times_that_a_client_of_today_reads(tmp_path):
             return json.loads(said), await stage.engine.history("stamped", 9)
 
     old, new = asyncio.run(both_clients())
-    assert [one.payload for one in new] == ["new", "old"]
+    assert [message.payload for message in new] == ["new", "old"]
     assert new[1].timestamp >= new[0].timestamp
-    assert old == [[one.payload, one.timestamp.isoformat()] for one in new]
+    assert old == [[message.payload, message.timestamp.isoformat()] for message in new]

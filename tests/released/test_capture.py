@@ -12,8 +12,8 @@ import pytest
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig
 from aegis_cluster.cdc import CDCEngine, SQLiteSource, SQLiteTarget, Truncate
 from aegis_cluster.cdc.envelope import change_from
+from chaos.cdc.checker import Judge
 from chaos.cdc.databases import read_tables
-from chaos.cdc.judge import Judge
 from tests.integration.golden import unpack
 from tests.released import RELEASES, capture
 
@@ -66,16 +66,18 @@ def test_a_continued_capture_reads_no_row_again(folder, name, read_again) -> Non
     """Tables with a trigger that is newer than the capture are an exception: their changes
     were recorded in the wrong order."""
     changes, ends = asyncio.run(go_on(folder, name))
-    new = [one for one in changes if one.offset >= ends[one.partition]]
-    assert {one.source.table for one in new} > {"users", "pairs", "notes", "stamped"}
-    assert {one.source.table for one in new if one.is_snapshot} == read_again
-    assert {one.source.table for one in new if isinstance(one, Truncate)} == read_again
+    new = [change for change in changes if change.offset >= ends[change.partition]]
+    assert {change.source.table for change in new} > {"users", "pairs", "notes", "stamped"}
+    assert {change.source.table for change in new if change.is_snapshot} == read_again
+    assert {change.source.table for change in new if isinstance(change, Truncate)} == read_again
 
 
 @pytest.mark.slow
 def test_an_interrupted_snapshot_continues_after_its_last_rows(folder) -> None:
     changes, ends = asyncio.run(go_on(folder, "broken"))
-    read = Counter((one.source.table, str(one.key)) for one in changes if one.is_snapshot)
+    read = Counter(
+        (change.source.table, str(change.key)) for change in changes if change.is_snapshot
+    )
     assert {*read.values()} == {1}
-    assert any(one.offset >= ends[one.partition] for one in changes if one.is_snapshot)
-    assert not any(isinstance(one, Truncate) for one in changes)
+    assert any(change.offset >= ends[change.partition] for change in changes if change.is_snapshot)
+    assert not any(isinstance(change, Truncate) for change in changes)

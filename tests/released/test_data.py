@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster import versions
 from chaos.rolling.programs import COMMITS
 from tests.integration.golden import unpack
-from tests.released import RELEASES, doors, every, program
+from tests.released import RELEASES, every, gateways, program
 from tests.released.dates import YEARS_LATER, booted_at
 from tests.released.embedded import finalize, release_of
 from tests.released.record import missing
@@ -30,7 +30,7 @@ def folder(request, file, tmp_path):
 
 
 def test_every_earlier_release_has_all_its_files() -> None:
-    assert [one.name for one in RELEASES] == list(COMMITS)
+    assert [release.name for release in RELEASES] == list(COMMITS)
     assert {*map(versions.release_of, COMMITS)} == {*range(versions.FIRST, versions.NEWEST)}
     for release in COMMITS:
         assert missing(release) == [], f"run: python -m tests.released.record {release}"
@@ -46,7 +46,7 @@ def test_every_feature_continues_with_the_data_of_a_release(folder) -> None:
 @every("doors.tar.gz")
 def test_clients_of_kafka_and_of_the_registry_continue_with_the_data_of_a_release(folder):
     async def go_on() -> None:
-        async with doors.embedded(folder) as both:
-            await doors.go_on(both)
+        async with gateways.embedded(folder) as both:
+            await gateways.go_on(both)
 
     asyncio.run(go_on())

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.processes
 def by_the_recipe(release: int) -> str:
     """Return `versions.py` with a new `PROGRAM` and more `RELEASES`; nothing else is changed."""
     text = Path(versions.__file__).read_text()
-    names = {one: f"0.{one}" for one in range(versions.FIRST, release + 1)}
+    names = {minor: f"0.{minor}" for minor in range(versions.FIRST, release + 1)}
     for name, value in (("PROGRAM", f"0.{release}.0"), ("RELEASES", names)):
         text = re.sub(rf"(?m)^({name}: Final = ).*", rf"\g<1>{value!r}", text)
     return text

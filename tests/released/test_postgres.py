@@ -135,8 +135,8 @@ def test_a_copy_made_by_a_release_is_continued(program: Program, tmp_path: Path)
         with closing(psycopg2.connect(copy)) as copied:
             copied.autocommit = True
             there = copied.cursor()
-            for one in (cursor, there):
-                one.execute("CREATE TABLE users (id int PRIMARY KEY, name text)")
+            for database in (cursor, there):
+                database.execute("CREATE TABLE users (id int PRIMARY KEY, name text)")
             cursor.execute("INSERT INTO users VALUES (1, 'Ann'), (2, 'Bob'), (3, 'Cid')")
             capture(program, tmp_path, server.dsn, 3, copy)
             there.execute("UPDATE users SET name = 'not again' WHERE id = 2")

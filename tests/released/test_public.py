@@ -82,8 +82,13 @@ def broken_commands(then: dict[str, Any], now: dict[str, Any]) -> list[str]:
         if command not in now:
             found.append(f"{command} is gone")
             continue
-        places = [one for one in now[command] if not one["option"]]
-        options = {name: one for one in now[command] if one["option"] for name in one["names"]}
+        places = [parameter for parameter in now[command] if not parameter["option"]]
+        options = {
+            name: parameter
+            for parameter in now[command]
+            if parameter["option"]
+            for name in parameter["names"]
+        }
         for parameter in was:
             if not parameter["option"]:
                 place = places.pop(0) if places else {"required": False, "multiple": False}
@@ -101,12 +106,14 @@ def broken_commands(then: dict[str, Any], now: dict[str, Any]) -> list[str]:
                     found.append(f"{command} {name} has to be given now")
         known = {name for parameter in was for name in parameter["names"]}
         found += [
-            f"{command} {one['names'][0]} has to be given now"
-            for one in now[command]
-            if one["required"] and not known & set(one["names"]) and one["option"]
+            f"{command} {parameter['names'][0]} has to be given now"
+            for parameter in now[command]
+            if parameter["required"] and not known & set(parameter["names"]) and parameter["option"]
         ]
         found += [
-            f"{command} {one['names'][0]} has to be given now" for one in places if one["required"]
+            f"{command} {parameter['names'][0]} has to be given now"
+            for parameter in places
+            if parameter["required"]
         ]
     return found
 
@@ -123,7 +130,7 @@ def test_every_public_name_accepts_its_earlier_calls(release: Path) -> None:
     within |= {
         f"aegis_cluster.sync.{name} is gone" for name in ("Inner", "P", "T")
     }  # type variables
-    assert [one for one in found if one not in within] == []
+    assert [entry for entry in found if entry not in within] == []
 
 
 def test_methods_that_help_omits_still_work(tmp_path: Path) -> None:
@@ -145,10 +152,10 @@ def test_methods_that_help_omits_still_work(tmp_path: Path) -> None:
                         "Transaction": transaction,
                     }
                     assert owners.keys() == WITHIN_THE_PACKAGE.keys()
-                    for owner, one in owners.items():
+                    for owner, description in owners.items():
                         members = then[f"aegis_cluster.{owner}"]["members"]
                         for name in WITHIN_THE_PACKAGE[owner]:
-                            found = getattr(one, name)
+                            found = getattr(description, name)
                             if "call" in members[name] and owner != "StreamingEngine":
                                 now = parameters(found)
                                 assert broken_call(members[name]["call"], now) is None, name
@@ -173,7 +180,7 @@ def test_a_missing_name_and_a_missing_command_are_found() -> None:
     assert len(broken_names(names, now)) == 3
     shorter = copy.deepcopy(commands)
     publish = shorter["aegis publish"]
-    publish[:] = [one for one in publish if "--key" not in one["names"]]
+    publish[:] = [parameter for parameter in publish if "--key" not in parameter["names"]]
     del shorter["aegis topic alter"]
     assert broken_commands(commands, shorter) == [
         "aegis publish --key is gone",

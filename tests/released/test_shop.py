@@ -26,7 +26,7 @@ from chaos.kafka.share_member import GROUP
 from tests.http.listening import listening
 from tests.integration.golden import unpack
 from tests.kafka.wire import Wire
-from tests.released import doors, every, outputs, program, shop
+from tests.released import every, gateways, outputs, program, shop
 from tests.released.dates import SOON, STORED, YEARS_LATER, booted_at
 from tests.released.embedded import finalize, release_of
 
@@ -166,9 +166,9 @@ async def go_on(folder, date) -> int:
         await go_on_with_rights(engine, folder, date)
         rebuilt = await go_on_with_billing(engine, folder)
         await engine.publish("parcels", b"new")
-    async with doors.embedded(folder) as both:
+    async with gateways.embedded(folder) as both:
         await asyncio.to_thread(go_on_with_couriers, both.kafka)
-        await asyncio.to_thread(doors.go_on_with_schemas, both)
+        await asyncio.to_thread(gateways.go_on_with_schemas, both)
     return rebuilt
 
 

@@ -11,7 +11,7 @@ from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 from chaos.rolling.programs import TODAY, CommandFailed, NotThere, released
 from tests.integration.golden import unpack
-from tests.released import doors, every, program, stopped
+from tests.released import every, gateways, program, stopped
 from tests.released.record import run
 from tests.released.secret_cluster import SecretCluster
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 async def write_and_read(bootstrap: str) -> list:
     async with StreamingEngine.connect(bootstrap) as engine:
         await engine.publish("plain", "finalized")
-        return [one.payload for one in await program.read_all(engine, "plain")]
+        return [message.payload for message in await program.read_all(engine, "plain")]
 
 
 @pytest.mark.release
@@ -41,7 +41,7 @@ def test_its_old_clients_continue_with_everything_and_it_is_finalized_in_one_ste
     try:
         TODAY.aegis(folder, "cluster", "up")
         if nodes[0].config.kafka:
-            asyncio.run(doors.go_on(doors.Doors(*stopped.listeners_of(folder), "PLAIN")))
+            asyncio.run(gateways.go_on(gateways.Doors(*stopped.listeners_of(folder), "PLAIN")))
         run(old, "tests.released.program", folder, "go-on", bootstrap_of(nodes))
         assert release() == {"finalized": theirs, "way_back": theirs}
         TODAY.aegis(folder, "cluster", "finalize")

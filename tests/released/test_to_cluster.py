@@ -21,7 +21,7 @@ def test_every_feature_continues_without_the_first_node(file, tmp_path, monkeypa
     try:
         cluster.run("cluster", "up", f"--from={folder}/engine", f"--base-port={cluster.base_port}")
         status = cluster.status()
-        logs = [status["metadata"], *(p for it in status["topics"] for p in it["partitions"])]
+        logs = [status["metadata"], *(p for topic in status["topics"] for p in topic["partitions"])]
         assert {len(log["replicas"]) for log in logs} == {3}
         cluster.run("cluster", "kill", "node-1")
         if file.name == "data.tar.gz":

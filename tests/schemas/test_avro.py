@@ -14,13 +14,15 @@ from tests.http.in_process_gateway import faults_of
 
 def schema(value: Any, **references: Any) -> AvroSchema:
     return AvroSchema(
-        json.dumps(value), {name: json.dumps(one) for name, one in references.items()}
+        json.dumps(value), {name: json.dumps(schema) for name, schema in references.items()}
     )
 
 
 def record(*fields: Any, name: str = "R", **more: Any) -> dict[str, Any]:
-    made = [{"name": one[0], "type": one[1], **(one[2] if one[2:] else {})} for one in fields]
-    return {"type": "record", "name": name, "fields": made, **more}
+    declared = [
+        {"name": field[0], "type": field[1], **(field[2] if field[2:] else {})} for field in fields
+    ]
+    return {"type": "record", "name": name, "fields": declared, **more}
 
 
 def enum(*symbols: str, **more: Any) -> dict[str, Any]:
@@ -155,10 +157,10 @@ def test_what_is_no_schema_is_refused(text):
 
 
 def test_the_text_has_one_form_whatever_the_order_and_spaces():
-    one = AvroSchema(
+    first = AvroSchema(
         '{ "name":"R", "fields":[{"type":{"type":"int"},"name":"a"}], "type":"record"}', {}
     )
-    assert one.text == '{"type":"record","name":"R","fields":[{"name":"a","type":"int"}]}'
+    assert first.text == '{"type":"record","name":"R","fields":[{"name":"a","type":"int"}]}'
 
 
 def test_types_of_references_are_known():

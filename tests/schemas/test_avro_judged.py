@@ -33,7 +33,7 @@ def random_type(rng, depth):
         case 6 | 7:
             return [random_type(rng, depth - 1) for _ in range(2)]
         case 8 | 9:
-            fields = [random_field(rng, one, depth - 1) for one in rng.sample("abc", 2)]
+            fields = [random_field(rng, name, depth - 1) for name in rng.sample("abc", 2)]
             return {"type": "record", "name": name, "fields": fields}
     return rng.choice(list(VALUES))
 
@@ -47,13 +47,13 @@ def random_field(rng, name, depth):
 def parts(value):
     if isinstance(value, dict | list):
         yield value
-        for one in value.values() if isinstance(value, dict) else value:
-            yield from parts(one)
+        for part in value.values() if isinstance(value, dict) else value:
+            yield from parts(part)
 
 
 def changed(rng, schema):
     new = copy.deepcopy(schema)
-    part = rng.choice([one for one in parts(new) if isinstance(one, dict)])
+    part = rng.choice([part for part in parts(new) if isinstance(part, dict)])
     if "scale" in part:
         part[rng.choice(["scale", "precision"])] += 1
     elif "symbols" in part:
@@ -79,7 +79,7 @@ def value_of(rng, kind):
     if isinstance(kind, str):
         return VALUES[kind]
     if "fields" in kind:
-        return {one["name"]: value_of(rng, one["type"]) for one in kind["fields"]}
+        return {field["name"]: value_of(rng, field["type"]) for field in kind["fields"]}
     if "items" in kind:
         return [value_of(rng, kind["items"])]
     return rng.choice(kind["symbols"]) if "symbols" in kind else PRICE
@@ -93,13 +93,13 @@ def judged(seeds):
         first = {"type": "record", "name": "R", "fields": [random_field(rng, x, 2) for x in "ab"]}
         old, new = rng.sample([first, changed(rng, first)], 2)
         try:
-            writer, reader = (AvroSchema(json.dumps(one), {}) for one in (old, new))
+            writer, reader = (AvroSchema(json.dumps(schema), {}) for schema in (old, new))
         except InvalidSchema:
             continue
         verdicts.append(not reader.problems_reading(writer))
         if not verdicts[-1]:
             continue
-        theirs = (avro.schema.parse(one.text) for one in (reader, writer))
+        theirs = (avro.schema.parse(schema.text) for schema in (reader, writer))
         result = ReaderWriterCompatibilityChecker().get_compatibility(*theirs)
         assert result.compatibility is SchemaCompatibilityType.compatible, (seed, old, new)
         for _ in range(8):

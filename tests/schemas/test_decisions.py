@@ -34,7 +34,7 @@ class MemoryRegistry:
     def write(self, *records: Any) -> list[str | None]:
         new = [(key.encode(), value and value.encode()) for key, value in records]
         self.topic += new
-        return [self.registry.apply(*one) for one in new]
+        return [self.registry.apply(*record) for record in new]
 
     def register(self, subject: str, schema: str | Schema, **more: Any) -> Any:
         posted = SubmittedSchema(Schema(schema) if isinstance(schema, str) else schema, **more)

@@ -55,7 +55,7 @@ def keyword(rng, depth):
     }
     nested = {
         "properties": lambda: {name: inner() for name in some(rng, NAMES)},
-        "patternProperties": lambda: {one: inner() for one in some(rng, PATTERNS)},
+        "patternProperties": lambda: {pattern: inner() for pattern in some(rng, PATTERNS)},
         "additionalProperties unevaluatedProperties propertyNames": inner,
         "items unevaluatedItems contains": inner,
         "prefixItems": several,
@@ -66,7 +66,7 @@ def keyword(rng, depth):
     }
     table = nested if rng.random() < 0.3 * depth else plain
     makers = [(name, make) for names, make in table.items() for name in names.split()]
-    name, make = rng.choices(makers, [1 + 30 * (one in rng.theme) for one, _ in makers])[0]
+    name, make = rng.choices(makers, [1 + 30 * (keyword in rng.theme) for keyword, _ in makers])[0]
     return name, make()
 
 
@@ -83,8 +83,8 @@ def subschemas(schema):
             if key in ("properties", "patternProperties", "dependentSchemas", "definitions"):
                 value = list(value.values())
             if key not in ("enum", "const", "dependencies", "dependentRequired"):
-                for one in value if isinstance(value, list) else [value]:
-                    yield from subschemas(one)
+                for item in value if isinstance(value, list) else [value]:
+                    yield from subschemas(item)
 
 
 def changed(rng, schema):
@@ -115,8 +115,8 @@ def document(rng, depth=2):
     return {name: document(rng, depth - 1) for name in names}
 
 
-DOCUMENTS = [*SCALARS, *(document(random.Random(one)) for one in range(100))]
-DOCUMENTS = list({json.dumps(one): one for one in DOCUMENTS}.values())
+DOCUMENTS = [*SCALARS, *(document(random.Random(number)) for number in range(100))]
+DOCUMENTS = list({json.dumps(instance): instance for instance in DOCUMENTS}.values())
 
 
 def judged(draft, seeds):
@@ -131,16 +131,16 @@ def judged(draft, seeds):
         family = [first]
         for _ in range(4):
             family.append(changed(rng, rng.choice(family)))
-        parsed = [(one, JsonSchema(json.dumps(one), {})) for one in family]
+        parsed = [(schema, JsonSchema(json.dumps(schema), {})) for schema in family]
         members = [
-            (ours, list(map(judge(one).is_valid, DOCUMENTS)))
-            for one, ours in parsed
+            (ours, list(map(judge(schema).is_valid, DOCUMENTS)))
+            for schema, ours in parsed
             if not ours._readings[draft].faults
         ]
         for (old, written), (new, read) in itertools.permutations(members, 2):
             lost = [
-                one
-                for one, *fits in zip(DOCUMENTS, written, read, strict=True)
+                instance
+                for instance, *fits in zip(DOCUMENTS, written, read, strict=True)
                 if fits[0] > fits[1]
             ]
             refuted += bool(lost)

@@ -13,7 +13,7 @@ from tests.http.in_process_gateway import faults_of
 
 def schema(value: Any, **references: Any) -> JsonSchema:
     return JsonSchema(
-        json.dumps(value), {name: json.dumps(one) for name, one in references.items()}
+        json.dumps(value), {name: json.dumps(schema) for name, schema in references.items()}
     )
 
 
@@ -21,10 +21,10 @@ INTEGER, TEXT = {"type": "integer"}, {"type": "string"}
 
 
 def thing(required: list[str] | None = None, rest: Any = None, **properties: Any) -> dict[str, Any]:
-    made: dict[str, Any] = {"type": "object", "properties": properties}
+    schema: dict[str, Any] = {"type": "object", "properties": properties}
     if required:
-        made["required"] = required
-    return made if rest is None else {**made, "additionalProperties": rest}
+        schema["required"] = required
+    return schema if rest is None else {**schema, "additionalProperties": rest}
 
 
 LATEST = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
@@ -144,8 +144,8 @@ def test_a_schema_accepts_the_documents_of_another(case):
 
 @pytest.mark.parametrize("case", CASES)
 def test_every_schema_accepts_its_own_documents(case):
-    for one in CASES[case][:2]:
-        assert schema(one).problems_reading(schema(one)) == []
+    for version in CASES[case][:2]:
+        assert schema(version).problems_reading(schema(version)) == []
 
 
 def test_a_schema_may_contain_itself():

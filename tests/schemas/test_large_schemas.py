@@ -94,7 +94,7 @@ def avro_tree(leaf):
 
 def json_tree(leaf):
     below = [{"$ref": f"#/$defs/{level + 1}"} for level in range(25)]
-    levels = {level: json.thing(left=one, right=one) for level, one in enumerate(below)}
+    levels = {level: json.thing(left=inner, right=inner) for level, inner in enumerate(below)}
     return json.schema({"$ref": "#/$defs/0", "$defs": levels | {25: {"type": leaf}}})
 
 

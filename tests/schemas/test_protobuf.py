@@ -173,7 +173,10 @@ def test_a_whole_file_is_read_and_written():
         "message",
     ]
     assert order.field[0].default_value == 'a"b\n'
-    assert [(one.start, one.end) for one in order.reserved_range][:2] == [(9, 10), (11, 13)]
+    assert [(reserved.start, reserved.end) for reserved in order.reserved_range][:2] == [
+        (9, 10),
+        (11, 13),
+    ]
     assert read_proto(write_proto(parsed)) == parsed
 
 

@@ -26,7 +26,7 @@ def text_of(syntax, fields):
     for number, (place, kind) in fields.items():
         lines[place] += f"{place if len(place) > 1 else ''} {kind} f{number} = {number}; "
     body = "".join(
-        f"oneof {x} {{ {one} }}" if len(x) == 1 and one else one for x, one in lines.items()
+        f"oneof {x} {{ {body} }}" if len(x) == 1 and body else body for x, body in lines.items()
     )
     enums = "enum E { E0 = 0; E1 = 1; E2 = 2; } enum F { F0 = 0; F1 = 1; }"
     return f'syntax = "{syntax}"; message M {{ {body} }} {enums}'
@@ -43,7 +43,7 @@ def values_in(message):
     values = {}
     for field, value in message.ListFields():
         listed = value if field.is_repeated else [value]
-        values[field.number] = [one.encode() if isinstance(one, str) else one for one in listed]
+        values[field.number] = [item.encode() if isinstance(item, str) else item for item in listed]
     return values
 
 
@@ -75,7 +75,7 @@ def judged(seeds):
             )
             read = reader.FromString(message.SerializeToString())
             assert read.IsInitialized(), (seed, texts)
-            kept = {x: one for x, one in values_in(message).items() if x in new}
+            kept = {x: value for x, value in values_in(message).items() if x in new}
             assert values_in(read) == kept, (seed, texts)
     return verdicts
 

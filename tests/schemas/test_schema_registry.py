@@ -43,8 +43,8 @@ def with_clients(path: Path, use: Callable[..., None], count: int = 1, **options
         async with doors(path, count) as (_, addresses):
             with contextlib.ExitStack() as open_clients:
                 clients = [
-                    open_clients.enter_context(SchemaRegistryClient({"url": one, **options}))
-                    for one in addresses
+                    open_clients.enter_context(SchemaRegistryClient({"url": address, **options}))
+                    for address in addresses
                 ]
                 await asyncio.to_thread(use, *clients)
 
@@ -121,7 +121,7 @@ def test_two_doors_give_each_id_once(tmp_path):
         async def together() -> list[dict[str, int]]:
             orders = [names, names[::-1], names[3:] + names[:3]]
             calls = zip(clients, orders, strict=True)
-            return await asyncio.gather(*(asyncio.to_thread(register, *one) for one in calls))
+            return await asyncio.gather(*(asyncio.to_thread(register, *call) for call in calls))
 
         found = asyncio.run(together())
         assert found[0] == found[1] == found[2]
@@ -137,8 +137,8 @@ def test_another_door_knows_a_change_at_once_and_after_a_restart(tmp_path):
     def change(first: SchemaRegistryClient, second: SchemaRegistryClient) -> None:
         for number in range(5):
             subject = f"a/{number} ü"
-            made = first.register_schema(subject, Schema('"int"', "AVRO"))
-            assert second.get_latest_version(subject).schema_id == made
+            schema_id = first.register_schema(subject, Schema('"int"', "AVRO"))
+            assert second.get_latest_version(subject).schema_id == schema_id
             first.set_compatibility(subject, "FULL")
             assert second.get_compatibility(subject) == "FULL"
             second.delete_subject(subject)
@@ -194,7 +194,7 @@ def test_lists_are_filtered_and_cut_into_pages(tmp_path):
         assert client.get_subjects(offset=1, limit=1) == ["b"]
         assert client.get_subjects(deleted_only=True) == ["d"]
         assert client.get_versions("c", deleted_only=True) == [1]
-        assert [(one["subject"], one["version"], one["id"]) for one in get("schemas")] == [
+        assert [(entry["subject"], entry["version"], entry["id"]) for entry in get("schemas")] == [
             ("a", 1, 1), ("a", 2, 2), ("b", 1, 1), ("b", 2, 2), ("c", 2, 2)
         ]  # fmt: skip
         (latest,) = get("schemas", {"latestOnly": True, "subjectPrefix": "b"})

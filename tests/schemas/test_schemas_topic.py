@@ -54,7 +54,7 @@ def test_neither_later_records_nor_time_remove_a_schema(shape, monkeypatch):
     async def main():
         async with StreamingEngine.connect(world.bootstrap) as engine:
             await engine.create_topic(SCHEMAS_TOPIC, **shape)
-            assert [await register(one) for one in range(4)] == [1, 2, 3, 4]
+            assert [await register(number) for number in range(4)] == [1, 2, 3, 4]
             before = await http_client.ask("node-1", "GET", "/schemas")
             for number in list(range(4)) * 8:
                 copied = Version(f"s{number}", 1, number + 1, Schema('"long"'))

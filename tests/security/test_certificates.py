@@ -46,10 +46,10 @@ def settle(server):
     server.look()
 
 
-def connects(server, trusted, own=None):
+def connects(server, trusted, client_pair=None):
     client = ssl.create_default_context(cadata=trusted)
-    if own:
-        client.load_cert_chain(*own)
+    if client_pair:
+        client.load_cert_chain(*client_pair)
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = client.wrap_bio(back, there, False, "127.0.0.1"), server.wrap_bio(there, back, True)
     for end in ends * 3:
@@ -126,7 +126,7 @@ def test_the_authorities_of_clients_are_renewed_too(tmp_path, pairs):
 
     def accepted():
         settle(server)
-        return [connects(server, trusted, own) for own in (None, pairs[1], pairs[2])]
+        return [connects(server, trusted, pair) for pair in (None, pairs[1], pairs[2])]
 
     assert accepted() == [False, True, False]
     authorities.write_text("")

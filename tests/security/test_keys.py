@@ -140,8 +140,8 @@ def test_an_invalid_key_file_is_reported_without_its_secret(
 
 
 def test_a_secret_and_a_public_key_that_do_not_match_are_refused(tmp_path: Path) -> None:
-    one, other = new_pair("a"), new_pair("a")
-    write_new_pair(KeyPair("a", one.public, other.secret), tmp_path)
+    first, other = new_pair("a"), new_pair("a")
+    write_new_pair(KeyPair("a", first.public, other.secret), tmp_path)
     with pytest.raises(ConfigError, match="are no pair"):
         load_pair(tmp_path / "a.key")
 
@@ -164,13 +164,13 @@ def test_the_repr_of_keys_shows_no_secret(tmp_path: Path) -> None:
 
 class TestLists:
     def test_a_list_of_keys_follows_its_directory(self, tmp_path: Path) -> None:
-        one, two = new_pair("one"), new_pair("two")
-        write_public(one, tmp_path / "one.pub")
+        first, second = new_pair("one"), new_pair("two")
+        write_public(first, tmp_path / "one.pub")
         (tmp_path / "README").write_text("not a key")
         accepted = KeyList(tmp_path)
-        assert dict(accepted.names) == {one.public: "one"}
+        assert dict(accepted.names) == {first.public: "one"}
         assert accepted.read() is None, "nothing has changed"
-        write_public(two, tmp_path / "two.pub")
+        write_public(second, tmp_path / "two.pub")
         reading = accepted.read()
         assert reading is not None
         assert not accepted.take(reading), "no key was withdrawn"
@@ -179,7 +179,7 @@ class TestLists:
         reading = accepted.read()
         assert reading is not None
         assert accepted.take(reading)
-        assert dict(accepted.names) == {two.public: "two"}
+        assert dict(accepted.names) == {second.public: "two"}
 
     def test_a_key_that_is_replaced_in_its_file_is_used(self, tmp_path: Path) -> None:
         write_public(new_pair("one"), tmp_path / "one.pub")
@@ -193,13 +193,13 @@ class TestLists:
         self, tmp_path: Path, caplog: pytest.LogCaptureFixture
     ) -> None:
         """A running node and a node that starts must both ignore it."""
-        one = new_pair("one")
-        write_public(one, tmp_path / "one.pub")
+        pair = new_pair("one")
+        write_public(pair, tmp_path / "one.pub")
         accepted = KeyList(tmp_path)
         (tmp_path / "two.pub").write_text("half a fi")
         accepted.refresh()
         for names in (accepted.names, KeyList(tmp_path).names):
-            assert dict(names) == {one.public: "one"}
+            assert dict(names) == {pair.public: "one"}
         error_text = f"{tmp_path / 'two.pub'} is not a key file. It is ignored."
         assert caplog.messages == [error_text] * 2
 
@@ -232,8 +232,8 @@ class TestLists:
         assert accepted.read() is None, "a directory that is still empty is not read again"
 
     def test_a_single_file_can_be_a_list_of_keys(self, tmp_path: Path) -> None:
-        one = written(tmp_path, "one")
-        assert dict(KeyList(tmp_path / "one.pub").names) == {one.public: "one"}
+        pair = written(tmp_path, "one")
+        assert dict(KeyList(tmp_path / "one.pub").names) == {pair.public: "one"}
 
     def test_a_list_of_keys_needs_an_existing_path(self, tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match="does not exist"):

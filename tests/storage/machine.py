@@ -142,7 +142,7 @@ class Machine:
             store = self.store_class(
                 self.disk, NODE, shard, clock_ms=lambda: self.now_ms, limits=self.limits
             )
-            found.update({one.entry.log_id: one for one in store.recover()})
+            found.update({recovered.entry.log_id: recovered for recovered in store.recover()})
             self.stores.append(store)
         self.disk.before = None
         self.compare(found)
@@ -184,43 +184,45 @@ class Machine:
             self.logs.pop(self.removing, None)
         self.creating = self.removing = None
         assert found.keys() == self.logs.keys()
-        for log_id, one in found.items():
-            self.compare_log(self.logs[log_id], one)
+        for log_id, recovered in found.items():
+            self.compare_log(self.logs[log_id], recovered)
         self.installing = None
 
-    def check_log(self, model: ModelLog, one: RecoveredLog) -> Version:
+    def check_log(self, model: ModelLog, recovered: RecoveredLog) -> Version:
         """Check that the model allows a recovered log, and return the version that it is."""
-        log = one.log
-        assert one.log.damage is None, one.log.damage
+        log = recovered.log
+        assert recovered.log.damage is None, recovered.log.damage
         frames = read_all(log)
-        self.check_chain(one.entry.log_id, log.begin, frames)
+        self.check_chain(recovered.entry.log_id, log.begin, frames)
         versions = [version for _, version in model.older] + [model.now]
         fitting = [version for version in versions if version.holds(log.first_index, frames)]
-        assert fitting, f"log {one.entry.log_id}: invented {log.first_index}..{log.last_index}"
-        assert log.last_index >= model.durable, f"log {one.entry.log_id} lost durable frames"
+        assert fitting, (
+            f"log {recovered.entry.log_id}: invented {log.first_index}..{log.last_index}"
+        )
+        assert log.last_index >= model.durable, f"log {recovered.entry.log_id} lost durable frames"
         durable = frames[: max(0, model.durable - log.begin.index)]
-        newest = versions[-2] if one.entry.log_id == self.installing else model.now
+        newest = versions[-2] if recovered.entry.log_id == self.installing else model.now
         assert not durable or newest.holds(log.first_index, durable), "replaced frames are back"
         assert log.durable_index == log.last_index
-        self.compare_hard_state(model, one)
+        self.compare_hard_state(model, recovered)
         assert log.commit_index <= log.last_index
         return fitting[-1].upto(log.last_index)
 
-    def compare_log(self, model: ModelLog, one: RecoveredLog) -> None:
-        log = one.log
-        model.now, model.older = self.check_log(model, one), []
+    def compare_log(self, model: ModelLog, recovered: RecoveredLog) -> None:
+        log = recovered.log
+        model.now, model.older = self.check_log(model, recovered), []
         model.durable = log.last_index
         model.commit = max(min(model.commit, log.last_index), log.begin.index)
-        model.hard_state = one.hard_state
-        model.hard_states = [(0, one.hard_state)]
+        model.hard_state = recovered.hard_state
+        model.hard_states = [(0, recovered.hard_state)]
 
-    def compare_hard_state(self, model: ModelLog, one: RecoveredLog) -> None:
-        raised = one.hard_state == (one.log.last_term, None)
+    def compare_hard_state(self, model: ModelLog, recovered: RecoveredLog) -> None:
+        raised = recovered.hard_state == (recovered.log.last_term, None)
         known = [state for _, state in model.hard_states]
-        assert raised or one.hard_state in known, (
+        assert raised or recovered.hard_state in known, (
             "the hard state is unknown or older than the durable one"
         )
-        assert one.hard_state.term >= known[0].term
+        assert recovered.hard_state.term >= known[0].term
 
     def check_chain(self, log_id: LogId, begin: LogPoint, frames: list[bytes]) -> None:
         point = begin
@@ -400,7 +402,7 @@ class Machine:
             self.rounds.append((current, self.staging, frozenset(store.logs.staged)))
 
     def step_sync(self) -> None:
-        waiting = [one for one in self.rounds if not one[0].started]
+        waiting = [round_ for round_ in self.rounds if not round_[0].started]
         if waiting:
             current = self.rng.choice(waiting)[0]
             self.store_with(current).rounds.sync(current)
@@ -425,22 +427,22 @@ class Machine:
                 self.end(store, ready)
 
     def end(self, store: ShardStore, current: GroupCommit) -> None:
-        mine = [one for one in self.rounds if one[0] in store.rounds.open]
-        ended = [one for one in mine if one[0].number <= current.number]
+        mine = [round_ for round_ in self.rounds if round_[0] in store.rounds.open]
+        ended = [round_ for round_ in mine if round_[0].number <= current.number]
         durable = store.rounds.end(current)
-        self.rounds = [one for one in self.rounds if one not in ended]
+        self.rounds = [round_ for round_ in self.rounds if round_ not in ended]
         for log_id, index in durable.items():
             model = self.logs[log_id]
             assert index <= model.now.last, "the durable index is beyond the end of the log"
             model.durable = max(model.durable, index)
-        for one, staging, left in ended:
-            self.note_ended(one, staging, left)
+        for finished, staging, left in ended:
+            self.note_ended(finished, staging, left)
 
     def note_ended(self, ended: GroupCommit, staging: int, left: frozenset[LogId]) -> None:
         """Drop the versions and hard states from before this round; no crash can restore them."""
         for log_id in set(ended.ends) - left:
             model = self.logs[log_id]
-            model.older = [one for one in model.older if one[0] > staging]
+            model.older = [version for version in model.older if version[0] > staging]
         for log_id in {*ended.hard_states, *ended.ends}:  # no frame is durable before its term
             known = self.logs[log_id].hard_states
             covered = [place for place, (at, _) in enumerate(known) if at <= staging]

@@ -508,7 +508,7 @@ def drops_young_tombstones(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "mistake",
     [believes_aborted_records, drops_markers, drops_young_tombstones, ignores_open_transactions],
-    ids=lambda one: one.__name__,
+    ids=lambda function: function.__name__,
 )
 def test_a_planted_mistake_is_found(mistake: Callable[[pytest.MonkeyPatch], None]) -> None:
     def run(seed: int) -> None:

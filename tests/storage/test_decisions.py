@@ -36,7 +36,9 @@ LIMITS = StoreLimits(direct_log_bytes=100, direct_logs=2)
 def test_the_sync_plan_writes_large_logs_past_the_journal(
     work: list[tuple[int, int, bool]], direct: set[int]
 ) -> None:
-    plan = sync_plan([LogWork(LogId(one), size, forced) for one, size, forced in work], LIMITS)
+    plan = sync_plan(
+        [LogWork(LogId(log_id), size, forced) for log_id, size, forced in work], LIMITS
+    )
     assert plan == direct
 
 
@@ -47,8 +49,8 @@ def checkpoint(last_round: int = 10, *, durable: LogPoint = LOG_BEGIN) -> Checkp
 
 def found(number: int, claim: int, *, generation: int = 5, bad: bool = False) -> ScannedRound:
     parts = RoundBuilder().encode(generation=generation, number=number, synced_up_to=claim)
-    one = scan_journal(b"".join(parts), file=f"file-{generation}", generation_min=0)[0]
-    return one._replace(body=None) if bad else one
+    scanned = scan_journal(b"".join(parts), file=f"file-{generation}", generation_min=0)[0]
+    return scanned._replace(body=None) if bad else scanned
 
 
 @pytest.mark.parametrize(
@@ -72,22 +74,22 @@ def test_replay_ends_before_the_first_missing_or_corrupt_round(
     replayed: list[int],
     damaged: int | None,
 ) -> None:
-    given = [found(one[0], one[1], bad=len(one) > 2) for one in rounds]
+    given = [found(round_[0], round_[1], bad=len(round_) > 2) for round_ in rounds]
     findings = choose_rounds(reversed(given), checkpoint())
-    assert [one.header.number for one in findings.rounds] == replayed
+    assert [round_.header.number for round_ in findings.rounds] == replayed
     assert (findings.damage.round if findings.damage else None) == damaged
 
 
 def test_rounds_continue_in_the_next_journal_generation() -> None:
     findings = choose_rounds([found(12, 11, generation=6), found(11, 10)], checkpoint())
-    assert [one.header.number for one in findings.rounds] == [11, 12]
+    assert [round_.header.number for round_ in findings.rounds] == [11, 12]
     assert (findings.generation_max, findings.round_max) == (6, 12)
 
 
 def test_rounds_written_after_a_failed_sync_are_not_replayed() -> None:
     given = [found(11, 10), found(12, 11), found(13, 11)]
     findings = choose_rounds(given, checkpoint(), trusted=12)
-    assert [one.header.number for one in findings.rounds] == [11, 12]
+    assert [round_.header.number for round_ in findings.rounds] == [11, 12]
     assert findings.damage is None
     assert findings.round_max == 13
 
@@ -101,22 +103,22 @@ def read_rounds(*builders: RoundBuilder, synced: int = 0) -> JournalFindings:
 
 
 def frames(count: int, *, term: int = 1, start: LogPoint = LOG_BEGIN) -> list[bytes]:
-    point, made = start, []
+    point, encoded = start, []
     for _ in range(count):
-        made.append(data_frame(LOG_ID, point, term=term))
-        point = after(point, made[-1])
-    return made
+        encoded.append(data_frame(LOG_ID, point, term=term))
+        point = after(point, encoded[-1])
+    return encoded
 
 
 def test_a_replayed_truncation_removes_frames_and_lowers_the_watermark() -> None:
     first, second, third = RoundBuilder(), RoundBuilder(), RoundBuilder()
-    made = frames(4)
-    first.add_frames(LOG_ID, LogIndex(1), made)
+    encoded = frames(4)
+    first.add_frames(LOG_ID, LogIndex(1), encoded)
     second.add_truncate(LOG_ID, LogIndex(3))
     log_id = replay(read_rounds(first, second, synced=12), checkpoint())[LOG_ID]
     assert sorted(log_id.frames) == [1, 2]
     assert (log_id.durable, log_id.lowest_cut, log_id.open_cut) == (2, 3, 3)
-    replaced = frames(1, term=2, start=after(after(LOG_BEGIN, made[0]), made[1]))
+    replaced = frames(1, term=2, start=after(after(LOG_BEGIN, encoded[0]), encoded[1]))
     third.add_frames(LOG_ID, LogIndex(3), replaced)
     log_id = replay(read_rounds(first, second, third, synced=12), checkpoint())[LOG_ID]
     assert bytes(log_id.frames[3]) == replaced[0]

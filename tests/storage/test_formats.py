@@ -246,18 +246,18 @@ def test_a_journal_that_ends_in_zeros_is_read_whole(zeros: int) -> None:
     data = read_journal(file)
     assert len(data) <= (6 << 20)
     rounds = scan(data)
-    assert [one.position for one in rounds] == places
-    for one in rounds:
-        assert [bytes(item.data) for item in round_items(one)] == [b"frame" + bytes(zeros)]
+    assert [round_.position for round_ in rounds] == places
+    for round_ in rounds:
+        assert [bytes(item.data) for item in round_items(round_)] == [b"frame" + bytes(zeros)]
 
 
 def flipped(data: bytes) -> list[bytes]:
     """Return copies of the data, each with one bit flipped in another byte."""
     wrong = []
     for place in range(len(data)):
-        one = bytearray(data)
-        one[place] ^= 1 << (place % 8)
-        wrong.append(bytes(one))
+        damaged = bytearray(data)
+        damaged[place] ^= 1 << (place % 8)
+        wrong.append(bytes(damaged))
     return wrong
 
 
@@ -275,10 +275,10 @@ def test_a_file_with_any_flipped_bit_is_refused() -> None:
 
 def test_a_flipped_bit_never_yields_a_wrong_journal_round_or_index_entry() -> None:
     data = golden("journal-v1")
-    whole = {one.header.number: bytes(one.body or b"") for one in scan(data)}
+    whole = {round_.header.number: bytes(round_.body or b"") for round_ in scan(data)}
     for wrong in flipped(data):
-        for one in scan(wrong):
-            assert one.body is None or bytes(one.body) == whole[one.header.number]
+        for round_ in scan(wrong):
+            assert round_.body is None or bytes(round_.body) == whole[round_.header.number]
     data = golden("sparse-index-v1.index")
     for wrong in flipped(data):
         found = load_index(LOG_ID, LogIndex(42), wrong)

@@ -113,7 +113,7 @@ def test_every_index_offset_and_time_is_found():
     shrink(store)
     now, frames = visible(log, writer.aborted), read_all(log)
     for index in range(1, log.last_index + 1):
-        holder = next(one for one in frames if decode_header(one).index >= index)
+        holder = next(frame for frame in frames if decode_header(frame).index >= index)
         assert log.read(LogIndex(index), LogIndex(index), 1).data == holder
     for offset in range(log.end_offset):
         read = log.read(log.index_of_offset(RecordOffset(offset)), log.last_index, 1)
@@ -121,9 +121,11 @@ def test_every_index_offset_and_time_is_found():
         payload = frame_payload(frame, check_frame(LOG_ID, frame, previous_chain=None))
         batch = batch_header(payload)
         assert batch.base_offset <= offset <= batch.base_offset + batch.last_offset_delta
-        assert offset not in now or offset in [one.offset for one in decode_batch(payload)]
+        assert offset not in now or offset in [record.offset for record in decode_batch(payload)]
     for time in {seen.time for seen in now.values()}:
-        assert log.offset_of_time(time) <= min(at for at, one in now.items() if one.time >= time)
+        assert log.offset_of_time(time) <= min(
+            at for at, record in now.items() if record.time >= time
+        )
 
 
 @pytest.mark.parametrize("power_loss", [False, True])
@@ -182,9 +184,9 @@ def test_a_log_that_ends_inside_a_gap_gets_the_rest_of_it(has):
 def test_a_gap_has_one_term_unless_every_member_has_its_frames():
     disk, store, log = one_key([1, 1, 2, 2, 3, 3, 4, 4, 4])
     shrink(store)
-    assert [decode_header(one).index for one in read_all(log)] == [2, 4, 6, 8, 9]
+    assert [decode_header(frame).index for frame in read_all(log)] == [2, 4, 6, 8, 9]
     shrink(store, replace(SHRINKING, held=LogIndex(5)))
-    assert [decode_header(one).index for one in read_all(log)] == [4, 6, 8, 9]
+    assert [decode_header(frame).index for frame in read_all(log)] == [4, 6, 8, 9]
     disk.restart()
     assert open_store(disk, limits=LIMITS)[1][LOG_ID].log.term_runs() == [(1, 2), (5, 3), (7, 4)]
 
@@ -193,7 +195,7 @@ def test_segments_that_retention_will_delete_keep_their_ages():
     _, store, log = one_key([1] * 12, times=range(0, 120, 10))
     for _ in range(3):
         shrink(store, replace(SHRINKING, segment_ms=50))
-        assert [one.first_append_ms() for one in log.segments] == [0, 60, 0]
+        assert [segment.first_append_ms() for segment in log.segments] == [0, 60, 0]
 
 
 def test_a_pass_whose_segment_was_deleted_is_void():
@@ -250,4 +252,4 @@ def test_reports_show_neither_a_loss_nor_the_rests_of_joined_segments(tmp_path):
     assert (report.first_index, report.last_index, report.end_offset) == (1, 9, 9)
     gap = report.segments[0].frame_list[0]
     assert (gap["kind"], gap["first_index"], gap["index"], gap["end_offset"]) == ("gap", 1, 8, 8)
-    assert [(type(one), one[0]) for one in salvage(replica)] == [(SalvagedBatch, 9)]
+    assert [(type(item), item[0]) for item in salvage(replica)] == [(SalvagedBatch, 9)]

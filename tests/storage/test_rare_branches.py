@@ -41,7 +41,7 @@ def test_a_message_that_looks_like_a_round_is_not_taken_for_one():
     real = b"".join(RoundBuilder().encode(generation=1, number=2, synced_up_to=0))
     torn = (bytes(100) + looks_so).ljust(2 * SECTOR_BYTES, b"\0")
     found = scan_journal(torn + real, file="journal-b", generation_min=1)
-    assert [one.header.number for one in found] == [2]
+    assert [round_.header.number for round_ in found] == [2]
 
 
 def test_a_disk_error_while_the_journal_grows_is_not_taken_for_a_full_disk(disk, store, log):

@@ -81,7 +81,7 @@ class Writer:
             StreamEvents(stream, self._next[stream], rng.randbytes(16 * rng.randrange(1, 4)))
             for stream in rng.sample(STREAMS, rng.randrange(1, 3))
         ]
-        count = sum(one.count for one in placed)
+        count = sum(append.count for append in placed)
         producer = 5 if rng.random() < 0.2 else -1
         commits = producer < 0 or rng.random() < 0.5
         batch = encode_batch(
@@ -92,12 +92,12 @@ class Writer:
             attributes=TRANSACTIONAL_BIT if producer >= 0 else 0,
         )
         offset = self.add(batch, encode_annotation(placed))
-        for one in placed:
-            for version in range(one.first, one.first + one.count):
-                self.events[offset] = Put(one.stream, version, self._time_ms, not commits)
+        for append in placed:
+            for version in range(append.first, append.first + append.count):
+                self.events[offset] = Put(append.stream, version, self._time_ms, not commits)
                 offset += 1
             if commits:
-                self._next[one.stream] += one.count
+                self._next[append.stream] += append.count
         if producer >= 0:
             self.add(encode_marker(Marker(producer, 1, commits, 1), 1_000))
 

@@ -209,13 +209,13 @@ def test_a_hard_state_alone_makes_a_round() -> None:
 
 def test_a_term_never_falls_and_a_vote_never_changes() -> None:
     _, store, _ = a_store()
-    one, two = VOTERS
+    first, second = VOTERS
     store.set_hard_state(LOG_ID, HardState(Term(5), None))
-    store.set_hard_state(LOG_ID, HardState(Term(5), one))
+    store.set_hard_state(LOG_ID, HardState(Term(5), first))
     with pytest.raises(InvariantBroken):
-        store.set_hard_state(LOG_ID, HardState(Term(5), two))
+        store.set_hard_state(LOG_ID, HardState(Term(5), second))
     with pytest.raises(InvariantBroken):
-        store.set_hard_state(LOG_ID, HardState(Term(4), one))
+        store.set_hard_state(LOG_ID, HardState(Term(4), first))
 
 
 def test_recovery_raises_the_term_to_that_of_the_last_frame() -> None:
@@ -590,7 +590,7 @@ def test_logs_keep_their_manifest_entries_after_a_crash() -> None:
     create_log(store, OTHER, "a-topic-with-dashes", 12, ())
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    assert [one.entry for one in found.values()] == [
+    assert [recovered.entry for recovered in found.values()] == [
         ManifestEntry(LOG_ID, "t", 0, VOTERS),
         ManifestEntry(OTHER, "a-topic-with-dashes", 12, ()),
     ]
@@ -838,10 +838,10 @@ def test_logs_move_to_their_new_shard_when_the_number_of_shards_changes(shards: 
     seen: dict[LogId, list[bytes]] = {}
     for shard in range(shards):
         _, found = open_store(disk, shard)
-        for log_id, one in found.items():
+        for log_id, recovered in found.items():
             assert log_id % shards == shard
-            assert one.hard_state == (log_id + 1, VOTERS[0])
-            seen[log_id] = read_all(one.log)
+            assert recovered.hard_state == (log_id + 1, VOTERS[0])
+            seen[log_id] = read_all(recovered.log)
     assert seen == frames
 
 

@@ -64,7 +64,9 @@ def test_a_changelog_is_as_small_and_as_quickly_restored_as_one_write_to_each_ke
         assert state == {b"%d" % key: b"%d" % (WRITES - KEYS + key) for key in range(KEYS)}
         assert many <= 2 * few
         for node in world.nodes:
-            (partition,) = [one for _, one in node.partitions() if one.name.topic == "old"]
+            (partition,) = [
+                partition for _, partition in node.partitions() if partition.name.topic == "old"
+            ]
             names = node.disk.list_dir(partition.log.directory)
             assert len([name for name in names if name.endswith(".log")]) <= 3
             assert sum(segment.end for segment in partition.log.segments) < 300 * KEYS

@@ -98,7 +98,7 @@ def test_flights_are_joined_with_the_weather_of_their_hour_and_airport() -> None
     driver = TopologyTestDriver(app, partitions=2)
     random.Random(SEED).shuffle(weather)
     inputs = [("flights", row) for row in rows] + [("weather", row) for row in weather]
-    inputs.sort(key=lambda one: one[1].get("time_hour") or one[1]["hour"])
+    inputs.sort(key=lambda entry: entry[1].get("time_hour") or entry[1]["hour"])
     for topic, row in inputs:
         driver.pipe(topic, row, partition=int(row.get("flight", "1")) % 2)
     wind = {place: number for number, place in enumerate(places)}

@@ -48,9 +48,9 @@ def test_models_pass_repartitions_windows_and_a_crash(kind):
     processor = StreamProcessor(None, "shop")
     orders = processor.source("orders", "at", type=kind)
     window = orders.key_by("id").window("1h")
-    window.aggregate({"sum": Sum("total"), "count": Count()}).map(lambda it: Total(**it)).sink(
-        "totals"
-    )
+    window.aggregate({"sum": Sum("total"), "count": Count()}).map(
+        lambda fields: Total(**fields)
+    ).sink("totals")
     window.reduce(lambda first, _: first).sink("firsts")
     seen = []
     orders.key_by(lambda handle: (handle.status, handle.id)).window("1h").aggregate(list).peek(
@@ -72,9 +72,9 @@ def test_a_table_of_models_is_joined_and_takes_deletions():
     lines = processor.table("lines", type=Line, name="lines")
     processor.source("orders", type=Order).join(
         lines, lambda order, line: replace(order, lines=[line])
-    ).map_batches(lambda rows: {"n": [it[0].count for it in rows["lines"]]}, columns="dict").sink(
-        "out"
-    )
+    ).map_batches(
+        lambda rows: {"n": [lines[0].count for lines in rows["lines"]]}, columns="dict"
+    ).sink("out")
     driver = TopologyTestDriver(processor)
     driver.pipe("lines", Line("tea", 7), key="a")
     assert driver.query("a", "lines") == {"lines": Line("tea", 7)}

@@ -329,8 +329,8 @@ def test_a_window_whose_function_fails_becomes_a_dead_letter() -> None:
 
 
 def _marked(value: Any, other: Any = None) -> Any:
-    for one in (value, other or {}):
-        one["seen"] = True
+    for side in (value, other or {}):
+        side["seen"] = True
     return value
 
 

@@ -107,7 +107,9 @@ def test_results_that_an_earlier_release_has_left_without_windows_get_no_row(tmp
 def test_early_results_of_sessions_have_no_rows():
     windows = StreamProcessor(None, "app").source("in").window(Session("1m"))
     with pytest.raises(ConfigError, match="grow and merge"):
-        windows.aggregate(Count(), every="1s", early=lambda it: it.sink(TableSink("a.db", "t")))
+        windows.aggregate(
+            Count(), every="1s", early=lambda results: results.sink(TableSink("a.db", "t"))
+        )
 
 
 def test_an_array_is_one_column_of_a_key(tmp_path):

@@ -165,12 +165,12 @@ def test_a_worker_takes_over_the_tasks_of_one_that_leaves(run: Run, tmp_path: Pa
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, "in", 300, partitions=2)
         await engine.create_topic("out")
-        one = await counting(engine, tmp_path / "one").start()
+        first = await counting(engine, tmp_path / "one").start()
         two = await counting(engine, tmp_path / "two").start()
-        await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 2)
-        assert not set(one.stats.tasks) & set(two.stats.tasks)
+        await until(lambda: len(first.stats.tasks) == len(two.stats.tasks) == 2)
+        assert not set(first.stats.tasks) & set(two.stats.tasks)
         await two.stop()
-        await until(lambda: len(one.stats.tasks) == 4)
+        await until(lambda: len(first.stats.tasks) == 4)
         await engine.publish_many(
             "in",
             [Message(f"k{n}", {"n": n}, timestamp=from_ms(n * 1000)) for n in range(300, 600)],
@@ -178,8 +178,8 @@ def test_a_worker_takes_over_the_tasks_of_one_that_leaves(run: Run, tmp_path: Pa
         # The partitions end at different times, and the idle one follows the later one.
         wanted = {w: n for w, n in plain_counts(600).items() if w[1] < from_ms(480_000).isoformat()}
         assert counts_of(await read(engine, "out", len(wanted))) == wanted
-        assert await one.query("k3")
-        await one.stop()
+        assert await first.query("k3")
+        await first.stop()
 
     run(work)
 
@@ -349,7 +349,7 @@ def test_a_failed_record_stops_the_processor_and_is_read_again_after_a_restart(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, "in", 5)
 
-        def made(on_error: str) -> StreamProcessor:
+        def new_processor(on_error: str) -> StreamProcessor:
             processor = StreamProcessor(
                 engine, "app", state_dir=tmp_path / "state", on_error=on_error
             )
@@ -357,15 +357,15 @@ def test_a_failed_record_stops_the_processor_and_is_read_again_after_a_restart(
             return divided.sink("out")
 
         with pytest.raises(TopicNotFound, match="writes to topic 'out', which does not"):
-            await made("stop").start()
+            await new_processor("stop").start()
         await engine.create_topic("out")
         for _ in range(2):
-            running = await made("stop").start()
+            running = await new_processor("stop").start()
             with pytest.raises(ProcessingFailed, match="offset 2 of in/0: ZeroDivision"):
                 await running.wait()
             with pytest.raises(ProcessingFailed):
                 await running.stop()
-        async with await made("dead_letter").start() as running:
+        async with await new_processor("dead_letter").start() as running:
             found = [m.payload for m in await read(engine, "out", 4)]
             assert found == [-3, -6, 6, 3]
             (dead,) = await read(engine, "app.dead", 1)
@@ -378,21 +378,21 @@ def test_a_failed_record_stops_the_processor_and_is_read_again_after_a_restart(
 
 def test_a_processor_that_cannot_start_says_why(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        def made(size: timedelta) -> StreamProcessor:
+        def new_processor(size: timedelta) -> StreamProcessor:
             processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
             return processor.source("in").window(size).aggregate(len).sink(print)
 
         with pytest.raises(TopicNotFound, match="reads topic"):
-            await made(MINUTE).start()
+            await new_processor(MINUTE).start()
         await fill(engine, "in", 3)
-        running = await made(MINUTE).start()
+        running = await new_processor(MINUTE).start()
         await until(lambda: running.stats.processed == 3)
         await running.stop()
         with pytest.raises(TopologyChanged, match=r"another application_id"):
-            await made(2 * MINUTE).start()
+            await new_processor(2 * MINUTE).start()
         await engine.alter_topic("in", partitions=2)
         with pytest.raises(ConfigError, match="had 1 partitions"):
-            await made(MINUTE).start()
+            await new_processor(MINUTE).start()
         with pytest.raises(Misuse, match="no engine"):
             await StreamProcessor(None, "x").source("in").sink("out").start()
 
@@ -892,7 +892,7 @@ def test_added_partitions_follow_the_event_time_of_other_workers(run: Run, tmp_p
         await engine.alter_topic("in", partitions=4)
         await until(lambda: sum(len(worker.stats.tasks) for worker in workers) == 5)
         await until(
-            lambda: all(any(t.startswith("in/") for t in one.stats.tasks) for one in workers)
+            lambda: all(any(t.startswith("in/") for t in worker.stats.tasks) for worker in workers)
         )
         rows = [Message(f"k{n}", {"n": 0}, timestamp=from_ms(n)) for n in range(20)]
         await engine.publish_many("in", rows)
@@ -986,8 +986,12 @@ def test_only_overruns_close_together_add_up_to_a_long_time_limit(
                 await engine.publish("in", number)
                 await read(engine, "out", number)
             found = await engine.list_transactions()
-            (own,) = (it.transactional_id for it in found if it.transactional_id.startswith("app-"))
-            assert (await engine.describe_transaction(own)).timeout_seconds == wanted_s
+            (transactional_id,) = (
+                transaction.transactional_id
+                for transaction in found
+                if transaction.transactional_id.startswith("app-")
+            )
+            assert (await engine.describe_transaction(transactional_id)).timeout_seconds == wanted_s
 
     run(work)
 

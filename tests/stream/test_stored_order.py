@@ -81,7 +81,9 @@ def test_rows_and_records_of_one_batch_keep_the_order_of_their_log():
         "out"
     )
     driver = TopologyTestDriver(app, partitions=2)
-    driver.pipe_many("in", [Message("k", one) for one in ("look", "old", "look", "new", "look")])
+    driver.pipe_many(
+        "in", [Message("k", payload) for payload in ("look", "old", "look", "new", "look")]
+    )
     assert [message.payload for message in driver.read("out")] == [[None], ["old"], ["new"]]
 
 
@@ -93,17 +95,20 @@ def latest(rows):
 
 
 TABLES = {
-    "plain": (lambda _, rows: latest(rows), lambda own: None if own[-1][1] else own[-1][0]),
+    "plain": (
+        lambda _, rows: latest(rows),
+        lambda history: None if history[-1][1] else history[-1][0],
+    ),
     "rekeyed": (
         lambda _, rows: latest(rows.key_by("key")),
-        lambda own: None if own[-1][1] else own[-1][0],
+        lambda history: None if history[-1][1] else history[-1][0],
     ),
     "aggregate": (lambda _, rows: rows.key_by("key").aggregate(Count()).to_table(), len),
     "two tables": (
         lambda app, rows: rows.to_table().join(
             app.table("empty"), lambda row, _: row["number"], how="left"
         ),
-        lambda own: own[-1][0],
+        lambda history: history[-1][0],
     ),
 }
 """How a table is made, and its row after the (number, is_gone) of a key's messages."""
@@ -126,11 +131,11 @@ class JoinModel:
     async def store(self, count):
         for number in range(self.count, self.count + count):
             key, is_gone = self.rng.choice(KEYS), self.rng.random() < 0.2
-            topic, own = self.rng.choice(("rows", "orders")), self.rows[key]
+            topic, history = self.rng.choice(("rows", "orders")), self.rows[key]
             if topic == "rows":
-                own.append((number, is_gone))
+                history.append((number, is_gone))
             else:
-                self.wanted[number] = TABLES[self.table][1](own) if own else None
+                self.wanted[number] = TABLES[self.table][1](history) if history else None
             await self.engine.publish(
                 topic,
                 {"number": number, "key": key, "is_gone": is_gone},

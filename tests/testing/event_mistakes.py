@@ -66,7 +66,7 @@ def an_append_is_tried_again_without_its_ids(patch: pytest.MonkeyPatch) -> None:
     tried: list[Any] = []
 
     async def ask(self: Any, leader: Any, fields: Any, *rest: Any) -> Any:
-        if any(one is fields for one in tried):
+        if any(earlier is fields for earlier in tried):
             for stream in getattr(fields, "streams", ()):
                 stream.ids = os.urandom(len(stream.ids))
         tried.append(fields)
@@ -148,7 +148,7 @@ def a_feed_goes_on_one_too_far(patch: pytest.MonkeyPatch) -> None:
 
     async def fence(self: FeedLog, *holder: Any) -> list[FeedPosition]:
         found = await right(self, *holder)
-        return [replace(one, major=one.major + 1) for one in found]
+        return [replace(position, major=position.major + 1) for position in found]
 
     patch.setattr(FeedLog, "fence", fence)
 

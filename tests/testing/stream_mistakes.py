@@ -116,8 +116,8 @@ def a_restore_ends_at_the_first_open_transaction(patch: pytest.MonkeyPatch) -> N
     async def list_offsets(*what: Any) -> dict[int, PartitionOffsets]:
         found = await right(*what)
         return {
-            number: replace(one, high_watermark=one.last_stable_offset)
-            for number, one in found.items()
+            number: replace(offsets, high_watermark=offsets.last_stable_offset)
+            for number, offsets in found.items()
         }
 
     patch.setattr(changelog, "list_offsets", list_offsets)

@@ -198,8 +198,8 @@ def test_a_watermark_requested_before_an_acknowledgement_may_be_older() -> None:
 
 
 def test_logs_must_be_identical_up_to_their_last_common_entry() -> None:
-    one = [(1, 1, b"a"), (2, 1, b"b"), (3, 1, b"c")]
+    entries = [(1, 1, b"a"), (2, 1, b"b"), (3, 1, b"c")]
     other_tail = [(1, 1, b"a"), (2, 1, b"b"), (3, 2, b"x")]
     other_past = [(1, 1, b"A"), (2, 1, b"b")]
-    assert check_logs({"one": one, "other": other_tail}) == []
-    assert len(check_logs({"one": one, "other": other_past})) == 1
+    assert check_logs({"one": entries, "other": other_tail}) == []
+    assert len(check_logs({"one": entries, "other": other_past})) == 1

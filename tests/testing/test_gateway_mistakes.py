@@ -114,11 +114,11 @@ def test_these_runs_find_nothing_without_a_mistake(name):
 
 
 @pytest.mark.sampled_mistakes
-@pytest.mark.parametrize(("mistake", "name"), CASES, ids=[one.__name__ for one, _ in CASES])
+@pytest.mark.parametrize(("mistake", "name"), CASES, ids=[mistake.__name__ for mistake, _ in CASES])
 def test_some_seed_finds_the_planted_mistake(mistake, name):
     def is_found(seed):
         report = run(seed, name)
-        assert not [one for one in report.problems if one.startswith("the gateway at")]
+        assert not [problem for problem in report.problems if problem.startswith("the gateway at")]
         return report.verdict not in (Verdict.OK, Verdict.CRASH)
 
     find(mistake, is_found, seeds=30)

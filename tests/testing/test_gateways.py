@@ -35,7 +35,7 @@ async def greeted(host="node-1"):
 def test_a_gateway_has_no_process_until_somebody_dials_it():
     with simulated(1) as world:
         world.run(asyncio.sleep(1))
-        assert not any(one.program for node in world.nodes for one in node.gateways)
+        assert not any(gateway.program for node in world.nodes for gateway in node.gateways)
 
 
 def test_what_cleans_up_after_the_end_of_the_world_gets_no_real_loop():
@@ -163,18 +163,18 @@ def test_aiokafka_creates_a_topic_and_commits_a_transaction_at_the_simulated_tim
 def test_a_killed_program_is_not_warned_of_its_open_clients():
     async def forever():
         producer = AIOKafkaProducer(bootstrap_servers=world.kafka)
-        made.append(weakref.ref(producer))
+        references.append(weakref.ref(producer))
         await producer.start()
         await producer.send_and_wait("orders", b"1")
         await asyncio.Event().wait()
 
-    made = []
+    references = []
     with simulated(1, nodes=1) as world:
         world.start(forever())
         world.run(asyncio.sleep(3))
     world = None
     gc.collect()  # a warning in a finalizer fails the test
-    assert [one() for one in made] == [None]
+    assert [reference() for reference in references] == [None]
 
 
 def test_an_ordered_set_keeps_the_order_of_what_is_left():

@@ -140,13 +140,13 @@ def test_an_executor_with_one_thread_runs_its_jobs_in_order() -> None:
 
     async def main() -> list[int]:
         loop, done = asyncio.get_running_loop(), []
-        one = ThreadPoolExecutor(1)
+        single_thread = ThreadPoolExecutor(1)
 
         def work(number: int) -> None:
             done.append(number)
             time.sleep(5 - number)
 
-        await asyncio.gather(*(loop.run_in_executor(one, work, n) for n in range(4)))
+        await asyncio.gather(*(loop.run_in_executor(single_thread, work, n) for n in range(4)))
         return done
 
     with simulated(nodes=0) as world:
@@ -436,12 +436,12 @@ def test_a_reader_that_has_paused_gets_all_data_before_their_end(waits_s: int) -
 
     async def main() -> None:
         await asyncio.start_server(send, port=7)
-        reader, own = await asyncio.open_connection("localhost", 7)
+        reader, client_writer = await asyncio.open_connection("localhost", 7)
         await asyncio.sleep(waits_s)
         assert await reader.readexactly(1_000_000) == bytes(1_000_000)
         if waits_s:
             assert await reader.read() == b""
-        for writer in (own, *writers):
+        for writer in (client_writer, *writers):
             writer.close()
 
     with simulated(nodes=0) as world:

@@ -87,7 +87,9 @@ def on_timer(timer, _):
 
 step("Stream.map")(lambda s, shape: s.map(shape(order)))
 step("Stream.map")(lambda s, shape: s.map(shape(order), with_key=True))
-step("Stream.map")(lambda s, shape: s.map(shape(lambda it: order(it.value)), with_record=True))
+step("Stream.map")(
+    lambda s, shape: s.map(shape(lambda record: order(record.value)), with_record=True)
+)
 step("Stream.flat_map")(lambda s, shape: s.flat_map(shape(lambda n: [order(n), order(-n)])))
 step("Stream.map_batches")(lambda s, shape: s.map_batches(shape(lambda ns: [*map(order, ns)])))
 step("Stream.key_by")(lambda s, shape: s.key_by(shape(lambda number: [number, number])))

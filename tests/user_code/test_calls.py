@@ -93,7 +93,7 @@ def test_calls_that_fix_their_arguments_are_still_async_functions(tmp_path):
 
             orders, again = tee(order.update(id=number) or order for number in (4, {5}, 6))
             with pytest.raises(PartlyPublished) as raised:
-                await engine.publish_many("orders", orders, (str(it["id"]) for it in again))
+                await engine.publish_many("orders", orders, (str(row["id"]) for row in again))
             assert raised.value.details["failed"] == [1]
             return {
                 (message.key, message.payload["id"])

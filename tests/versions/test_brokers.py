@@ -17,8 +17,8 @@ from aegis_cluster.node.local_cluster.node_files import (
 )
 from aegis_cluster.wire.descriptions import Listener, NodeInfo, node_to_fields
 from chaos.rolling.cluster import RollingCluster
-from chaos.rolling.inside import load
 from chaos.rolling.programs import PREVIOUS, TODAY
+from chaos.rolling.release_loader import load
 from tests.kafka.wire import Wire, ask_until
 from tests.tiers import does_not_apply
 from tests.waiting import wait_until

@@ -22,7 +22,7 @@ from aegis_cluster.node.in_process import new_identity
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.node_dir import prepare_node_dir
 from aegis_cluster.storage.store import ShardStore
-from chaos.rolling.inside import load
+from chaos.rolling.release_loader import load
 from tests.released import program
 
 pytestmark = pytest.mark.simulation

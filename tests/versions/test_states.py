@@ -30,9 +30,9 @@ class Last(StateProjection):
     name = "last"
 
     def fold(self, state, event):
-        made = {"pair": lambda: (1, 2), "time": lambda: datetime(2024, 1, 1, tzinfo=UTC)}
-        made["id"] = lambda: UUID(int=1)
-        return {"it": made.get(event.data["kind"], lambda: event.data["kind"])()}
+        factories = {"pair": lambda: (1, 2), "time": lambda: datetime(2024, 1, 1, tzinfo=UTC)}
+        factories["id"] = lambda: UUID(int=1)
+        return {"it": factories.get(event.data["kind"], lambda: event.data["kind"])()}
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ async def zones(upgraded) -> list[str]:
         async with engine.subscribe("out", SubscribeConfig(start=Offset.EARLIEST)) as results:
             for _ in range(2):
                 await engine.publish("in", Message(key="k", payload=1))
-                found += [one.payload for one in await results.poll(1, timeout=60)]
+                found += [message.payload for message in await results.poll(1, timeout=60)]
         await running.stop()
         return found
 

@@ -50,12 +50,12 @@ def test_the_compatibility_page_has_the_current_tables() -> None:
     assert page == renewed(page), "run: python -m tests.versions.page"
 
 
-@pytest.mark.parametrize("one", versions.FORMATS, ids=lambda one: one.name)
-def test_each_release_can_read_the_version_that_is_written_for_it(one) -> None:
-    for release in range(min(one.since.values()), versions.NEWEST + 1):
-        written = one.written(release)
-        assert one.oldest <= written <= one.newest
-        assert one.since[written] <= release
+@pytest.mark.parametrize("format_", versions.FORMATS, ids=lambda format_: format_.name)
+def test_each_release_can_read_the_version_that_is_written_for_it(format_) -> None:
+    for release in range(min(format_.since.values()), versions.NEWEST + 1):
+        written = format_.written(release)
+        assert format_.oldest <= written <= format_.newest
+        assert format_.since[written] <= release
 
 
 def test_the_program_version_belongs_to_the_newest_release() -> None:

@@ -138,8 +138,8 @@ def test_records_are_decoded_unchanged(codec: Any, compression: str) -> None:
 
 @pytest.mark.parametrize("compression", COMPRESSIONS)
 def test_both_codecs_write_the_same_bytes(compression: str) -> None:
-    one, other = (encode_batch(ROWS, compression=compression, codec=c) for c in both_codecs())
-    assert one == other
+    first, other = (encode_batch(ROWS, compression=compression, codec=c) for c in both_codecs())
+    assert first == other
 
 
 @codecs
@@ -282,7 +282,7 @@ def test_records_with_inconsistent_fields_are_corrupt(codec: Any, body: bytes, c
 @pytest.mark.parametrize("deltas", [(0, 0), (1, 0), (0, 7), (-1, 1)])
 def test_wrong_offsets_are_corrupt_unless_the_batch_has_no_gaps(codec, deltas) -> None:
     whole = around(b"".join(map(record, deltas)), 2)
-    assert [one.offset for one in decode_batch(whole, codec=codec)] == [0, 1]
+    assert [record.offset for record in decode_batch(whole, codec=codec)] == [0, 1]
     with pytest.raises(CorruptRecord):
         decode_batch(with_field(whole, 23, ">i", 2), codec=codec)
 
@@ -333,10 +333,10 @@ rows = st.lists(
 def test_each_codec_reads_the_batches_of_the_other(
     packed: list[batches.Row], compression: str
 ) -> None:
-    one, other = both_codecs()
-    batch = encode_batch(packed, compression=compression, codec=one)
+    first, other = both_codecs()
+    batch = encode_batch(packed, compression=compression, codec=first)
     assert batch == encode_batch(packed, compression=compression, codec=other)
-    assert rows_of(decode_batch(batch, codec=one)) == packed
+    assert rows_of(decode_batch(batch, codec=first)) == packed
     assert rows_of(decode_batch(batch, codec=other)) == packed
 
 
@@ -344,14 +344,14 @@ def test_each_codec_reads_the_batches_of_the_other(
 @given(st.binary(max_size=80), st.integers(min_value=0, max_value=4))
 def test_both_codecs_decode_arbitrary_bytes_alike(body: bytes, count: int) -> None:
     batch = with_body(body, count=count)
-    one, other = (decoded_or_corrupt(batch, codec) for codec in both_codecs())
-    assert one == other
+    first, other = (decoded_or_corrupt(batch, codec) for codec in both_codecs())
+    assert first == other
 
 
 @codecs
 def test_records_in_a_row_share_equal_headers(codec) -> None:
-    one, other = [("a", b"1")], [("a", b"2")]
-    headers = [[], one, one, other, [], [], one + other, one, [("a", None)], [("a", b"")]]
+    first, other = [("a", b"1")], [("a", b"2")]
+    headers = [[], first, first, other, [], [], first + other, first, [("a", None)], [("a", b"")]]
     records = decode_batch(encode_batch([(5, None, b"v", each) for each in headers]), codec=codec)
     assert [record.headers for record in records] == headers
     assert records[1].headers is records[2].headers
@@ -369,9 +369,9 @@ def test_both_codecs_decode_damaged_batches_alike(seed: int) -> None:
         batch = bytearray(encode_batch(rng.choices(ROWS, k=rng.randrange(1, 4))))
         for _ in range(rng.randrange(1, 3)):
             _damage(batch, rng)
-        one, other = (decoded_or_corrupt(mended(batch), codec) for codec in both_codecs())
-        assert one == other, batch.hex()
-        read += one is not None
+        first, other = (decoded_or_corrupt(mended(batch), codec) for codec in both_codecs())
+        assert first == other, batch.hex()
+        read += first is not None
     assert read > 50, "nearly all damaged batches were refused, so the test compares too little"
 
 
@@ -392,14 +392,14 @@ def _damage(batch: bytearray, rng: random.Random) -> None:
 def test_rows_columns_and_single_records_give_the_same_batch(codec: Any) -> None:
     headers = [("aegis", b"s")]
     keys, values = [b"a", b"bb", b""], [b"1", b"", b"333"]
-    one, rows, columns = (BatchBuilder(codec=codec) for _ in range(3))
-    for builder in (one, rows, columns):
+    singly, rows, columns = (BatchBuilder(codec=codec) for _ in range(3))
+    for builder in (singly, rows, columns):
         builder.extend([(5, None, b"first", [])])
     for key, value in zip(keys, values, strict=True):
-        one.extend([(9, key, value, headers)])
+        singly.extend([(9, key, value, headers)])
     rows.append_rows([(9, k, v, headers) for k, v in zip(keys, values, strict=True)])
     columns.append_columns(9, keys, values, headers)
-    assert one.build(7, 1, 3) == rows.build(7, 1, 3) == columns.build(7, 1, 3)
+    assert singly.build(7, 1, 3) == rows.build(7, 1, 3) == columns.build(7, 1, 3)
     assert rows.count == columns.count == 4
 
 

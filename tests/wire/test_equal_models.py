@@ -107,7 +107,9 @@ def test_members_with_the_same_fields_are_known_by_their_names(make):
 
 @pytest.mark.parametrize("make", MAKERS)
 def test_a_tag_lets_a_member_pass_over_new_fields(make):
-    opened, paid = (make(own.name, [ORDER, ("kind", Literal[own.value])]) for own in Status)
+    opened, paid = (
+        make(status.name, [ORDER, ("kind", Literal[status.value])]) for status in Status
+    )
     assert back({"order": 1, "kind": "paid", "new": 1}, opened | paid) == paid(order=1, kind="paid")
     with pytest.raises(CorruptRecord, match="field `kind`: no member of the union has 'lost'"):
         back({"order": 1, "kind": "lost"}, opened | paid)
@@ -230,7 +232,7 @@ def test_publishing_does_not_validate():
 @pytest.mark.parametrize("make", MAKERS)
 def test_bytes_durations_and_nan_pass_from_one_library_to_another(make):
     expected = holding(list[bytes], [b"abcd"], make)
-    for value in ({"it": [b"abcd"]}, *(holding(list[bytes], [b"abcd"], own) for own in MAKERS)):
+    for value in ({"it": [b"abcd"]}, *(holding(list[bytes], [b"abcd"], maker) for maker in MAKERS)):
         assert back(value, type(expected)) == expected
         assert back([value], list[type(expected)]) == [expected]
     years = holding(timedelta, timedelta(-800, 1), make)

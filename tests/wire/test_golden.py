@@ -63,7 +63,7 @@ def test_golden_frames_can_be_read() -> None:
 
 
 def test_the_golden_frames_of_compaction_can_be_read() -> None:
-    first, *_, last = (one for _, one in iter_frames((GOLDEN / "frames-v1.bin").read_bytes()))
+    first, *_, last = (header for _, header in iter_frames((GOLDEN / "frames-v1.bin").read_bytes()))
     gap = (GOLDEN / "gap-v1.bin").read_bytes()
     header = check_received(LogId(golden.GOLDEN_GROUP), gap, 0, 2, first.chain)
     assert (header.index, header.chain, decode_gap(gap, header).end_offset) == (5, last.chain, 77)

@@ -88,7 +88,7 @@ def requests(kind: type = Request) -> list[type[Request[Any]]]:
     return [declared for declared in found if hasattr(declared, "api")]
 
 
-@pytest.mark.parametrize(("message", "fields"), SENT, ids=lambda one: type(one).__name__)
+@pytest.mark.parametrize(("message", "fields"), SENT, ids=lambda value: type(value).__name__)
 def test_the_encoding_of_a_message_never_changes(message: Message, fields: list[Any]) -> None:
     sent = encode_fields(message)
     assert sent == encode_fields(fields)

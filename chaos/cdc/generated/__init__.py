@@ -4,7 +4,7 @@ A run sends statements to a real server while a connector captures it, is killed
 Several times in a run, the feed is applied in order and must equal the tables as a plain SELECT
 reads them. The connector may stop instead, but only if the run has given it a cause.
 
-`story` chooses the moves of a run, and `mysql`, `postgres` and `sqlite` have the moves and the
+`statements` chooses the moves of a run, and `mysql`, `postgres` and `sqlite` have the moves and the
 SELECT of each database. `capture` runs and kills the connector, `trial` plays one run, and
 `comparison` names the keys that differ.
 

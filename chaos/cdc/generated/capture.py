@@ -15,7 +15,7 @@ from aegis_cluster.cdc import CDCEngine, Insert
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.errors import TopicNotFound
 from chaos.cdc.feed_tables import FeedTables
-from chaos.cdc.generated.story import MARKS
+from chaos.cdc.generated.statements import MARKS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.cdc.source import SourceBatch
     from aegis_cluster.client.read.subscriber import Subscriber
-    from chaos.cdc.generated.story import Database
+    from chaos.cdc.generated.statements import Database
 
 FEED: Final = "feed"
 _PACKAGE: Final = "aegis_cluster.cdc."

@@ -7,7 +7,7 @@ from collections import Counter
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from chaos.cdc.generated.story import MARKS, Contents
+from chaos.cdc.generated.statements import MARKS, Contents
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -18,7 +18,7 @@ from chaos.servers.mysql_server import mysql
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from chaos.cdc.generated.story import Database
+    from chaos.cdc.generated.statements import Database
 
 KINDS: Final = {
     "mysql": MYSQL_MOVES, "mysql8": MYSQL_MOVES, "mariadb": MYSQL_MOVES,

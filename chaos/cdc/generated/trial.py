@@ -17,7 +17,7 @@ from aegis_cluster import AegisError, StreamingEngine
 from aegis_cluster.config import CdcSettings, StreamingConfig
 from chaos.cdc.generated.capture import Capture, Warnings, hurried
 from chaos.cdc.generated.comparison import differences
-from chaos.cdc.generated.story import Refused, Story, features_of
+from chaos.cdc.generated.statements import Refused, Story, features_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence

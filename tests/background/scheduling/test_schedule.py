@@ -72,7 +72,7 @@ def test_missed_ticks_are_reported_and_a_deleted_schedule_forgets_them(run, capl
         await store.delete("s")
         assert await store.describe() == []
         async with Scheduler(engine, schedule):
-            assert [it.last for it in await store.describe()] == [None]
+            assert [description.last for description in await store.describe()] == [None]
 
     run(work)
     assert caplog.text.count("skips the ticks") == 1

@@ -56,10 +56,10 @@ def exits(outside):
 
 
 def board(**settings):
-    made, descriptor = Scoreboard.create(ChildStatus(Settings(**settings), ProcessTree.new()))
+    scoreboard, descriptor = Scoreboard.create(ChildStatus(Settings(**settings), ProcessTree.new()))
     os.close(descriptor)
-    made.write_commands(ChildCommands(may_start=True))
-    return made
+    scoreboard.write_commands(ChildCommands(may_start=True))
+    return scoreboard
 
 
 def serving(engine, workers, **settings):
@@ -265,11 +265,11 @@ def test_it_runs_all_that_background_does_and_opens_their_engines(world, tmp_pat
             return {"events": state.get("events", 0) + 1}
 
     async def append(job):
-        await EventStore(own).append("all", Event("Seen", job.payload))
+        await EventStore(child_engine).append("all", Event("Seen", job.payload))
 
     async def work(engine, _):
         await engine.create_topic("copies")
-        counts = ProjectionRunner(EventStore(own), Counts(), tmp_path / "views.db")
+        counts = ProjectionRunner(EventStore(child_engine), Counts(), tmp_path / "views.db")
         copier = StreamProcessor(None, "copier", state_dir=tmp_path).source("jobs").sink("copies")
         parts = [Schedule("jobs", "tick", every=1), [copier, Worker("copies", "w", append)], counts]
         task, shared = serving(engine, parts, is_probed=True, is_first=True)
@@ -277,7 +277,7 @@ def test_it_runs_all_that_background_does_and_opens_their_engines(world, tmp_pat
         await until(lambda: task.done() or not shared.status.problem)
         WATCHER.get().stop()
         await task
-        assert not own.session.is_open
+        assert not child_engine.session.is_open
 
-    own = StreamingEngine.connect(world.bootstrap)
+    child_engine = StreamingEngine.connect(world.bootstrap)
     with_jobs(world, [], work)

@@ -183,7 +183,7 @@ def test_a_queue_whose_process_keeps_crashing_has_failed(shop, cluster):
 
     def has_failed():
         found = json.loads(cluster.run("consumer", "list", "--json"))
-        (queue,) = (it for it in found if it["name"] == f"{shop.topic}/workers")
+        (queue,) = (process for process in found if process["name"] == f"{shop.topic}/workers")
         errors.append(queue["last_error"])
         return queue["state"] == "failed"
 

@@ -244,14 +244,14 @@ def test_with_reload_a_program_that_has_ended_waits_for_a_change(first):
 
 
 @pytest.fixture
-def made(monkeypatch):
+def parent_class(monkeypatch):
     monkeypatch.setattr(
-        parent, "Parent", made := Mock(return_value=Mock(run=AsyncMock(return_value=0)))
+        parent, "Parent", parent_class := Mock(return_value=Mock(run=AsyncMock(return_value=0)))
     )
-    return made
+    return parent_class
 
 
-def test_the_options_of_the_command_reach_its_children(made, monkeypatch):
+def test_the_options_of_the_command_reach_its_children(parent_class, monkeypatch):
     monkeypatch.setattr(command, "serving_probes", probes := MagicMock())
     monkeypatch.setattr("aegis_cluster.cli.runner.host.run_child", run_child := Mock())
     options = "--health=80 --processes=2 --max-jobs=9 --max-memory=1GiB --log-level=debug"
@@ -259,12 +259,12 @@ def test_the_options_of_the_command_reach_its_children(made, monkeypatch):
     assert run([*words, *options.split()]) == 0
     for wrong in ("--max-jobs=0", "--max-memory=500", "--max-memory=much", "--log-level=loud"):
         assert run([*words, wrong]) == 2
-    program, start, settings, _, count = made.call_args.args
+    program, start, settings, _, count = parent_class.call_args.args
     assert (program.name, settings, count) == ("app:jobs", Settings(True, "DEBUG", 9, 2**30), 2)
     assert probes.call_args.args[0] == ("127.0.0.1", 80)
     words, variables, _ = start.args
     monkeypatch.setenv("AEGIS_BOOTSTRAP", variables["AEGIS_BOOTSTRAP"])
-    assert (run(words[words.index("worker") :]), made.call_count) == (0, 1)
+    assert (run(words[words.index("worker") :]), parent_class.call_count) == (0, 1)
     ((program, connect),) = [call.args for call in run_child.call_args_list]
     assert (program.name, connect.args) == ("app:jobs", ("127.0.0.1:1", 3))
 

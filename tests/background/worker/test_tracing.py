@@ -29,9 +29,11 @@ def tracer():
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     instrument(provider)
     instrument(provider)
-    made = provider.get_tracer("web")
-    made.spans = lambda name: [span for span in exporter.get_finished_spans() if span.name == name]
-    yield made
+    web_tracer = provider.get_tracer("web")
+    web_tracer.spans = lambda name: [
+        span for span in exporter.get_finished_spans() if span.name == name
+    ]
+    yield web_tracer
     uninstrument()
 
 
@@ -74,7 +76,10 @@ def test_every_way_to_publish_carries_the_trace_only_while_it_is_on(world, trace
             async with engine.producer() as producer:
                 await producer.send("jobs", {})
                 producer.post("jobs", "text")
-            async with engine.producer(transactional_id="t") as one, one.transaction() as open_:
+            async with (
+                engine.producer(transactional_id="t") as transactional,
+                transactional.transaction() as open_,
+            ):
                 await open_.send("jobs", 1)
             await engine.publish("jobs", "passed on", headers={"traceparent": FOREIGN})
             uninstrument()

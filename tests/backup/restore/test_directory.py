@@ -28,7 +28,7 @@ from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.testing.simulator.disk import SimulatedCrash
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.wire.descriptions import NodeInfo
-from tests.backup.held import ByteCounter
+from tests.backup.chunk_memory import ByteCounter
 
 
 def payloads(site):

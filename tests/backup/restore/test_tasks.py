@@ -42,12 +42,14 @@ def test_tasks_go_on_after_a_restore(orders, monkeypatch):
         successor = engine.enqueue("jobs", "at the same offset")
         with sync.Background(engine, worker):
             successor.result(WAIT_MAX_S)
-        tasks = [engine.task(it.id).status() for it in (filed, waiting, cancelled, delayed, missed)]
-    assert [it.state for it in tasks] == [
+        tasks = [
+            engine.task(task.id).status() for task in (filed, waiting, cancelled, delayed, missed)
+        ]
+    assert [task.state for task in tasks] == [
         "succeeded",
         "succeeded",
         "cancelled",
         "delayed",
         "unknown",
     ]
-    assert [it.result for it in tasks[:2]] == ["filed", "waiting"]
+    assert [task.result for task in tasks[:2]] == ["filed", "waiting"]

@@ -37,7 +37,7 @@ from aegis_cluster.wire.messages.records import DeleteRecords
 from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.run import ask, restore, start_from
 from chaos.restore.shop import records
-from tests.security.acl.world import allow
+from tests.security.acl.cluster import allow
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
 

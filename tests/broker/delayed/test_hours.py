@@ -14,7 +14,7 @@ import pytest
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.wire.partitioner import partition_for
-from tests.broker.delayed.site import site_of
+from tests.broker.delayed.cluster import site_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
 

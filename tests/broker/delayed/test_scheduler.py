@@ -21,8 +21,8 @@ from aegis_cluster.broker.subscriptions import dispatcher, spilling
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelDelayed, ForwardBatch
+from tests.broker.delayed.cluster import site_of
 from tests.broker.delayed.model import batch_of, message
-from tests.broker.delayed.site import site_of
 
 pytestmark = pytest.mark.slow
 

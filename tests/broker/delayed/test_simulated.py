@@ -7,7 +7,7 @@ from aegis_cluster.broker.delayed.arrivals import ReceivedBatchIndexes
 from aegis_cluster.broker.delayed.commands import ClockReading
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.testing.report import Verdict
-from chaos.later import run_seed
+from chaos.delayed_messages import run_seed
 from tests.planted import find
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]

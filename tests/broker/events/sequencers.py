@@ -133,7 +133,9 @@ class Leader:
     def check_rest(self):
         for call in self.calls:
             if call.kind in ("append", "seal"):
-                causes = [one for one in (*self.before(call), call) if self.holds_up(one)]
+                causes = [
+                    earlier for earlier in (*self.before(call), call) if self.holds_up(earlier)
+                ]
                 assert causes, f"{call} waits for nothing"
                 self.seen[f"{call.kind} waits for {causes[0].kind}"] += 1
 
@@ -217,7 +219,7 @@ class Leader:
 
         def answer():
             self.unanswered.remove(call)
-            needed = sum(one <= stamp for one in self.log)
+            needed = sum(other_stamp <= stamp for other_stamp in self.log)
             assert self.applied >= needed, "a seal is answered before its frames are committed"
             self.world.promise(stamp, self.applied)
             self.seen["seal answered" if self is self.world.leader else "seal of a deposed"] += 1
@@ -228,7 +230,7 @@ class Leader:
         self.check_rest()
 
 
-class World:
+class SequencerSimulation:
     """The committed log, its leaders, and the promises that readers have got."""
 
     def __init__(self, seed):
@@ -258,7 +260,7 @@ class World:
     def check_promises(self):
         for stamp, offset in self.promises:
             later = self.committed[offset : offset + 1]
-            assert all(one > stamp for one in later), "a reader has missed an event"
+            assert all(other_stamp > stamp for other_stamp in later), "a reader has missed an event"
 
     def commit_up_to(self, count):
         self.committed = self.leader.log[:count]

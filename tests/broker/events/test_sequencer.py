@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster.broker.events.sequencer import Sequencer
 from aegis_cluster.errors import Throttled
 from aegis_cluster.wire.event_frames import STAMP_AHEAD_MAX
-from tests.broker.events.sequencers import World
+from tests.broker.events.sequencers import SequencerSimulation
 from tests.planted import fails, find
 
 SEEDS = 1_000
@@ -33,13 +33,13 @@ def test_no_stamp_is_written_out_of_order_or_after_its_seal():
     seen = Counter()
     for seed in range(SEEDS):
         print(f"SEED {seed}")  # noqa: T201 - shown by pytest when the seed fails
-        seen += World(seed).run(STEPS)
+        seen += SequencerSimulation(seed).run(STEPS)
     assert {case for case, times in seen.items() if times >= 10} == CASES
 
 
 @pytest.mark.parametrize("call", ["observe", "issue", "reserve", "seal"])
 def test_a_stamp_that_would_leave_too_few_is_refused_and_changes_nothing(call):
-    leader = World(0).leader
+    leader = SequencerSimulation(0).leader
     limit = STAMP_AHEAD_MAX + leader.now
     more = {"reserve": [10], "seal": [pytest.fail, pytest.fail]}.get(call, [])
     with pytest.raises(Throttled):
@@ -84,4 +84,4 @@ def begins_at_the_last_written_stamp(patch):
     ],
 )
 def test_a_planted_mistake_is_found(mistake):
-    find(mistake, fails(lambda seed: World(seed).run(STEPS)))
+    find(mistake, fails(lambda seed: SequencerSimulation(seed).run(STEPS)))

@@ -51,7 +51,7 @@ class Leader:
         self.state_machine.appended(
             decision.numbered, index=LogIndex(index), offset=RecordOffset(offset), time_ms=index
         )
-        count = sum(one.count for one in decision.numbered)
+        count = sum(append.count for append in decision.numbered)
         self.log.append((offset, encode_annotation(decision.numbered), count))
         self.end += count
         return decision.numbered
@@ -90,7 +90,7 @@ def copy_of(state_machine: EventStateMachine) -> EventStateMachine:
 
 @st.composite
 def steps(draw: st.DrawFn) -> list[tuple[str, object]]:
-    one = st.tuples(
+    append = st.tuples(
         st.sampled_from(NAMES),
         st.sampled_from([ANY, NO_STREAM, EXISTS, 0, 1, 2, 3]),
         st.integers(1, 3),
@@ -98,7 +98,7 @@ def steps(draw: st.DrawFn) -> list[tuple[str, object]]:
     )
     step = st.one_of(
         st.tuples(
-            st.just("append"), st.lists(one, min_size=1, max_size=2, unique_by=lambda o: o[0])
+            st.just("append"), st.lists(append, min_size=1, max_size=2, unique_by=lambda o: o[0])
         ),
         st.tuples(st.just("commit"), st.integers(0, 3)),
         st.tuples(st.just("lose"), st.none()),
@@ -157,9 +157,9 @@ def versions_of(log: list[tuple[int, bytes, int]]) -> dict[str, int]:
     """The slow model: it reads the versions from the log itself."""
     found: dict[str, int] = {}
     for _, annotation, _ in log:
-        for one in decode_annotation(annotation):
-            assert one.first == found.get(one.stream, -1) + 1
-            found[one.stream] = one.last
+        for append in decode_annotation(annotation):
+            assert append.first == found.get(append.stream, -1) + 1
+            found[append.stream] = append.last
     return found
 
 
@@ -186,13 +186,16 @@ def test_repeated_appends_get_the_same_answer_whatever_version_is_expected() -> 
     leader.append(Append("a", ANY, ids(4)))
     for state_machine in (leader.state_machine, copy_of(leader.state_machine)):
         again = state_machine.decide([Append("a", NO_STREAM, ids(1, 2)), Append("b", ANY, ids(3))])
-        assert [(one.stream, one.first, one.last) for one in again.known] == [
+        assert [
+            (known_append.stream, known_append.first, known_append.last)
+            for known_append in again.known
+        ] == [
             ("a", 0, 1),
             ("b", 0, 0),
         ]
         assert again.known[1].offset == 2
     across = leader.state_machine.decide([Append("a", ANY, ids(2, 4))])
-    assert [(one.first, one.last) for one in across.known] == [(1, 2)]
+    assert [(known_append.first, known_append.last) for known_append in across.known] == [(1, 2)]
     assert across.wait_for == 2
     for other in (ids(2, 9), ids(9, 1), ids(4, 1)):
         assert isinstance(leader.append(Append("a", ANY, other)), WrongExpectedVersion)

@@ -100,37 +100,37 @@ def ready(found: Cluster) -> Cluster:
 
 
 def test_a_coordinator_failover_changes_no_assignment(cluster: Cluster) -> None:
-    one = Group(cluster)
-    one.beat()
-    before = (one.epoch, one.version, one.places)
-    assert sum(map(len, one.places.values())) == 4
-    cluster.kill(one.coordinator)
-    cluster.elect(one.log_id)
-    one.beat()
-    assert (one.epoch, one.version, one.places) == before
+    group = Group(cluster)
+    group.beat()
+    before = (group.epoch, group.version, group.places)
+    assert sum(map(len, group.places.values())) == 4
+    cluster.kill(group.coordinator)
+    cluster.elect(group.log_id)
+    group.beat()
+    assert (group.epoch, group.version, group.places) == before
 
 
 def test_a_silent_member_is_removed_when_its_session_expires_and_not_before(
     cluster: Cluster,
 ) -> None:
-    one = Group(cluster)
-    one.beat()
+    group = Group(cluster)
+    group.beat()
     cluster.tick(TIMEOUT_MS // TICK_MS - 10)
-    assert len(one.members()) == 1
+    assert len(group.members()) == 1
     cluster.tick(20)
-    assert one.members() == []
+    assert group.members() == []
 
 
 def test_a_new_coordinator_gives_every_member_a_full_session(cluster: Cluster) -> None:
-    one = Group(cluster)
-    one.beat()
+    group = Group(cluster)
+    group.beat()
     cluster.tick(TIMEOUT_MS // TICK_MS // 2)
-    cluster.kill(one.coordinator)
-    cluster.elect(one.log_id)
+    cluster.kill(group.coordinator)
+    cluster.elect(group.log_id)
     cluster.tick(TIMEOUT_MS // TICK_MS // 2 + 20)
-    assert len(one.members()) == 1
+    assert len(group.members()) == 1
     cluster.tick(TIMEOUT_MS // TICK_MS)
-    assert one.members() == []
+    assert group.members() == []
 
 
 def test_an_embedded_node_starts_without_the_members_of_an_earlier_run(
@@ -140,9 +140,9 @@ def test_an_embedded_node_starts_without_the_members_of_an_earlier_run(
     context = Host.context
     monkeypatch.setattr(Host, "context", lambda host: replace(context(host), embedded=True))
     cluster = ready(Cluster(1))
-    one = Group(cluster, "before")
-    one.beat()
-    host = one.coordinator
+    group = Group(cluster, "before")
+    group.beat()
+    host = group.coordinator
     cluster.kill(host)
     host.start()
     two = Group(cluster, "after")
@@ -157,20 +157,20 @@ def test_a_member_that_dies_during_a_failed_leadership_transfer_is_removed(
     cluster: Cluster,
 ) -> None:
     """Nothing is appended during the transfer; afterwards the same leader continues."""
-    one = Group(cluster)
-    client = one.client()
-    one.beat(client)
-    coordinator = one.coordinator
-    partition = coordinator.partition(one.log_id)
+    group = Group(cluster)
+    client = group.client()
+    group.beat(client)
+    coordinator = group.coordinator
+    partition = coordinator.partition(group.log_id)
     term = partition.replica.term
-    away = cluster.followers(one.log_id)[0]
+    away = cluster.followers(group.log_id)[0]
     cluster.cut.add(frozenset((coordinator.key.node, away.key.node)))
     partition.step_aside(cluster.member(away.key.node))
     coordinator.alive.client_gone(Listener.CONTROL, client.origin)
     cluster.until(lambda: not partition.replica.transferring, "the end of the attempt")
     cluster.heal()
     cluster.tick(TIMEOUT_MS // TICK_MS + 20)
-    assert one.members() == []
+    assert group.members() == []
     assert partition.replica.term == term
 
 
@@ -178,44 +178,44 @@ def test_a_coordinator_that_does_not_know_a_topic_keeps_its_positions(
     cluster: Cluster,
 ) -> None:
     """A node that is cut off from the controller alone leads `__groups` with old metadata."""
-    one = Group(cluster)
+    group = Group(cluster)
     controller = cluster.elect()
     near, far = (host for host in cluster.alive if host is not controller)
-    cluster.hand_over(one.log_id, near)
+    cluster.hand_over(group.log_id, near)
     cluster.cut.add(frozenset((controller.key.node, far.key.node)))
     (placed,) = cluster.topic("late").partitions
-    one.commit("late", placed.log_id, 5)
-    cluster.hand_over(one.log_id, far)
+    group.commit("late", placed.log_id, 5)
+    cluster.hand_over(group.log_id, far)
     assert "late" not in far.alive.table.topics
-    assert one.position("late") == 5
-    one.commit("late", placed.log_id, 6)
-    assert one.position("late") == 6
+    assert group.position("late") == 5
+    group.commit("late", placed.log_id, 6)
+    assert group.position("late") == 6
     cluster.heal()
     cluster.until(lambda: "late" in far.alive.table.topics, "news of the topic")
     deleted = Client(cluster, cluster.elect()).ask(Api.DELETE_TOPIC, ["late"])
     assert deleted.code == 0
     cluster.until(lambda: "late" not in far.alive.table.topics, "news of its end")
-    assert one.position("late") == -1
+    assert group.position("late") == -1
 
 
 def test_a_coordinator_that_does_not_know_a_topic_leaves_it_assigned(
     cluster: Cluster,
 ) -> None:
-    one = Group(cluster)
-    one.topics = ["t", "late"]
+    group = Group(cluster)
+    group.topics = ["t", "late"]
     controller = cluster.elect()
     near, far = (host for host in cluster.alive if host is not controller)
-    cluster.hand_over(one.log_id, near)
+    cluster.hand_over(group.log_id, near)
     cluster.cut.add(frozenset((controller.key.node, far.key.node)))
     cluster.topic("late")
     cluster.until(lambda: "late" in near.alive.table.topics, "news of the topic")
-    one.beat()
-    before = (one.epoch, one.version, one.places)
-    assert one.places["late"] == [0]
-    cluster.hand_over(one.log_id, far)
+    group.beat()
+    before = (group.epoch, group.version, group.places)
+    assert group.places["late"] == [0]
+    cluster.hand_over(group.log_id, far)
     assert "late" not in far.alive.table.topics
-    one.beat()
-    assert (one.epoch, one.version, one.places) == before
+    group.beat()
+    assert (group.epoch, group.version, group.places) == before
 
 
 @pytest.mark.parametrize("says_goodbye", [True, False])
@@ -224,18 +224,18 @@ def test_a_member_that_left_without_acknowledging_anything_is_remembered(
 ) -> None:
     """It is forgotten when another member leaves that has acknowledged something or, like older
     clients, reports no count."""
-    one = Group(cluster, "a")
-    one.beat()
-    client = one.client()
-    one.beat(client, more=[20])
-    assert [row[11] for row in one.members()] == [20]
-    assert one.last_left() == []
+    group = Group(cluster, "a")
+    group.beat()
+    client = group.client()
+    group.beat(client, more=[20])
+    assert [row[11] for row in group.members()] == [20]
+    assert group.last_left() == []
     if says_goodbye:
         assert client.ask(Api.GROUP_LEAVE, ["g", "a", "session", 21]).code == 0
     else:
-        one.coordinator.alive.client_gone(Listener.CONTROL, client.origin)
+        group.coordinator.alive.client_gone(Listener.CONTROL, client.origin)
         cluster.tick(20)
-    assert one.last_left() == ["a", "here", 21 if says_goodbye else 20]
+    assert group.last_left() == ["a", "here", 21 if says_goodbye else 20]
     two = Group(cluster, "b")
     two.beat()
     assert two.client().ask(Api.GROUP_LEAVE, ["g", "b", "session"]).code == 0
@@ -243,20 +243,20 @@ def test_a_member_that_left_without_acknowledging_anything_is_remembered(
 
 
 def test_a_pattern_that_would_take_minutes_to_match_is_refused(cluster: Cluster) -> None:
-    one = Group(cluster)
+    group = Group(cluster)
     fields = ["g", "m", "session", False, ["[" * 60_000], TIMEOUT_MS, "here", 0, {}]
-    assert "`topics" in str(one.client().refusal(Api.GROUP_BEAT, fields))
+    assert "`topics" in str(group.client().refusal(Api.GROUP_BEAT, fields))
 
 
 def test_a_member_with_a_closed_connection_is_removed_before_its_session_expires(
     cluster: Cluster,
 ) -> None:
-    one = Group(cluster)
-    client = one.client()
-    one.beat(client)
-    one.coordinator.alive.client_gone(Listener.CONTROL, client.origin)
+    group = Group(cluster)
+    client = group.client()
+    group.beat(client)
+    group.coordinator.alive.client_gone(Listener.CONTROL, client.origin)
     cluster.tick(20)
-    assert one.members() == []
+    assert group.members() == []
 
 
 @pytest.mark.parametrize("reason", ["was_silent", "static"])
@@ -264,57 +264,57 @@ def test_a_silent_or_static_member_keeps_its_session_after_a_disconnect(
     cluster: Cluster, reason: str
 ) -> None:
     """A broken network also closes connections, and a static member may restart."""
-    one = Group(cluster)
-    one.static = reason == "static"
-    client = one.client()
-    one.beat(client)
-    coordinator = one.coordinator.alive
+    group = Group(cluster)
+    group.static = reason == "static"
+    client = group.client()
+    group.beat(client)
+    coordinator = group.coordinator.alive
     coordinator.client_gone(Listener.CONTROL, client.origin, reason == "was_silent")
     cluster.tick(TIMEOUT_MS // TICK_MS // 2)
-    assert [row[9] for row in one.members()] == [False], "the member is shown as disconnected"
+    assert [row[9] for row in group.members()] == [False], "the member is shown as disconnected"
     cluster.tick(TIMEOUT_MS // TICK_MS)
-    assert one.members() == []
+    assert group.members() == []
 
 
 def test_a_member_that_reconnects_stays(cluster: Cluster) -> None:
-    one = Group(cluster)
-    client = one.client()
-    one.beat(client)
-    one.coordinator.alive.client_gone(Listener.CONTROL, client.origin)
-    one.beat(one.client())
+    group = Group(cluster)
+    client = group.client()
+    group.beat(client)
+    group.coordinator.alive.client_gone(Listener.CONTROL, client.origin)
+    group.beat(group.client())
     cluster.tick(20)
-    assert len(one.members()) == 1
+    assert len(group.members()) == 1
 
 
 def test_a_coordinator_that_was_paused_removes_no_member() -> None:
     """Neither sessions nor rebalance timeouts expire during the pause."""
     cluster = ready(Cluster(1))
-    one, two = Group(cluster, "a"), Group(cluster, "b")
-    one.beat()
-    two.beat()
-    one.beat()
+    first, second = Group(cluster, "a"), Group(cluster, "b")
+    first.beat()
+    second.beat()
+    first.beat()
     cluster.tick(5)
-    revoking = [row[6] for row in one.members()]
+    revoking = [row[6] for row in first.members()]
     assert revoking == [{"t": [2, 3]}, {}]
     cluster.now_ms += 2 * REBALANCE_TIMEOUT_MS
     cluster.tick(5)
-    assert [row[6] for row in one.members()] == revoking
+    assert [row[6] for row in first.members()] == revoking
 
 
 def test_two_members_share_and_a_waiting_heartbeat_is_answered_when_one_dies(
     cluster: Cluster,
 ) -> None:
-    one, two = Group(cluster, "a"), Group(cluster, "b")
-    one.beat()
-    two.beat()
+    first, second = Group(cluster, "a"), Group(cluster, "b")
+    first.beat()
+    second.beat()
     for _ in range(4):
-        one.beat()
-        two.beat()
-    assert len(one.places["t"]) == len(two.places["t"]) == 2
-    client = two.client()
+        first.beat()
+        second.beat()
+    assert len(first.places["t"]) == len(second.places["t"]) == 2
+    client = second.client()
     number = client.send(
         Api.GROUP_BEAT,
-        ["g", "b", "session", False, ["t"], TIMEOUT_MS, "here", two.version, two.places],
+        ["g", "b", "session", False, ["t"], TIMEOUT_MS, "here", second.version, second.places],
         ms_left=60_000,
     )
     # Member "a" falls silent; the coordinator then answers the waiting heartbeat of "b".

@@ -137,8 +137,8 @@ class FakePartition:
                 self.state_machine.transaction_ended(header, frame)
             else:
                 self.state_machine.apply(header, None, memoryview(frame))  # type: ignore[arg-type] # unused
-        done = [one for one in self.waiters if one[0] <= self.applied]
-        self.waiters = [one for one in self.waiters if one[0] > self.applied]
+        done = [waiter for waiter in self.waiters if waiter[0] <= self.applied]
+        self.waiters = [waiter for waiter in self.waiters if waiter[0] > self.applied]
         for _, then, _ in done:
             then()
 
@@ -164,7 +164,7 @@ class Exchange:
         assert self.answer is None
         assert self.error is None
         self.answer = (
-            [msgspec.msgpack.decode(msgspec.msgpack.encode(it)) for it in fields]
+            [msgspec.msgpack.decode(msgspec.msgpack.encode(field)) for field in fields]
             if isinstance(fields, msgspec.Struct)
             else fields
         )
@@ -282,7 +282,7 @@ class Model:
     ) -> Exchange:
         """letters: (offset, count)."""
         exchange = Exchange()
-        wanted = tuple(messages.DeadLetterEntry(LOG, *one) for one in letters)
+        wanted = tuple(messages.DeadLetterEntry(LOG, *letter) for letter in letters)
         request = messages.SettleDeadLetters(*KEY, TOKEN, consumer, PRODUCER, epoch, wanted)
         self.coordinator.known(KEY, TOKEN).settle_on_commit(exchange, request)
         return exchange

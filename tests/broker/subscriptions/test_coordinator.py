@@ -555,7 +555,7 @@ class Watched:
                 model.pass_time(ms)
             case "gone", consumer:
                 model.coordinator.client_gone(consumer)
-                mine = [o for o, one in self.held.items() if one[0] == consumer]
+                mine = [o for o, delivery in self.held.items() if delivery[0] == consumer]
                 if not self.rules.ordered:
                     for offset in mine:
                         self.old.append((consumer, offset, self.held.pop(offset)[1]))
@@ -572,14 +572,14 @@ class Watched:
 
     def look(self) -> None:
         """Checks the answers that have arrived."""
-        for ack in [one for one in self.acks if one[1].answer is not None or one[1].error]:
+        for ack in [ack for ack in self.acks if ack[1].answer is not None or ack[1].error]:
             self.acks.remove(ack)
             offset, exchange = ack
             if exchange.answer is not None and not exchange.answer[0]:
                 self.acked.add(offset)
-        for one in [o for o in self.open if o[1].answer is not None or o[1].error]:
-            self.open.remove(one)
-            consumer, polled = one
+        for request in [o for o in self.open if o[1].answer is not None or o[1].error]:
+            self.open.remove(request)
+            consumer, polled = request
             if polled.error is None:
                 for offset, count in leases(polled).items():
                     self.given(consumer, offset, count)
@@ -589,7 +589,9 @@ class Watched:
         assert count > self.counts.get(offset, 0), "a delivery count did not rise"
         self.counts[offset] = count
         now_ms = self.model.now_ms
-        self.held = {o: one for o, one in self.held.items() if one[2] > now_ms and o != offset}
+        self.held = {
+            o: delivery for o, delivery in self.held.items() if delivery[2] > now_ms and o != offset
+        }
         if self.rules.ordered:
             same = [o for o in self.held if self.key(o) == self.key(offset)]
             assert not same, f"{same} and {offset} of one key are delivered at the same time"
@@ -742,7 +744,7 @@ def test_a_waiting_consumer_is_answered_when_the_coordinator_or_the_rules_change
     model.partition.commit()
     assert third.answer is not None
     assert third.answer[4] == list(ORDERED)
-    assert len({one.answer[3] for one in (first, second, third) if one.answer}) == 3
+    assert len({request.answer[3] for request in (first, second, third) if request.answer}) == 3
 
 
 def test_settled_messages_leave_no_deadlines_behind(

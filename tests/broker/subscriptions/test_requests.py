@@ -17,8 +17,8 @@ def test_describing_a_subscription_during_its_deletion_is_a_retriable_error() ->
     client = Client(cluster, cluster.elect())
     assert client.ask(Api.INTERNAL_TOPIC, ["__subscriptions"]).code == 0
     fields = ["t", "s", "have", "token", RULES, [[placed.log_id, 0]], True]
-    for one in cluster.elect().alive.table.topics["__subscriptions"].partitions:
-        cluster.elect(one.log_id)
+    for partition in cluster.elect().alive.table.topics["__subscriptions"].partitions:
+        cluster.elect(partition.log_id)
     assert client.ask(Api.SUBSCRIPTION_OPEN, fields).code == 0
     client.host.hold_syncs = True
     deleted = client.send(Api.SUBSCRIPTION_DELETE, ["t", "s"])

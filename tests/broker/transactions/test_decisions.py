@@ -48,11 +48,11 @@ class Coordinator:
         self._tokens = itertools.count()
 
     @property
-    def one(self) -> Transaction:
+    def transaction(self) -> Transaction:
         return self.table.transactions["x"]
 
     def phase(self) -> Phase:
-        return self.one.phase
+        return self.transaction.phase
 
     def fresh_id(self) -> ProducerId:
         return ProducerId(next(self._ids))
@@ -74,7 +74,7 @@ class Coordinator:
                 continue
             self._apply(commands)
             if not commands or isinstance(commands[-1], Begin):
-                return self.one.identity
+                return self.transaction.identity
 
     def join(self, identity: ProducerIdAndEpoch, *participants: Participant) -> None:
         transaction = self.table.transactions.get("x")
@@ -86,16 +86,16 @@ class Coordinator:
             "x", transaction, identity, self.fresh_id, committed=committed
         )
         self._apply(commands)
-        found = outcome or self.one.outcome_of(identity)
+        found = outcome or self.transaction.outcome_of(identity)
         assert found is not None
         return found
 
     def finish(self) -> None:
-        self._apply([Finish("x", *self.one.identity)])
+        self._apply([Finish("x", *self.transaction.identity)])
 
     def wait(self, ms: int) -> None:
         self.now_ms += ms
-        transaction = self.one
+        transaction = self.transaction
         begun_ms = (
             transaction.since_ms if transaction.phase is Phase.OPEN else transaction.touched_ms
         )
@@ -109,12 +109,12 @@ def test_every_transaction_has_its_own_epoch() -> None:
         assert identity == (100, number)
         coordinator.join(identity, ONE)
         coordinator.join(identity, ONE, TWO)
-        assert set(coordinator.one.participants) == {ONE, TWO}
+        assert set(coordinator.transaction.participants) == {ONE, TWO}
         assert coordinator.end(identity).committed
         assert coordinator.phase() is Phase.COMMITTING
         coordinator.finish()
-        assert not coordinator.one.participants
-        identity = coordinator.one.identity
+        assert not coordinator.transaction.participants
+        identity = coordinator.transaction.identity
 
 
 def test_a_decision_stands_whatever_is_asked_later() -> None:
@@ -206,11 +206,11 @@ def test_an_operator_can_abort_only_open_transactions() -> None:
         decisions.abort(None, "x", NOBODY, coordinator.fresh_id)
     identity = coordinator.begin()
     with pytest.raises(NoOpenTransaction):
-        decisions.abort(coordinator.one, "x", identity, coordinator.fresh_id)
+        decisions.abort(coordinator.transaction, "x", identity, coordinator.fresh_id)
     coordinator.join(identity, ONE)
     with pytest.raises(NoOpenTransaction):
-        decisions.abort(coordinator.one, "x", NOBODY, coordinator.fresh_id)
-    assert len(decisions.abort(coordinator.one, "x", identity, coordinator.fresh_id)) == 1
+        decisions.abort(coordinator.transaction, "x", NOBODY, coordinator.fresh_id)
+    assert len(decisions.abort(coordinator.transaction, "x", identity, coordinator.fresh_id)) == 1
 
 
 def test_ending_an_empty_transaction_uses_up_its_epoch() -> None:
@@ -227,22 +227,22 @@ def test_a_producer_gets_a_new_id_after_the_last_epoch() -> None:
     near = ProducerIdAndEpoch(coordinator.fresh_id(), decisions.LAST_EPOCH - OUTCOMES_KEPT)
     coordinator.table.apply(Begin("x", *near, TIMEOUT_MS, "here", "token"), coordinator.now_ms)
     for _ in range(OUTCOMES_KEPT):
-        coordinator.end(coordinator.one.identity)
-    last = coordinator.one.identity
+        coordinator.end(coordinator.transaction.identity)
+    last = coordinator.transaction.identity
     assert last == (100, decisions.LAST_EPOCH)
     coordinator.join(last, ONE)
     coordinator.end(last)
     coordinator.finish()
-    assert coordinator.one.identity == (101, 0)
-    assert len(coordinator.one.outcomes) == OUTCOMES_KEPT
+    assert coordinator.transaction.identity == (101, 0)
+    assert len(coordinator.transaction.outcomes) == OUTCOMES_KEPT
 
 
 def test_a_snapshot_of_the_table_holds_all_transactions() -> None:
     coordinator = Coordinator()
     identity = coordinator.begin()
     coordinator.end(identity, committed=False)
-    coordinator.join(coordinator.one.identity, ONE, TWO)
-    coordinator.end(coordinator.one.identity)
+    coordinator.join(coordinator.transaction.identity, ONE, TWO)
+    coordinator.end(coordinator.transaction.identity)
     copy = TransactionTable()
     for chunk in coordinator.table.slices():
         copy.add(chunk)

@@ -183,7 +183,7 @@ def test_a_transaction_can_span_the_shards_of_one_node() -> None:
 
 
 def logs(cluster: Cluster) -> list[LogId]:
-    return [one.log_id for one in cluster.elect().alive.table.topics["t"].partitions]
+    return [partition.log_id for partition in cluster.elect().alive.table.topics["t"].partitions]
 
 
 def opened(cluster: Cluster) -> Producer:
@@ -226,8 +226,8 @@ def test_a_new_coordinator_completes_a_decided_transaction(
     producer.send_end(committed=committed)
 
     def is_decided() -> bool:
-        one = state_machine.table.transactions[NAME]
-        return bool(one.is_decided)
+        transaction = state_machine.table.transactions[NAME]
+        return bool(transaction.is_decided)
 
     state_machine: Any = coordinator.partition(log).state.state_machine
     for _ in range(400):  # one small step at a time, up to the moment of the decision
@@ -390,22 +390,22 @@ def test_a_partition_refuses_transactional_batches_unknown_to_the_coordinator(
     """Otherwise such a batch would block readers for ever."""
     producer = Producer(cluster)
     producer.begin()
-    one, two = logs(cluster)
-    assert isinstance(producer.write(one, b"before"), NoOpenTransaction)
+    first, second = logs(cluster)
+    assert isinstance(producer.write(first, b"before"), NoOpenTransaction)
     producer.join(["t", 0])
-    assert isinstance(producer.write(two, b"elsewhere"), NoOpenTransaction)
+    assert isinstance(producer.write(second, b"elsewhere"), NoOpenTransaction)
     producer.sequences = {}
     producer.name = None
-    assert isinstance(producer.write(one, b"of nobody"), InvalidBatch)
+    assert isinstance(producer.write(first, b"of nobody"), InvalidBatch)
     producer.name, producer.sequences = NAME, {}
-    assert isinstance(producer.write(one, b"in"), tuple)
+    assert isinstance(producer.write(first, b"in"), tuple)
     stranger = Producer(cluster)
     stranger.identity = (producer.identity[0] + 500, 0)
-    assert isinstance(stranger.write(two, b"out"), ProducerFenced)
+    assert isinstance(stranger.write(second, b"out"), ProducerFenced)
     assert producer.end() == (True, "")
-    cluster.until(lambda: visible(cluster, one) == [b"in"], "what was committed")
-    assert visible(cluster, two) == []
-    for log_id in (one, two):
+    cluster.until(lambda: visible(cluster, first) == [b"in"], "what was committed")
+    assert visible(cluster, second) == []
+    for log_id in (first, second):
         assert cluster.elect(log_id).partition(log_id).state.producers.open_transactions == {}
 
 
@@ -543,11 +543,13 @@ def test_stable_offsets_wait_for_an_open_transaction(cluster: Cluster, places: A
 
 def marker_before_the_decision(patch: pytest.MonkeyPatch) -> None:
     def after_commit(self: TransactionCoordinator, index: LogIndex, name: str) -> None:
-        one = self.state_machine.get(name)
-        assert one is not None
-        number, epoch = one.identity
-        marker = Marker(number, epoch + 1, one.phase is Phase.COMMITTING, 1)
-        self._sender.send([MarkerToSend(part, marker, lambda _: None) for part in one.participants])
+        transaction = self.state_machine.get(name)
+        assert transaction is not None
+        number, epoch = transaction.identity
+        marker = Marker(number, epoch + 1, transaction.phase is Phase.COMMITTING, 1)
+        self._sender.send(
+            [MarkerToSend(part, marker, lambda _: None) for part in transaction.participants]
+        )
 
     patch.setattr(TransactionCoordinator, "_after_commit", after_commit)
 

@@ -53,7 +53,7 @@ def cluster():
 
 @pytest.fixture
 def logs(cluster):
-    return [one.log_id for one in cluster.elect().alive.table.topics["t"].partitions]
+    return [partition.log_id for partition in cluster.elect().alive.table.topics["t"].partitions]
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def test_a_marker_that_overtakes_the_consent_excludes_the_batch(cluster, logs, p
     ((done, reply),) = held
     assert reply.code == 0
     done(reply)
-    assert [type(one) for one in reported] == [NotReady]
+    assert [type(error) for error in reported] == [NotReady]
 
 
 def test_each_transaction_has_its_own_time(cluster, logs, producer):
@@ -186,7 +186,7 @@ def test_the_stored_formats_never_change():
     command = bytes.fromhex("9801ad626567696e2d6b656570696e67a1780703cdea60a163a174")
     assert CODEC.decode(command) == BeginWithSameEpoch("x", 7, 3, 60_000, "c", "t")
     markers = [encode_marker(Marker(7, 3, True, 1, serial), 0) for serial in (0, 5)]
-    assert [batch_header(one).base_sequence for one in markers] == [-1, 5]
+    assert [batch_header(marker).base_sequence for marker in markers] == [-1, 5]
 
 
 def test_snapshots_hold_the_serials(cluster, logs, producer):

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from chaos.age import absences, kafka_users, outages, residents, visitors
+from chaos.age import absences, kafka_users, long_lived, outages, short_lived
 from chaos.age.findings import CHECKERS
 from chaos.age.plan import Plan
 from chaos.age.run import run_seed
@@ -15,18 +15,18 @@ from tests.planted import find
 
 pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
 
-READER = Plan(nodes=1, residents=(residents.Resident,))
-TOPICS = Plan(nodes=1, visitors=(visitors.topic,))
+READER = Plan(nodes=1, residents=(long_lived.Resident,))
+TOPICS = Plan(nodes=1, visitors=(short_lived.topic,))
 
 MISTAKES = [
     (
         planted.a_reader_gives_up_after_an_hour,
-        Plan(nodes=1, residents=(residents.Resident,), outages={5: outages.no_network}),
+        Plan(nodes=1, residents=(long_lived.Resident,), outages={5: outages.no_network}),
         "alive: reader has ended, in no_network: Unavailable: No leader for an hour",
     ),
     (
         planted.the_pause_of_a_reader_overflows,
-        Plan(residents=(residents.Resident,), outages={0: outages.lived_outage}),
+        Plan(residents=(long_lived.Resident,), outages={0: outages.lived_outage}),
         "alive: reader has ended, in lived_outage: .*OverflowError",
     ),
     (
@@ -51,12 +51,12 @@ MISTAKES = [
     ),
     (
         planted.a_worker_gives_up_in_an_outage,
-        Plan(nodes=1, residents=(residents.Worker,), outages={5: outages.no_network}),
+        Plan(nodes=1, residents=(long_lived.Worker,), outages={5: outages.no_network}),
         "alive: worker has ended, in no_network",
     ),
     (
         planted.the_queues_of_deleted_topics_stay,
-        Plan(nodes=1, visitors=(visitors.queue_of_a_topic,)),
+        Plan(nodes=1, visitors=(short_lived.queue_of_a_topic,)),
         "memory: node 1: SubscriptionTable.subscriptions",
     ),
     (
@@ -66,23 +66,23 @@ MISTAKES = [
     ),
     (
         planted.making_room_needs_room,
-        Plan(residents=(residents.Resident,), outages={1: outages.no_free_byte}),
+        Plan(residents=(long_lived.Resident,), outages={1: outages.no_free_byte}),
         "alive: node . dies in a loop, in no_free_byte: .*No space left on device",
     ),
     (
         planted.files_are_never_closed_for_others,
-        Plan(residents=(residents.Resident,), outages={1: outages.few_descriptors}),
+        Plan(residents=(long_lived.Resident,), outages={1: outages.few_descriptors}),
         "alive: node . dies in a loop, in few_descriptors: .*Too many open files",
     ),
     (planted.expired_segments_stay_on_the_disk, READER, "disk: node 1: bytes of segments of news"),
     (
         planted.tombstones_never_expire,
-        Plan(nodes=1, residents=(residents.Table,)),
+        Plan(nodes=1, residents=(long_lived.Table,)),
         "disk: cluster: records of prices",
     ),
     (
         planted.a_compacted_topic_grows_with_every_write,
-        Plan(nodes=1, residents=(residents.Table,)),
+        Plan(nodes=1, residents=(long_lived.Table,)),
         "disk: node 1: bytes of segments of prices",
     ),
     (planted.the_files_of_deleted_topics_stay, TOPICS, "files: node 1: .*/removed/"),
@@ -90,12 +90,12 @@ MISTAKES = [
     (planted.each_reader_leaves_a_connection, TOPICS, "descriptors: host: sockets"),
     (
         planted.transactional_ids_are_never_forgotten,
-        Plan(nodes=1, visitors=(visitors.producer,)),
+        Plan(nodes=1, visitors=(short_lived.producer,)),
         "memory: node 1: TransactionTable.transactions",
     ),
     (
         planted.a_group_keeps_what_it_knew_of_deleted_topics,
-        Plan(nodes=1, residents=(residents.Member,), visitors=(visitors.topic,)),
+        Plan(nodes=1, residents=(long_lived.Member,), visitors=(short_lived.topic,)),
         "memory: node 1: Group.logs",
     ),
     (

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from aegis_cluster.testing.report import Verdict
-from chaos.age import outages, residents, visitors
+from chaos.age import long_lived, outages, short_lived
 from chaos.age.findings import CHECKERS, KNOWN
 from chaos.age.plan import KINDS, OUTAGES, RESIDENTS, Plan
 from chaos.age.run import run_seed
@@ -31,14 +31,16 @@ def test_months_pass_with_every_outage_and_without_a_new_fault(reports):
         assert report.verdict is Verdict.OK
         assert report.counts["days"] > 100
     steps = {act.partition(": ")[2] for act in reports[0].acts}
-    assert {"power_cut", "the last burst", *(one.__name__ for one in OUTAGES)} <= steps
+    assert {"power_cut", "the last burst", *(outage.__name__ for outage in OUTAGES)} <= steps
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("checker", CHECKERS)
 def test_a_checker_finds_nothing_new(reports, checker):
-    found = [one for report in reports for one in report.findings if one.checker == checker]
-    assert [one for one in found if one.known_as is None] == []
+    found = [
+        finding for report in reports for finding in report.findings if finding.checker == checker
+    ]
+    assert [finding for finding in found if finding.known_as is None] == []
 
 
 @pytest.mark.release
@@ -57,7 +59,7 @@ def test_nodes_gateways_and_clients_are_all_counted(reports):
 
 @pytest.mark.release
 def test_a_fault_that_no_longer_shows_is_not_listed_as_known(reports):
-    shown = {one.known_as for report in reports for one in report.findings}
+    shown = {finding.known_as for report in reports for finding in report.findings}
     assert shown - {None} == set(KNOWN)
 
 
@@ -66,8 +68,8 @@ def test_a_fault_that_no_longer_shows_is_not_listed_as_known(reports):
 def test_a_seed_repeats_its_run_and_all_figures():
     plan = Plan(
         nodes=1,
-        residents=(residents.Member,),
-        visitors=(visitors.queue,),
+        residents=(long_lived.Member,),
+        visitors=(short_lived.queue,),
         outages={5: outages.no_network},
     )
     reported = []

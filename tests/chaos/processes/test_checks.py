@@ -76,7 +76,7 @@ def recorded(directory: Path, notes: list[Note]) -> Recorded:
 
 
 def verdicts(directory: Path, notes: list[Note]) -> dict[str, Verdict]:
-    return {one.check: one.verdict for one in judge(recorded(directory, notes))}
+    return {judgement.check: judgement.verdict for judgement in judge(recorded(directory, notes))}
 
 
 def invalid(directory: Path, notes: list[Note]) -> set[str]:

@@ -38,21 +38,21 @@ class Ends:
         return found
 
     def close(self) -> None:
-        for one in (self._listener, self.near, self.far):
-            one.close()
+        for connection in (self._listener, self.near, self.far):
+            connection.close()
 
 
 @pytest.fixture
 def links() -> Iterator[Links]:
-    made = Links(0)
-    yield made
-    made.close()
+    all_links = Links(0)
+    yield all_links
+    all_links.close()
 
 
 @contextmanager
 def ends(links: Links) -> Iterator[Ends]:
-    with closing(Ends(links)) as made:
-        yield made
+    with closing(Ends(links)) as both_ends:
+        yield both_ends
 
 
 def pass_others(links: Links) -> None:

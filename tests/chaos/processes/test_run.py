@@ -69,7 +69,9 @@ def test_a_queue_keeps_every_promise_under_mixed_faults(tmp_path: Path) -> None:
         Step(0.5, (Fault("stop", NODES[1:2]),)),
         keys=True,
     )
-    assert [one for one in found if one.verdict is not Verdict.VALID] == [], describe(found)
+    assert [judgement for judgement in found if judgement.verdict is not Verdict.VALID] == [], (
+        describe(found)
+    )
 
 
 @pytest.mark.release
@@ -83,7 +85,9 @@ def test_transactions_keep_every_promise(tmp_path: Path) -> None:
         Step(1.0, (repeat, Fault("kill", (LEADER,)), Fault("kill_client", CLIENTS[1:]))),
         keys=True,
     )
-    assert [one for one in found if one.verdict is not Verdict.VALID] == [], describe(found)
+    assert [judgement for judgement in found if judgement.verdict is not Verdict.VALID] == [], (
+        describe(found)
+    )
     assert load(tmp_path / "run").transactions.final
     assert re.search(r" [1-9]\d* requests were repeated", report)
 
@@ -97,7 +101,7 @@ def test_a_planted_mistake_is_found(tmp_path_factory: pytest.TempPathFactory) ->
     def loses_writes() -> bool:
         directory = tmp_path_factory.mktemp("run")
         found, _ = run(directory, "unique-ids", *steps, keys=False, mistake=nodes.mistake)
-        invalid = {one.check for one in found if one.verdict is Verdict.INVALID}
+        invalid = {judgement.check for judgement in found if judgement.verdict is Verdict.INVALID}
         assert "crash" not in invalid, describe(found)
         return "lost_write" in invalid
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from aegis_cluster import TopicPartition
-from chaos.rolling.stage import is_any_behind
+from chaos.rolling.client_load import is_any_behind
 
 
 def test_a_run_is_behind_while_any_reader_is_behind() -> None:

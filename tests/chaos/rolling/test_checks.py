@@ -74,7 +74,9 @@ def verdicts(directory: Path, notes: list[Note]) -> dict[str, Verdict]:
         (directory / f"{prefix}-run.jsonl").write_text("".join(lines))
     names = {check.__name__ for check in CHECKS}
     _, judgements = judge_all(directory)
-    return {one.check: one.verdict for one in judgements if one.check in names}
+    return {
+        judgement.check: judgement.verdict for judgement in judgements if judgement.check in names
+    }
 
 
 def test_a_good_history_is_valid(tmp_path: Path) -> None:

@@ -51,9 +51,9 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing_and_then_refuses_old_nodes(
     )
     rolled, judgements = run.run()
     print(*reported, rolled.longest_gap(), sep="\n")  # noqa: T201
-    assert [one for one in judgements if one.verdict is not Verdict.VALID] == [], describe(
-        judgements
-    )
+    assert [
+        judgement for judgement in judgements if judgement.verdict is not Verdict.VALID
+    ] == [], describe(judgements)
     said = "\n".join(reported)
     assert f"install aegis-cluster {versions.name_of(versions.NEWEST)} on this node" in said
     assert f"Node 2 runs aegis-cluster {old.version}, and this cluster is finalized" in said

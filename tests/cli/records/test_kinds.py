@@ -61,16 +61,16 @@ FORMS = {
     "packed.csv": lambda f: gzip.compress(as_csv(f, ";").encode("utf-16")),
     "renamed.csv.txt": lambda f: as_csv(f).encode(),
     "index.csv": lambda f: with_index(f).encode(),
-    "lines.jsonl": lambda f: "".join(json.dumps(one) + "\n" for one in f).encode(),
-    "lines.json": lambda f: "".join(json.dumps(one) + "\n" for one in f).encode(),
-    "lines.txt": lambda f: "".join(json.dumps(one) + "\n" for one in f).encode(),
+    "lines.jsonl": lambda f: "".join(json.dumps(record) + "\n" for record in f).encode(),
+    "lines.json": lambda f: "".join(json.dumps(record) + "\n" for record in f).encode(),
+    "lines.txt": lambda f: "".join(json.dumps(record) + "\n" for record in f).encode(),
     "lines": lambda f: "\n".join(map(json.dumps, f)).encode("utf-8-sig"),
     "mac.jsonl": lambda f: "\r".join(map(json.dumps, f)).encode(),
     "pretty.jsonl": lambda f: json.dumps(f, indent=2).encode(),
     "array.json": lambda f: json.dumps(f).encode(),
     "pretty.json": lambda f: json.dumps(f, indent=2).encode(),
     "pretty": lambda f: json.dumps(f, indent="\t").encode(),
-    "each-pretty.json": lambda f: "\n".join(json.dumps(one, indent=2) for one in f).encode(),
+    "each-pretty.json": lambda f: "\n".join(json.dumps(record, indent=2) for record in f).encode(),
 }
 
 

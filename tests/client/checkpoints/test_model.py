@@ -19,15 +19,15 @@ from tests.planted import assert_found, fails, replacing
 
 def histories(rng, *, clock_stands):
     """Lists of frames with one record. Each continues a part of another, so terms repeat."""
-    made, now = [[]], 1_000
+    histories, now = [[]], 1_000
     for _ in range(6):
-        log = rng.choice(made)[: rng.randint(0, 12)]
+        log = rng.choice(histories)[: rng.randint(0, 12)]
         term, now = (log[-1].term if log else 0) + 1, now + (not clock_stands)
         for _ in range(rng.randint(0, 6)):
             now += rng.randint(0, 2) * (not clock_stands)
             log.append(FrameHeader(0, 0, FrameKind.DATA, 0, term, 0, now, rng.randbytes(8)))
-        made.append(log)
-    return made
+        histories.append(log)
+    return histories
 
 
 def answer(rng, log, start, offset, *, has_frames):

@@ -8,7 +8,7 @@ import pytest
 import zmq
 from pysyncobj import syncobj
 
-from tests.cluster.view.trio import TIME, Views
+from tests.cluster.view.harness import TIME, Views
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

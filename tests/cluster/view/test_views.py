@@ -18,7 +18,7 @@ from aegis_cluster.node.view.frames import Frame
 from aegis_cluster.node.view.leases import GRANTED, HELD, LOST, TOKEN_EPOCH_BITS
 from aegis_cluster.node.view.replica import APPEND_S, ELECTION_S_MAX, ELECTION_S_MIN, ViewReplica
 from aegis_cluster.node.view.view import FAILURES_MAX
-from tests.cluster.view.trio import CLUSTER_ID, TIME, Views
+from tests.cluster.view.harness import CLUSTER_ID, TIME, Views
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -241,8 +241,8 @@ def test_a_view_is_down_while_the_library_raises_errors(
 
 def test_a_node_is_heard_again_although_its_old_connection_was_still_open(views: Views) -> None:
     """After a cut, a voter may not know yet that the connection with that routing id is dead."""
-    leader, own = views.leader(), views.replica(4).transport
-    link = own._links[str(leader)]
+    leader, transport = views.leader(), views.replica(4).transport
+    link = transport._links[str(leader)]
     old = link.dialer.socket
     link.dialer.socket = None
     try:
@@ -291,10 +291,10 @@ def can_succeed(views: Views, leader: int) -> bool:
     The library hands over to no others, and a leader appends its clock from time to time."""
     leading = views.replica(leader)
     followers = [views.replica(node) for node in views.voters if node != leader]
-    matches = {leading._SyncObj__raftMatchIndex[one.selfNode] for one in followers}
+    matches = {leading._SyncObj__raftMatchIndex[follower.selfNode] for follower in followers}
     can_vote = all(
-        not one.blank and one.isNodeConnected(other.selfNode)
-        for one, other in itertools.permutations(followers, 2)
+        not follower.blank and follower.isNodeConnected(other.selfNode)
+        for follower, other in itertools.permutations(followers, 2)
     )
     return can_vote and matches == {leading._SyncObj__getCurrentLogIndex()}
 
@@ -309,7 +309,8 @@ def test_a_leader_that_is_closed_transfers_its_leadership(
     followers = [views.replica(node) for node in (1, 2, 3) if node != leader]
     views.until(
         lambda: all(
-            one._SyncObj__raftElectionDeadline > TIME.monotonic() + 50 for one in followers
+            follower._SyncObj__raftElectionDeadline > TIME.monotonic() + 50
+            for follower in followers
         ),
         "every follower has the new time-out",
     )

@@ -9,7 +9,7 @@ from aegis_cluster.node.view import replica as replica_module
 from aegis_cluster.node.view import view as view_module
 from aegis_cluster.node.view.leases import GRANTED, HELD, TOKEN_EPOCH_BITS
 from aegis_cluster.node.view.voters import next_voters
-from tests.cluster.view.trio import Views
+from tests.cluster.view.harness import Views
 
 
 @pytest.mark.parametrize(

@@ -100,7 +100,9 @@ def draw_type(rng, leaves, forms, *, twins):
             return Choice(tuple(rng.sample([large, small], 2)))
         return Nested(form, draw(None, depth - 1, ["record"]))
 
-    fields = [(f"a_{leaf}", leaf) for leaf in leaves] + [(f"a_{it}", draw(it, 3)) for it in forms]
+    fields = [(f"a_{leaf}", leaf) for leaf in leaves] + [
+        (f"a_{form}", draw(form, 3)) for form in forms
+    ]
     return Record("Root", (("note", "text"), *rng.sample(fields, len(fields))))
 
 
@@ -125,7 +127,7 @@ def parts_of(kind):
             pass
         case _:
             inner = [kind.inner] if isinstance(kind, Nested) else []
-    return [kind, *(part for own in inner for part in parts_of(own))]
+    return [kind, *(part for inner_kind in inner for part in parts_of(inner_kind))]
 
 
 def rebuilt(value, make=lambda _, fields: fields):
@@ -140,7 +142,9 @@ def rebuilt(value, make=lambda _, fields: fields):
 
 def of_pydantic(name, fields):
     config = pydantic.ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", extra="forbid")
-    return pydantic.create_model(name, __config__=config, **{key: (it, ...) for key, it in fields})
+    return pydantic.create_model(
+        name, __config__=config, **{key: (field_kind, ...) for key, field_kind in fields}
+    )
 
 
 @cache
@@ -193,6 +197,9 @@ def proto_text(kind):
     lines = ['syntax = "proto3";']
     lines += [f'import "google/protobuf/{name}.proto";' for name in ("timestamp", "duration")]
     for name, fields in records_in(kind).values():
-        own = (f"{named(it)} {key} = {number};" for number, (key, it) in enumerate(fields, 1))
-        lines.append(f"message {name} {{ {' '.join(own)} }}")
+        declarations = (
+            f"{named(field_kind)} {key} = {number};"
+            for number, (key, field_kind) in enumerate(fields, 1)
+        )
+        lines.append(f"message {name} {{ {' '.join(declarations)} }}")
     return "\n".join(lines)

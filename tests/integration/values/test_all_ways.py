@@ -15,7 +15,7 @@ from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
 from aegis_cluster.wire import types
 from aegis_cluster.wire.models.unions import Members
 from tests.integration.values.generated import LEAVES, draw_type, draw_value
-from tests.integration.values.site import opened
+from tests.integration.values.interfaces import opened
 from tests.integration.values.ways import (
     WAYS_IN,
     WAYS_OUT,

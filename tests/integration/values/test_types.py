@@ -98,8 +98,8 @@ def results(steps, *values):
 
 
 def test_a_key_is_the_same_text_for_a_publisher_and_a_sink():
-    sent = results(lambda rows: rows.key_by(lambda it: it), *VALUES)
-    assert [encode_key(it.key) for it in sent] == list(map(encode_key, VALUES))
+    sent = results(lambda rows: rows.key_by(lambda value: value), *VALUES)
+    assert [encode_key(message.key) for message in sent] == list(map(encode_key, VALUES))
     (pair,) = results(lambda rows: rows.key_by(tuple), [DAY, PRICE])
     assert pair.key == '["2026-01-01","9.90"]'
 

@@ -67,7 +67,9 @@ class Case:
 
     async def read(self, make=None):
         kind = make and python_type(self.kind, make)
-        return [it.payload for it in await self.engine.history(self.topic, 100, type=kind)]
+        return [
+            message.payload for message in await self.engine.history(self.topic, 100, type=kind)
+        ]
 
     async def register(self, text, kind):
         self.schema = next(self.site.schema_ids), Schema(text, kind)
@@ -142,8 +144,8 @@ async def captured_rows(case):
 
 def by_pydantic(case, value, data):
     data = data[5:] if data[0] == 0 else data
-    made = python_type(case.kind, of_pydantic).model_validate_json(data)
-    assert exact(rebuilt(made)) == exact(value)
+    instance = python_type(case.kind, of_pydantic).model_validate_json(data)
+    assert exact(rebuilt(instance)) == exact(value)
 
 
 def in_avro(case, value, number):
@@ -155,7 +157,9 @@ def in_avro(case, value, number):
 
 async def avro_records(case):
     number = await case.register(json.dumps(avro_schema(case.kind, set())), "AVRO")
-    await case.engine.publish_many(case.topic, [in_avro(case, it, number) for it in case.values])
+    await case.engine.publish_many(
+        case.topic, [in_avro(case, value, number) for value in case.values]
+    )
 
 
 def by_fastavro(case, value, data):
@@ -175,8 +179,8 @@ def filled(message, value):
         is_map = not hasattr(message, "DESCRIPTOR")
         place = message[key] if is_map else getattr(message, key)
         if isinstance(item, list):
-            for own in item:
-                filled(place.add(), own) if hasattr(place, "add") else place.append(own)
+            for element in item:
+                filled(place.add(), element) if hasattr(place, "add") else place.append(element)
         elif isinstance(item, int | float | str | bytes):
             message.update({key: item}) if is_map else setattr(message, key, item)
         elif item is not None:
@@ -295,7 +299,7 @@ async def processor(case):
             driver.pipe("in", values[0])
             driver.crash()
         assert with_names(kept) == with_names(values[:1]) * 2 * len(keys)
-        assert exact([it.payload for it in driver.read("out")]) == exact(rebuilt(kept))
+        assert exact([message.payload for message in driver.read("out")]) == exact(rebuilt(kept))
 
 
 class Everything(AggregateRoot):
@@ -307,8 +311,8 @@ async def events(case):
     store = case.site.store
     for values, kind in await both_forms(case):
         stream = f"s{next(case.site.numbers)}"
-        await store.append(stream, [Event("Made", it, rebuilt(it)) for it in values])
-        got = [it.data_as(kind) if kind else it.data for it in await store.load(stream)]
+        await store.append(stream, [Event("Made", value, rebuilt(value)) for value in values])
+        got = [event.data_as(kind) if kind else event.data for event in await store.load(stream)]
         assert with_names(got) == with_names(values)
     await store.snapshot(stream, await store.load_aggregate(stream, Everything))
     assert exact((await store.load_aggregate(stream, Everything)).last) == exact(case.values[-1])
@@ -316,7 +320,9 @@ async def events(case):
 
 async def database(case):
     connect, keys = partial(sqlite3.connect, case.site.folder / f"{case.topic}.db"), case.leaves
-    rows = [[getattr(it, key) for key in keys] for it in await case.read(make_dataclass)]
+    rows = [
+        [getattr(instance, key) for key in keys] for instance in await case.read(make_dataclass)
+    ]
     with closing(connect()) as db:
         db.execute(f"CREATE TABLE t ({', '.join(keys)})")
         sink = DatabaseSink(connect, f"INSERT INTO t VALUES ({', '.join('?' * len(keys))})", None)
@@ -355,19 +361,21 @@ async def sql(case):
 
 
 async def sql_command(case):
-    flat = Record("Flat", tuple(it for it in case.kind.fields if it[0] in case.leaves))
+    flat = Record("Flat", tuple(field for field in case.kind.fields if field[0] in case.leaves))
     query = f'SELECT {", ".join(case.leaves)} FROM {case.topic} ORDER BY "offset"'
     lines = (await case.site.aegis("sql", query, "--json")).splitlines()
     rows = [exact_json.read(line) for line in lines]
     for row, value in zip(rows, case.values, strict=True):
-        row = {key: it["base64"] if isinstance(it, dict) else it for key, it in row.items()}
-        made = Model(python_type(flat, make_dataclass)).decode(exact_json.write(row))
-        assert rebuilt(made) == {key: value[key] for key in case.leaves}
+        row = {
+            key: value["base64"] if isinstance(value, dict) else value for key, value in row.items()
+        }
+        instance = Model(python_type(flat, make_dataclass)).decode(exact_json.write(row))
+        assert rebuilt(instance) == {key: value[key] for key in case.leaves}
 
 
 async def search(case):
     wanted = {key: case.values[0][key] for key in case.leaves}
-    assert [it.offset for it in await case.engine.find(case.topic, fields=wanted)] == [0]
+    assert [message.offset for message in await case.engine.find(case.topic, fields=wanted)] == [0]
 
 
 WAYS_OUT = {

@@ -384,8 +384,8 @@ def test_urgent_tasks_overtake(run):
 
 def test_a_sender_follows_the_bindings_of_other_processes(place, caplog):
     async def work():
-        async with place.new_engine() as one, place.new_engine() as other:
-            worker, sender = Broker(one, "celery"), Broker(other, "celery")
+        async with place.new_engine() as first, place.new_engine() as other:
+            worker, sender = Broker(first, "celery"), Broker(other, "celery")
             worker.kinds |= {"feeds": "topic", "all": "fanout"}
             for queue, exchange, key, auto_delete in (
                 ("images", "feeds", "image.#", False),
@@ -405,7 +405,7 @@ def test_a_sender_follows_the_bindings_of_other_processes(place, caplog):
             await worker.unbind("images", "feeds", "image.#")
             await sender.publish("feeds", "image.gif", task("gif", id="gif"))
             await asyncio.sleep(3)
-            return sorted(consumer.seen), await one.list_topics()
+            return sorted(consumer.seen), await first.list_topics()
 
     seen, topics = place.run(work())
     assert seen == ["any", "image.png", "key"]

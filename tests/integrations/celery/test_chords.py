@@ -43,7 +43,7 @@ async def play(values, seed):
     """Return the members, and the values of each callback."""
     chance, callbacks = random.Random(seed), []
     members = [f"m{number}" for number in range(chance.randint(1, 5))]
-    sure, mortal = (Chord(it, str(seed), 3_600) for it in (values, Mortal(values, chance)))
+    sure, mortal = (Chord(store, str(seed), 3_600) for store in (values, Mortal(values, chance)))
 
     async def member(name):
         if name == "m0" and seed % 2:

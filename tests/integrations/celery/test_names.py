@@ -61,7 +61,7 @@ def test_patterns_match_as_in_amqp():
         return [".".join(some) for count in range(4) for some in product(words, repeat=count)]
 
     for pattern, key in product(texts("ab*#"), texts("ab")):
-        plain = "".join({"*": "[ab]", "#": "[ab]*", ".": ""}.get(one, one) for one in pattern)
+        plain = "".join({"*": "[ab]", "#": "[ab]*", ".": ""}.get(word, word) for word in pattern)
         is_meant = re.fullmatch(plain, key.replace(".", "")) is not None
         assert Binding("x", "topic", pattern, "q").takes("x", key) == is_meant, (pattern, key)
 

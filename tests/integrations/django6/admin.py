@@ -16,7 +16,7 @@ settings.configure(
     STATIC_URL="/static/",
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}},
     INSTALLED_APPS=[
-        *(f"django.contrib.{it}" for it in CONTRIB),
+        *(f"django.contrib.{app}" for app in CONTRIB),
         "aegis_cluster.integrations.django",
     ],
     MIDDLEWARE=[

@@ -178,7 +178,7 @@ class Group:
         for user in self.users * 4:
             self._beat(user, node)
         for user, beat in self.beats.items():
-            own = [(row.topic_id, n) for row in beat.topic_partitions for n in row.partitions]
+            reported = [(row.topic_id, n) for row in beat.topic_partitions for n in row.partitions]
             matching = {
                 (topic.id, number)
                 for name, topic in model.topics.items()
@@ -186,6 +186,6 @@ class Group:
                 and model.may(user, "describe", name)
                 for number in range(len(topic.logs))
             }
-            assert matching.issuperset(own)
-            owned, followed = owned + own, followed | matching
+            assert matching.issuperset(reported)
+            owned, followed = owned + reported, followed | matching
         assert sorted(owned) == sorted(followed)

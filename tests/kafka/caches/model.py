@@ -144,8 +144,8 @@ class Model:
         return response
 
     def _create(self, name):
-        (made,) = self._change(create(name, self.chance.randint(1, 2))).topics
-        self.topics[name], self.ids[made.topic_id] = Topic(made.topic_id), name
+        (created,) = self._change(create(name, self.chance.randint(1, 2))).topics
+        self.topics[name], self.ids[created.topic_id] = Topic(created.topic_id), name
         self._add_logs(name)
 
     def _add_logs(self, name):

@@ -71,7 +71,7 @@ class KafkaPython(Program):
         with self._producer(transactional_id=topic) as producer:
             producer.init_transactions()
             producer.begin_transaction()
-            self._send(producer, topic, [one._replace(value="aborted") for one in records])
+            self._send(producer, topic, [record._replace(value="aborted") for record in records])
             producer.abort_transaction()
             producer.begin_transaction()
             self._send(producer, topic, records)
@@ -88,8 +88,8 @@ class KafkaPython(Program):
             for key, value, origin, time in records
         ]
         producer.flush()
-        for one in sent:
-            one.get()
+        for future in sent:
+            future.get()
 
     def read(self, topic, group, count):
         with kafka.KafkaConsumer(
@@ -104,8 +104,13 @@ class KafkaPython(Program):
             found = [next(consumer) for _ in range(count)]
             consumer.commit()
         return [
-            Record(one.key.decode(), one.value.decode(), one.headers[0][1].decode(), one.timestamp)
-            for one in found
+            Record(
+                record.key.decode(),
+                record.value.decode(),
+                record.headers[0][1].decode(),
+                record.timestamp,
+            )
+            for record in found
         ]
 
 
@@ -120,10 +125,10 @@ class Kcat(Program):
         self.run("-L", "-t", topic, "-X", "allow.auto.create.topics=true")
 
     def topics(self):
-        return [one["topic"] for one in json.loads(self.run("-L", "-J"))["topics"]]
+        return [topic["topic"] for topic in json.loads(self.run("-L", "-J"))["topics"]]
 
     def write(self, topic, records, codec, *more):
-        lines = "".join(f"{one.key}:{one.value}\n" for one in records)
+        lines = "".join(f"{record.key}:{record.value}\n" for record in records)
         options = ("-H", f"origin={records[0].origin}", "-X", f"compression.codec={codec}")
         self.run("-P", "-t", topic, "-K:", *options, *more, given=lines)
 
@@ -134,8 +139,8 @@ class Kcat(Program):
         options = ("-X", "auto.offset.reset=earliest", "-X", "isolation.level=read_committed")
         lines = self.run("-G", group, "-J", "-c", str(count), *options, topic).splitlines()
         return [
-            Record(one["key"], one["payload"], one["headers"][1], one["ts"])
-            for one in map(json.loads, lines)
+            Record(record["key"], record["payload"], record["headers"][1], record["ts"])
+            for record in map(json.loads, lines)
         ]
 
 
@@ -163,7 +168,7 @@ class KafkaJs(Program):
         self.call("writeCommitted", topic, records)
 
     def read(self, topic, group, count):
-        return [Record(*one) for one in self.call("read", topic, group, count)]
+        return [Record(*record) for record in self.call("read", topic, group, count)]
 
 
 class FranzGo(Program):
@@ -171,7 +176,7 @@ class FranzGo(Program):
     needs = needs("clients", "franz-go", PROGRAM.exists)
 
     def call(self, name, records=(), **arguments):
-        given = json.dumps({"records": [one._asdict() for one in records], **arguments})
+        given = json.dumps({"records": [record._asdict() for record in records], **arguments})
         return json.loads(run(self.PROGRAM, self.address, name, given=given))
 
     def create(self, topic):
@@ -187,7 +192,9 @@ class FranzGo(Program):
         self.call("writeCommitted", records, topic=topic)
 
     def read(self, topic, group, count):
-        return [Record(**one) for one in self.call("read", topic=topic, group=group, count=count)]
+        return [
+            Record(**record) for record in self.call("read", topic=topic, group=group, count=count)
+        ]
 
 
 class Java(Program):
@@ -213,15 +220,17 @@ class Java(Program):
             "ConsoleProducer",
             *("--topic", topic, "--compression-codec", codec),
             *("--reader-property", "parse.key=true", "--reader-property", "parse.headers=true"),
-            given="".join(f"origin:{one.origin}\t{one.key}\t{one.value}\n" for one in records),
+            given="".join(
+                f"origin:{record.origin}\t{record.key}\t{record.value}\n" for record in records
+            ),
         )
 
     def write_committed(self, topic, records):
         """Copy the records from another topic, in transactions of which some are aborted."""
         source = f"{topic}-source"
         with kafka.KafkaProducer(bootstrap_servers=self.address) as producer:
-            for one in records:
-                producer.send(source, one.value.encode(), one.key.encode(), partition=0)
+            for record in records:
+                producer.send(source, record.value.encode(), record.key.encode(), partition=0)
         self.run(
             "TransactionalMessageCopier",
             *("--input-topic", source, "--input-partition", "0", "--output-topic", topic),
@@ -232,7 +241,7 @@ class Java(Program):
 
     def read(self, topic, group, count, *more):
         shown = (
-            f"--formatter-property=print.{one}=true" for one in ("timestamp", "headers", "key")
+            f"--formatter-property=print.{field}=true" for field in ("timestamp", "headers", "key")
         )
         lines = self.run(
             "consumer.ConsoleConsumer",

@@ -38,20 +38,20 @@ _numbers = itertools.count()
 def _kafka_python_leaves_no_socket(monkeypatch):
     """If it is closed while it connects, it leaves that socket to the garbage collector, whose
     warning would fail a later test."""
-    made, make = [], KafkaNetSocket.socket
+    sockets, make = [], KafkaNetSocket.socket
 
     def noted(*arguments):
-        made.append(make(*arguments))
-        return made[-1]
+        sockets.append(make(*arguments))
+        return sockets[-1]
 
     monkeypatch.setattr(KafkaNetSocket, "socket", noted)
     yield
-    for one in made:
-        one.close()
+    for opened in sockets:
+        opened.close()
 
 
 def each(*programs):
-    return [pytest.param(one, marks=one.needs) for one in programs]
+    return [pytest.param(program, marks=program.needs) for program in programs]
 
 
 @pytest.fixture(params=each(KafkaPython, Kcat, KafkaJs, FranzGo, Java))
@@ -131,16 +131,16 @@ def test_it_creates_a_topic_and_writes_with_each_codec(client, topic):
 
     found = read_all(client.address, topic)
     assert len(found) == len(written)
-    for key in {one.key for one in written}:
-        own = [one for one in found if one.key() == key.encode()]
-        wanted = [one for one in written if one.key == key]
-        assert len({one.partition() for one in own}) == 1
-        assert [(one.value(), one.headers()) for one in own] == [
-            (one.value.encode(), [("origin", one.origin.encode())]) for one in wanted
+    for key in {record.key for record in written}:
+        of_key = [record for record in found if record.key() == key.encode()]
+        wanted = [record for record in written if record.key == key]
+        assert len({record.partition() for record in of_key}) == 1
+        assert [(record.value(), record.headers()) for record in of_key] == [
+            (record.value.encode(), [("origin", record.origin.encode())]) for record in wanted
         ]
-        times = [one.timestamp()[1] for one in own]
+        times = [record.timestamp()[1] for record in of_key]
         if client.sets_times:
-            assert times == [one.time for one in wanted]
+            assert times == [record.time for record in wanted]
         else:
             assert min(times) >= BEGUN_MS
     assert stored_codecs(client.address, topic) == set(client.codecs)
@@ -161,8 +161,8 @@ def test_it_writes_in_transactions(client, topic):
     KafkaPython(client.address).create(topic)
     client.write_committed(topic, flights("FRA"))
     wait_until(lambda: len(read_all(client.address, topic)) >= 20, "the commit is applied")
-    found = [one.value().decode() for one in read_all(client.address, topic)]
-    assert sorted(found) == sorted(one.value for one in flights("FRA"))
+    found = [record.value().decode() for record in read_all(client.address, topic)]
+    assert sorted(found) == sorted(record.value for record in flights("FRA"))
 
 
 def test_it_reads_only_what_is_committed(client, topic):
@@ -183,7 +183,7 @@ def table(kafka_module):
 
 @pytest.mark.release
 def test_it_reads_a_compacted_topic_to_its_end(client, topic, table):
-    assert sorted(one[:2] for one in client.read("table", topic, len(table))) == table
+    assert sorted(record[:2] for record in client.read("table", topic, len(table))) == table
 
 
 @pytest.mark.release
@@ -195,7 +195,10 @@ def test_aiokafka_reads_a_compacted_topic_to_its_end(kafka_module, table):
         async with AIOKafkaConsumer("table", bootstrap_servers=address, **options) as consumer:
             return [await consumer.getone() for _ in table]
 
-    assert sorted((one.key.decode(), one.value.decode()) for one in asyncio.run(read())) == table
+    assert (
+        sorted((record.key.decode(), record.value.decode()) for record in asyncio.run(read()))
+        == table
+    )
 
 
 @pytest.mark.parametrize("client", each(KafkaPython, Kcat, FranzGo, Java), indirect=True)
@@ -206,14 +209,18 @@ def test_it_takes_half_of_the_partitions_from_a_member_of_its_group(client, topi
     shares = []
     with closing(Consumer({**settings, "heartbeat.interval.ms": 100})) as member:
         # It starts at the end, so it reads and commits nothing.
-        member.subscribe([topic], lambda _, got: shares.append({one.partition for one in got}))
+        member.subscribe(
+            [topic], lambda _, got: shares.append({assigned.partition for assigned in got})
+        )
         wait_until(lambda: member.poll(0.05) or shares, "the first member has all partitions")
         with ThreadPoolExecutor(1) as pool:
             reading = pool.submit(client.read, topic, topic, len(records) // 2)
             while not reading.done():
                 member.poll(0.05)
     assert [len(share) for share in shares[:2]] == [4, 2]
-    given_up = [one for number, one in enumerate(records) if number % PARTITIONS not in shares[1]]
+    given_up = [
+        record for number, record in enumerate(records) if number % PARTITIONS not in shares[1]
+    ]
     assert sorted(reading.result()) == sorted(given_up)
 
 
@@ -245,7 +252,7 @@ def test_it_speaks_the_second_transaction_protocol(client, topic, kafka_module):
     KafkaPython(client.address).create(topic)
     client.write_committed(topic, flights("FRA"))
     outcomes = kafka_module.engine.describe_transaction(topic).outcomes
-    assert [one.epoch for one in outcomes] == list(range(max(2, len(outcomes))))
+    assert [outcome.epoch for outcome in outcomes] == list(range(max(2, len(outcomes))))
 
 
 @only_java

@@ -56,13 +56,13 @@ class Readers:
         return consumer
 
     def _assigned(self, consumer, partitions) -> None:
-        places = {(one.topic, one.partition) for one in partitions}
+        places = {(assigned.topic, assigned.partition) for assigned in partitions}
         assert not any(places & owned for owned in self.owned.values())
         self.owned[consumer] |= places
 
     def _revoked(self, consumer, partitions) -> None:
         self.revoked += len(partitions)
-        self.owned[consumer] -= {(one.topic, one.partition) for one in partitions}
+        self.owned[consumer] -= {(assigned.topic, assigned.partition) for assigned in partitions}
 
     def poll_until(self, condition, what: str) -> None:
         def polled() -> bool:

@@ -29,10 +29,12 @@ def answers(group: ClassicGroup) -> dict:
 
 def stable(*members: ClassicMember) -> ClassicGroup:
     group = ClassicGroup(GroupHeader(), (), 0)
-    for one in members:
-        group.join(one.name, one, 0, is_new=True, gather_ms=1)
+    for process in members:
+        group.join(process.name, process, 0, is_new=True, gather_ms=1)
     group.tick(1)
-    given = [m.SyncGroupRequestAssignment(one.name, one.name.encode()) for one in members]
+    given = [
+        m.SyncGroupRequestAssignment(process.name, process.name.encode()) for process in members
+    ]
     group.sync("", m.SyncGroupRequest("g", 1, members[0].name, assignments=given), 1)
     answers(group)
     return group
@@ -52,7 +54,7 @@ def test_an_empty_group_waits_for_more_members_and_takes_the_protocol_that_most_
         group.join(name, member(name, None, protocols), 400 * at, is_new=True, gather_ms=500)
     assert (group.answers, group.due_ms()) == ([], 1_300)
     group.tick(1_300)
-    assert [(one.generation_id, one.protocol_name) for one in answers(group).values()] == [
+    assert [(answer.generation_id, answer.protocol_name) for answer in answers(group).values()] == [
         (1, "y")
     ] * 3
 
@@ -65,7 +67,7 @@ def test_a_rebalance_goes_on_without_members_that_only_send_heartbeats():
         assert beat(group, "a", now_ms) == beat(group, "b", now_ms) == 27
     group.tick(REBALANCE_MS + 1)
     (joined,) = answers(group).values()
-    assert (joined.leader, [one.member_id for one in joined.members]) == ("c", ["b", "c"])
+    assert (joined.leader, [member.member_id for member in joined.members]) == ("c", ["b", "c"])
 
 
 def test_a_leader_that_never_assigns_is_removed():
@@ -120,42 +122,49 @@ class GroupModel:
         self.received: defaultdict[int, set[str]] = defaultdict(set)
         self.dead: list[Process] = []
 
-    def act(self, one: Process) -> None:
-        does, one.does = one.does, "wait"
+    def act(self, process: Process) -> None:
+        does, process.does = process.does, "wait"
         try:
-            answer = self._ask(one, does)
+            answer = self._ask(process, does)
         except Refusal as refusal:
             answer = refusal
         if answer is not None:
-            self.group.answers.append((one, answer))
+            self.group.answers.append((process, answer))
         self.deliver()
 
-    def _ask(self, one: Process, does: str):
-        group, about = self.group, ("g", one.generation, one.name, one.instance)
+    def _ask(self, process: Process, does: str):
+        group, about = self.group, ("g", process.generation, process.name, process.instance)
         if does == "join":
             self.names += 1
-            joining = member(one.name or f"m{self.names}", one.instance)
-            return group.join(one, joining, self.now_ms, is_new=not one.name, gather_ms=300)
+            joining = member(process.name or f"m{self.names}", process.instance)
+            return group.join(process, joining, self.now_ms, is_new=not process.name, gather_ms=300)
         if does == "sync":
-            work = [m.SyncGroupRequestAssignment(name, b"work") for name in one.leads[-1:]]
-            return group.sync(one, m.SyncGroupRequest(*about, assignments=work), self.now_ms)
+            work = [m.SyncGroupRequestAssignment(name, b"work") for name in process.leads[-1:]]
+            return group.sync(process, m.SyncGroupRequest(*about, assignments=work), self.now_ms)
         code = group.heartbeat(m.HeartbeatRequest(*about), self.now_ms)
         return Refusal(code) if code else code
 
     def deliver(self) -> None:
-        for one, answer in answers(self.group).items():
-            assert one.does == "wait"
-            one.does = "beat"
+        for process, answer in answers(self.group).items():
+            assert process.does == "wait"
+            process.does = "beat"
             if isinstance(answer, Refusal):
-                one.does = "join"
-                one.name = one.name if answer.code in (22, 27) else ""
+                process.does = "join"
+                process.name = process.name if answer.code in (22, 27) else ""
             elif isinstance(answer, m.JoinGroupResponse):
                 assert answer.generation_id >= max(self.received, default=0)
-                one.name, one.generation, one.does = answer.member_id, answer.generation_id, "sync"
-                one.leads = tuple(row.member_id for row in answer.members)
+                process.name, process.generation, process.does = (
+                    answer.member_id,
+                    answer.generation_id,
+                    "sync",
+                )
+                process.leads = tuple(row.member_id for row in answer.members)
             elif isinstance(answer, m.SyncGroupResponse) and answer.assignment:
-                self.received[one.generation].add(one.instance or one.name)
-                assert (len(self.received[one.generation]), one.generation) == (1, self.group.epoch)
+                self.received[process.generation].add(process.instance or process.name)
+                assert (len(self.received[process.generation]), process.generation) == (
+                    1,
+                    self.group.epoch,
+                )
 
     def pass_time(self, ms: int) -> None:
         self.now_ms += ms
@@ -174,12 +183,14 @@ class GroupModel:
         self.group = ClassicGroup(
             group.heading(), map(group.row_of, group.members.values()), self.now_ms
         )
-        for one in self.processes:
-            one.does = "join" if one.does == "wait" else one.does
+        for process in self.processes:
+            process.does = "join" if process.does == "wait" else process.does
 
-    def may_commit(self, one: Process) -> bool:
+    def may_commit(self, process: Process) -> bool:
         try:
-            self.group.check_commit(Sender(one.name, None, one.generation), (), 0, within=True)
+            self.group.check_commit(
+                Sender(process.name, None, process.generation), (), 0, within=True
+            )
         except Refusal:
             return False
         return True
@@ -198,15 +209,15 @@ def test_work_has_one_owner_in_each_generation_and_the_group_settles(seed):
             world.pass_time(rng.choice([100, 500, 4_000]))
         elif world.processes[at].does != "wait":
             world.act(world.processes[at])
-        for one in world.processes + world.dead:
-            assert not world.may_commit(one) or one.generation == world.group.epoch
+        for process in world.processes + world.dead:
+            assert not world.may_commit(process) or process.generation == world.group.epoch
     for _ in range(50):  # a dead member's session may begin when that of another one ends
         world.pass_time(500)
-        for one in world.processes:
-            if one.does != "wait":
-                world.act(one)
+        for process in world.processes:
+            if process.does != "wait":
+                world.act(process)
     assert world.group.summary().phase == "Stable"
-    assert set(world.group.members) == {one.name for one in world.processes}
+    assert set(world.group.members) == {process.name for process in world.processes}
     assert all(map(world.may_commit, world.processes))
     assert not any(map(world.may_commit, world.dead))
     assert len(world.received[world.group.epoch]) == 1

@@ -86,15 +86,15 @@ def test_both_kinds_of_tools_see_one_group(kafka_module, protocol):
 
         ours = engine.group(topic).describe()
         assert (ours.state, ours.positions) == ("stable", {(topic, 1): 3})
-        assert [(one.client, len(one.assigned)) for one in ours.members] == [
+        assert [(member.client, len(member.assigned)) for member in ours.members] == [
             ("billing@127.0.0.1", 4)
         ]
-        assert [one.members for one in engine.list_groups() if one.name == topic] == [1]
+        assert [group.members for group in engine.list_groups() if group.name == topic] == [1]
         theirs = admin.describe_consumer_groups([topic])[topic].result()
         assert (theirs.state, theirs.type) == (ConsumerGroupState.STABLE, kind)
-        assert [len(one.assignment.topic_partitions) for one in theirs.members] == [4]
+        assert [len(member.assignment.topic_partitions) for member in theirs.members] == [4]
         assert topic in [
-            one.group_id for one in admin.list_consumer_groups(types={kind}).result().valid
+            group.group_id for group in admin.list_consumer_groups(types={kind}).result().valid
         ]
 
         joining = engine.subscribe(topic, group=topic)
@@ -105,7 +105,7 @@ def test_both_kinds_of_tools_see_one_group(kafka_module, protocol):
         refused = admin.delete_consumer_groups([topic])[topic].exception()
         assert refused.args[0].code() == KafkaError.NON_EMPTY_GROUP
     admin.delete_consumer_groups([topic])[topic].result()
-    assert topic not in [one.name for one in engine.list_groups()]
+    assert topic not in [group.name for group in engine.list_groups()]
 
 
 def test_aiokafka_shares_partitions_and_goes_on_at_the_committed_offsets(kafka_module):

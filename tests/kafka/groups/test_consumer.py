@@ -68,10 +68,10 @@ class Process:
 
 
 def settle(group, processes, topics=TOPICS, now_ms: int = 0) -> None:
-    for one in processes * 4:
-        one.owned |= one.received
-        one.beat(group, topics, now_ms)
-        one.owned = one.received
+    for process in processes * 4:
+        process.owned |= process.received
+        process.beat(group, topics, now_ms)
+        process.owned = process.received
 
 
 def test_the_range_assignor_gives_a_member_the_same_partitions_of_each_topic():
@@ -121,39 +121,39 @@ def test_no_partition_has_two_readers_and_all_get_one(seed):
     processes = [Process(f"m{at}", f"s{at}" if at < 2 else None, assignor) for at in range(5)]
     for step in range(400):
         luck, at = rng.random(), rng.randrange(5)
-        one = processes[at]
+        process = processes[at]
         if luck < 0.04:
             if luck < 0.03:  # the others crash
-                one.epoch = -2 if one.instance else -1
-                one.beat(group, topics, now_ms)
-            processes[at] = Process(f"n{step}", one.instance, assignor)
+                process.epoch = -2 if process.instance else -1
+                process.beat(group, topics, now_ms)
+            processes[at] = Process(f"n{step}", process.instance, assignor)
         elif luck < 0.06:
             group = ConsumerGroup(
                 group.heading(), map(group.row_of, group.members.values()), now_ms
             )
-            for one in processes:
-                one.reported = None
+            for process in processes:
+                process.reported = None
         elif luck < 0.08:  # a topic is deleted, grows, or is created again
             topics = TOPICS | ({"c": (bytes([rng.randrange(2)] * 16), step % 5 + 1)} if at else {})
         elif luck < 0.15:
             group.tick(now_ms := now_ms + rng.choice([100, 15_000]))
         elif luck < 0.5:
-            one.owned = one.received
-        elif one.owned >= one.received or luck < 0.6:
-            one.owned |= (
-                one.received
+            process.owned = process.received
+        elif process.owned >= process.received or luck < 0.6:
+            process.owned |= (
+                process.received
             )  # it takes partitions at once, and gives them up at its own pace
-            code = one.beat(group, topics, now_ms, is_lost=rng.random() < 0.2)
+            code = process.beat(group, topics, now_ms, is_lost=rng.random() < 0.2)
             assert code != ErrorCode.FENCED_MEMBER_EPOCH
-        members = [one for one in processes if one.name in group.members]
-        readers = Counter(place for one in members for place in one.owned | one.received)
+        members = [process for process in processes if process.name in group.members]
+        readers = Counter(place for member in members for place in member.owned | member.received)
         assert max(readers.values(), default=1) == 1
     for _ in range(4):
         group.tick(now_ms := now_ms + 20_000)
         settle(group, processes, topics, now_ms)
     assert group.summary().phase == "Stable"
     everything = [(topic, at) for topic, count in topics.values() for at in range(count)]
-    assert sorted(place for one in processes for place in one.owned) == sorted(everything)
+    assert sorted(place for process in processes for place in process.owned) == sorted(everything)
 
 
 def test_an_earlier_epoch_counts_only_since_a_partition_was_last_given():

@@ -70,7 +70,7 @@ def listed_by(addresses: list[str]) -> list[str]:
     listed = []
     for address in addresses:
         with Wire(address) as wire:
-            listed += [one.group_id for one in wire.ask(ListGroupsRequest()).groups]
+            listed += [group.group_id for group in wire.ask(ListGroupsRequest()).groups]
     return sorted(listed)
 
 
@@ -133,7 +133,11 @@ def test_members_keep_their_partitions_and_an_old_generation_stays_fenced(tmp_pa
                     cluster.run("cluster", "kill", node)
                 else:
                     processes = cluster.processes(node)
-                    next(one for one in processes if "aegis_cluster.kafka" in one.cmdline()).kill()
+                    next(
+                        process
+                        for process in processes
+                        if "aegis_cluster.kafka" in process.cmdline()
+                    ).kill()
                 ask = partial(answered, member, other)
                 assert ask(member.heartbeat) == ask(partial(member.commit, "t", turn)) == 0
                 member.generation -= 1

@@ -47,11 +47,11 @@ def restart(broker, members):
     (node,) = broker.world.nodes
     node.kill()
     node.start()
-    for one in members:
-        one.wire.close()
-        one.wire = broker.wire()
+    for member in members:
+        member.wire.close()
+        member.wire = broker.wire()
     ask_until(
-        one.wire, m.DescribeGroupsRequest(["g"]), lambda found: not found.groups[0].error_code
+        member.wire, m.DescribeGroupsRequest(["g"]), lambda found: not found.groups[0].error_code
     )
     described = broker.call(lambda: broker.engine._inner.group("g").describe())
     assert [len(found.topics) for found in described.members] == [1_000] * 50
@@ -60,31 +60,33 @@ def restart(broker, members):
 @pytest.mark.release
 def test_in_the_classic_protocol(broker, member):
     members = [member(group_instance_id=str(n), **consumer_protocols(n)) for n in range(50)]
-    for one in members:
-        one.begin_join()
-    joined = [one.end_join() for one in members]
-    (led,) = [one for one in joined if one.members]
+    for joiner in members:
+        joiner.begin_join()
+    joined = [member.end_join() for member in members]
+    (led,) = [answer for answer in joined if answer.members]
     assert len(led.members) == 50
-    given = {one.name: consumer_format.assignment_of({"orders": (0,)}) for one in members}
-    (leader,) = [one for one in members if one.name == led.leader]
+    given = {member.name: consumer_format.assignment_of({"orders": (0,)}) for member in members}
+    (leader,) = [member for member in members if member.name == led.leader]
     assert leader.sync(given).error_code == 0
     restart(broker, members)
-    assert {one.name: one.sync().assignment for one in members} == given
-    assert [one.heartbeat() for one in members] == [ErrorCode.NONE] * 50
+    assert {member.name: member.sync().assignment for member in members} == given
+    assert [member.heartbeat() for member in members] == [ErrorCode.NONE] * 50
     assert leader.commit("orders", 5) == 0
 
 
 @pytest.mark.release
 def test_in_the_protocol_of_kip_848(broker, member):
     members = [member() for _ in range(50)]
-    for number, one in enumerate(members):
-        one.name = f"member-{number}"
-        assert beat(one, subscribed_topic_names=subscription(number)).error_code == 0
+    for number, joiner in enumerate(members):
+        joiner.name = f"member-{number}"
+        assert beat(joiner, subscribed_topic_names=subscription(number)).error_code == 0
     restart(broker, members)
-    assert [beat(one, one.generation).error_code for one in members] == [ErrorCode.NONE] * 50
-    (found,) = one.wire.ask(m.ConsumerGroupDescribeRequest(["g"])).groups
-    assert {one.member_id: one.subscribed_topic_names for one in found.members} == {
-        one.name: sorted(subscription(number)) for number, one in enumerate(members)
+    assert [beat(member, member.generation).error_code for member in members] == [
+        ErrorCode.NONE
+    ] * 50
+    (found,) = joiner.wire.ask(m.ConsumerGroupDescribeRequest(["g"])).groups
+    assert {member.member_id: member.subscribed_topic_names for member in found.members} == {
+        member.name: sorted(subscription(number)) for number, member in enumerate(members)
     }
 
 
@@ -100,10 +102,10 @@ def test_members_that_ask_for_their_topics_together_share_the_question(broker, m
     monkeypatch.setattr(MetadataRequests, "_reply", noted)
     members = [member() for _ in range(20)]
     requests = [metadata(("orders", "refunds")[n % 2], *NAMES[n : n + 100]) for n in range(20)]
-    for one, request in zip(members, requests, strict=True):
-        one.wire.send(request)
-    for one, request in zip(members, requests, strict=True):
-        found = one.wire.receive(request).topics
+    for joiner, request in zip(members, requests, strict=True):
+        joiner.wire.send(request)
+    for joiner, request in zip(members, requests, strict=True):
+        found = joiner.wire.receive(request).topics
         assert [topic.name for topic in found] == [topic.name for topic in request.topics]
         assert [topic.name for topic in found if not topic.error_code] == [request.topics[0].name]
     assert 1 <= len(asked) <= 5

@@ -17,8 +17,8 @@ REPEATS = ["*", "+", "?", "*?", "{2}", "{1,3}", "{2,}"]
 def expression(rng: random.Random, depth: int) -> str:
     if depth == 0:
         return rng.choice(ATOMS + ANCHORS)
-    one, other = expression(rng, depth - 1), expression(rng, rng.randrange(depth))
-    return rng.choice([one + other, f"({one}|{other})", f"(?:{one}){rng.choice(REPEATS)}"])
+    first, other = expression(rng, depth - 1), expression(rng, rng.randrange(depth))
+    return rng.choice([first + other, f"({first}|{other})", f"(?:{first}){rng.choice(REPEATS)}"])
 
 
 def test_expressions_match_whole_names_as_python_does():

@@ -28,32 +28,32 @@ def engine(broker):
 @pytest.fixture
 def member(broker, engine):
     """Makes members of one group."""
-    made = []
+    members = []
 
     def make(version: int = 9, **fields) -> Member:
-        made.append(Member(broker.bootstrap_servers, "g", version, broker.wire, **fields))
-        return made[-1]
+        members.append(Member(broker.bootstrap_servers, "g", version, broker.wire, **fields))
+        return members[-1]
 
     yield make
-    for one in made:
-        one.wire.close()
+    for joiner in members:
+        joiner.wire.close()
 
 
-def joined(one: Member) -> Member:
-    assert one.join().error_code == 0
-    assert one.sync({one.name: b"all"}).assignment == b"all"
-    return one
+def joined(joiner: Member) -> Member:
+    assert joiner.join().error_code == 0
+    assert joiner.sync({joiner.name: b"all"}).assignment == b"all"
+    return joiner
 
 
-def beat(one: Member, epoch: int = 0, version: int = 1, **fields):
+def beat(joiner: Member, epoch: int = 0, version: int = 1, **fields):
     """Sends a heartbeat of KIP-848."""
     if epoch == 0:
         first = {"subscribed_topic_names": ["orders"], "topic_partitions": []}
         fields = {"rebalance_timeout_ms": 60_000} | first | fields
-    request = m.ConsumerGroupHeartbeatRequest(one.group, one.name, epoch, **fields)
-    answer = one.wire.ask(request, version)
+    request = m.ConsumerGroupHeartbeatRequest(joiner.group, joiner.name, epoch, **fields)
+    answer = joiner.wire.ask(request, version)
     if not answer.error_code:
-        one.name, one.generation = answer.member_id, answer.member_epoch
+        joiner.name, joiner.generation = answer.member_id, answer.member_epoch
     return answer
 
 
@@ -68,7 +68,7 @@ def test_a_rebalance_with_opaque_data_ends_the_old_generation(member, version):
     assert first.commit("orders", 6, "nöte") == 0  # it still owns its partitions
     old, led, followed = first.generation, first.join(), second.end_join()
     assert (led.generation_id, led.leader, led.protocol_name) == (old + 1, first.name, "sessioned")
-    assert [one.metadata for one in led.members] == [b"\xff\0data"] * 2
+    assert [described.metadata for described in led.members] == [b"\xff\0data"] * 2
     assert (followed.generation_id, followed.leader, followed.members) == (old + 1, first.name, [])
     assert first.commit("orders", 7) == ErrorCode.REBALANCE_IN_PROGRESS
     assert first.describe().group_state == "CompletingRebalance"
@@ -77,7 +77,9 @@ def test_a_rebalance_with_opaque_data_ends_the_old_generation(member, version):
 
     found = first.describe()
     assert (found.group_state, found.protocol_type) == ("Stable", "connect")
-    assert {one.member_id: one.member_assignment for one in found.members}[second.name] == b"\1"
+    assert {described.member_id: described.member_assignment for described in found.members}[
+        second.name
+    ] == b"\1"
     first.generation = old
     assert first.commit("orders", 7) == first.heartbeat() == ErrorCode.ILLEGAL_GENERATION
     assert first.leave().error_code == second.leave().error_code == 0
@@ -89,11 +91,11 @@ def test_a_rebalance_with_opaque_data_ends_the_old_generation(member, version):
 
 
 def test_a_silent_member_is_removed_and_cannot_commit(broker, member):
-    one = joined(member(session_timeout_ms=3_000))
+    joiner = joined(member(session_timeout_ms=3_000))
     began = broker.world.now
-    broker.wait_until(lambda: one.describe().group_state == "Empty", "the session ends")
+    broker.wait_until(lambda: joiner.describe().group_state == "Empty", "the session ends")
     assert 2.9 < broker.world.now - began < 4
-    assert one.commit("orders", 1) == ErrorCode.UNKNOWN_MEMBER_ID
+    assert joiner.commit("orders", 1) == ErrorCode.UNKNOWN_MEMBER_ID
 
 
 def test_a_join_that_cannot_work_is_refused_and_disturbs_nobody(member, monkeypatch):
@@ -121,22 +123,22 @@ def test_a_join_that_cannot_work_is_refused_and_disturbs_nobody(member, monkeypa
 
 @pytest.mark.parametrize("name", ["g" * 256, "ü" * 16_383 + "g"], ids=["256", "longest"])
 def test_names_are_as_long_as_the_protocol_allows(member, engine, name):
-    one = member(group_instance_id=name)
-    one.group = name
-    assert joined(one).commit("orders", 5) == 0
-    assert one.describe().members[0].group_instance_id == name
-    assert [group.group_id for group in one.wire.ask(m.ListGroupsRequest(), 0).groups] == [name]
-    begun = one.ask(t.InitProducerIdRequest(name, 60_000))
+    joiner = member(group_instance_id=name)
+    joiner.group = name
+    assert joined(joiner).commit("orders", 5) == 0
+    assert joiner.describe().members[0].group_instance_id == name
+    assert [group.group_id for group in joiner.wire.ask(m.ListGroupsRequest(), 0).groups] == [name]
+    begun = joiner.ask(t.InitProducerIdRequest(name, 60_000))
     identity = begun.producer_id, begun.producer_epoch
-    assert one.ask(t.AddOffsetsToTxnRequest(name, *identity, name)).error_code == 0
+    assert joiner.ask(t.AddOffsetsToTxnRequest(name, *identity, name)).error_code == 0
     topics = [t.TxnOffsetCommitRequestTopic("orders", [t.TxnOffsetCommitRequestPartition(0, 6)])]
-    one.ask(t.TxnOffsetCommitRequest(name, name, *identity, topics=topics))
-    assert one.ask(t.EndTxnRequest(name, *identity, True)).error_code == 0
-    assert one.fetch("orders").committed_offset == 6
+    joiner.ask(t.TxnOffsetCommitRequest(name, name, *identity, topics=topics))
+    assert joiner.ask(t.EndTxnRequest(name, *identity, True)).error_code == 0
+    assert joiner.fetch("orders").committed_offset == 6
     assert name in [listed.transactional_id for listed in engine.list_transactions()]
     assert [listed.name for listed in engine.list_groups()] == [name]
-    assert one.leave().error_code == 0
-    assert one.ask(m.DeleteGroupsRequest([name])).results[0].error_code == 0
+    assert joiner.leave().error_code == 0
+    assert joiner.ask(m.DeleteGroupsRequest([name])).results[0].error_code == 0
 
 
 def test_a_tool_moves_and_deletes_offsets_only_where_nobody_reads(broker, member, engine):
@@ -154,13 +156,13 @@ def test_a_tool_moves_and_deletes_offsets_only_where_nobody_reads(broker, member
     first = [m.OffsetDeleteRequestPartition(0)]
     topics = [m.OffsetDeleteRequestTopic(name, first) for name in ("orders", "refunds", "none")]
     done = tool.ask(m.OffsetDeleteRequest(tool.group, topics))
-    assert [one.partitions[0].error_code for one in done.topics] == [86, 0, 3]
+    assert [topic.partitions[0].error_code for topic in done.topics] == [86, 0, 3]
     assert broker.call(engine.group(tool.group).positions) == {("orders", 0): 3}
     everything = tool.wire.ask(m.OffsetFetchRequest(tool.group, None), 7)
-    assert [one.name for one in everything.topics] == ["orders"]
+    assert [topic.name for topic in everything.topics] == ["orders"]
     assert tool.ask(m.OffsetDeleteRequest("none", topics)).error_code == 69
     deleted = tool.ask(m.DeleteGroupsRequest([tool.group, "none"]))
-    assert [one.error_code for one in deleted.results] == [68, 69]
+    assert [result.error_code for result in deleted.results] == [68, 69]
 
 
 def test_a_client_with_a_name_and_no_epoch_commits_like_a_tool(member):
@@ -179,9 +181,9 @@ def test_a_commit_may_be_larger_than_a_request_within_the_cluster(member, engine
     done = tool.ask(
         m.OffsetCommitRequest(tool.group, topics=[m.OffsetCommitRequestTopic("wide", rows)])
     )
-    assert {one.error_code for one in done.topics[0].partitions} == {0}
+    assert {partition.error_code for partition in done.topics[0].partitions} == {0}
     (found,) = tool.wire.ask(m.OffsetFetchRequest(tool.group, None), 7).topics
-    assert [int(one.metadata) for one in found.partitions] == list(numbers)
+    assert [int(partition.metadata) for partition in found.partitions] == list(numbers)
     engine.delete_topic("wide")
     engine.create_topic("wide", partitions=1)
     assert tool.fetch("wide").committed_offset == -1
@@ -261,7 +263,7 @@ def test_a_member_of_kip_848_commits_at_an_earlier_epoch_only_what_it_has_kept(m
         ([], ["classic"], 0),
     ]:
         listed = first.ask(m.ListGroupsRequest(states, kinds)).groups
-        assert [one.group_id for one in listed].count(first.group) == count
+        assert [group.group_id for group in listed].count(first.group) == count
     assert beat(first, -1, version).member_epoch == beat(second, -1, version).member_epoch == -1
     assert joined(member()).generation > 2  # an empty group takes either protocol
 
@@ -276,44 +278,46 @@ def test_a_member_of_kip_848_commits_at_an_earlier_epoch_only_what_it_has_kept(m
     ],
 )
 def test_a_heartbeat_that_cannot_work_is_refused_with_a_reason(member, fields, code):
-    one = member()
-    one.name = "a"
-    refused = beat(one, **fields)
+    joiner = member()
+    joiner.name = "a"
+    refused = beat(joiner, **fields)
     assert (refused.error_code, refused.error_message[-1]) == (code, ".")
 
 
 @pytest.mark.parametrize("version", range(4))
 def test_the_offsets_of_a_transaction_count_from_its_commit_on(member, version):
-    one = joined(member())
+    joiner = joined(member())
     name = f"writer-{version}"
-    given = one.ask(t.InitProducerIdRequest(name, 60_000))
+    given = joiner.ask(t.InitProducerIdRequest(name, 60_000))
     producer = given.producer_id, given.producer_epoch
 
-    def send(offset: int, generation: int = one.generation) -> int:
+    def send(offset: int, generation: int = joiner.generation) -> int:
         rows = [t.TxnOffsetCommitRequestPartition(0, offset, -1, "kept")]
         topics = [t.TxnOffsetCommitRequestTopic("orders", rows)]
-        sender = name, one.group, *producer, generation, one.name, None
-        done = one.wire.ask(t.TxnOffsetCommitRequest(*sender, topics), version)
+        sender = name, joiner.group, *producer, generation, joiner.name, None
+        done = joiner.wire.ask(t.TxnOffsetCommitRequest(*sender, topics), version)
         return done.topics[0].partitions[0].error_code
 
     assert send(1) == ErrorCode.INVALID_TXN_STATE
     for offset, commits, before, after in [(2, True, -1, 2), (3, False, 2, 2), (4, True, 2, 4)]:
-        add = t.AddOffsetsToTxnRequest(name, *producer, one.group)
-        one.wire.wait_until(lambda add=add: one.ask(add).error_code == 0, "the last one has ended")
+        add = t.AddOffsetsToTxnRequest(name, *producer, joiner.group)
+        joiner.wire.wait_until(
+            lambda add=add: joiner.ask(add).error_code == 0, "the last one has ended"
+        )
         assert send(offset) == 0
         if version >= 3:
-            assert send(9, one.generation + 1) == ErrorCode.ILLEGAL_GENERATION
-        assert one.fetch("orders").committed_offset == before
-        assert one.fetch("orders", stable=True).error_code == ErrorCode.UNSTABLE_OFFSET_COMMIT
-        assert one.wire.ask(t.EndTxnRequest(name, *producer, commits), 4).error_code == 0
-        one.wire.wait_until(
-            lambda: one.fetch("orders", stable=True).error_code == 0, "it has ended"
+            assert send(9, joiner.generation + 1) == ErrorCode.ILLEGAL_GENERATION
+        assert joiner.fetch("orders").committed_offset == before
+        assert joiner.fetch("orders", stable=True).error_code == ErrorCode.UNSTABLE_OFFSET_COMMIT
+        assert joiner.wire.ask(t.EndTxnRequest(name, *producer, commits), 4).error_code == 0
+        joiner.wire.wait_until(
+            lambda: joiner.fetch("orders", stable=True).error_code == 0, "it has ended"
         )
-        assert (one.fetch("orders").committed_offset, one.fetch("orders").metadata) == (
+        assert (joiner.fetch("orders").committed_offset, joiner.fetch("orders").metadata) == (
             after,
             "kept",
         )
-    one.ask(t.InitProducerIdRequest(name, 60_000))
+    joiner.ask(t.InitProducerIdRequest(name, 60_000))
     assert send(5) == ErrorCode.INVALID_PRODUCER_EPOCH
 
 
@@ -332,14 +336,16 @@ def test_a_consumer_of_kip_848_that_never_joins_commits_also_in_a_transaction(re
     servers, place = {"bootstrap.servers": real_engine.kafka_address}, ("orders", 0)
     producer = Producer({**servers, "transactional.id": "alone"})
     producer.init_transactions(60)
-    with closing(Consumer({**servers, "group.id": "alone", "group.protocol": "consumer"})) as one:
-        one.commit(offsets=[TopicPartition(*place, 1)], asynchronous=False)
+    with closing(
+        Consumer({**servers, "group.id": "alone", "group.protocol": "consumer"})
+    ) as consumer:
+        consumer.commit(offsets=[TopicPartition(*place, 1)], asynchronous=False)
         assert real_engine.group("alone").positions() == {place: 1}
         producer.begin_transaction()
-        group = one.consumer_group_metadata()
+        group = consumer.consumer_group_metadata()
         producer.send_offsets_to_transaction([TopicPartition(*place, 2)], group, 60)
         producer.commit_transaction(60)
-        assert one.committed([TopicPartition(*place)], 60)[0].offset == 2
+        assert consumer.committed([TopicPartition(*place)], 60)[0].offset == 2
 
 
 @pytest.mark.parametrize("protocol", ["eager", "consumer"])
@@ -369,13 +375,13 @@ def test_a_real_producer_commits_for_a_member_only_in_its_generation(real_engine
 
 
 def test_offsets_in_a_deleted_topic_are_not_committed_for_its_successor(member, engine):
-    one = member()
-    one.name = "a"
-    (old,) = beat(one).assignment.topic_partitions
+    joiner = member()
+    joiner.name = "a"
+    (old,) = beat(joiner).assignment.topic_partitions
     engine.delete_topic("orders")
     engine.create_topic("orders", partitions=4)
-    assert one.commit("orders", 5) == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-    assert beat(one, 1, topic_partitions=[old]).assignment.topic_partitions == []
-    assert [one.commit(topic, 5) for topic in ("orders", "refunds")] == [3, 0]
-    assert beat(one, 1, topic_partitions=[]).assignment.topic_partitions
-    assert one.commit("orders", 1) == 0
+    assert joiner.commit("orders", 5) == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    assert beat(joiner, 1, topic_partitions=[old]).assignment.topic_partitions == []
+    assert [joiner.commit(topic, 5) for topic in ("orders", "refunds")] == [3, 0]
+    assert beat(joiner, 1, topic_partitions=[]).assignment.topic_partitions
+    assert joiner.commit("orders", 1) == 0

@@ -23,9 +23,9 @@ async def delay(flight: dict) -> dict:
 
 
 @broker.subscriber("delays", group_id="counts", auto_offset_reset="earliest")
-async def count(one: dict) -> None:
-    seen[one["carrier"]] += 1
-    late[one["carrier"]] += one["late"]
+async def count(payload: dict) -> None:
+    seen[payload["carrier"]] += 1
+    late[payload["carrier"]] += payload["late"]
     if seen.total() == len(flights):
         done.set()
 

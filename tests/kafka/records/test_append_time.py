@@ -46,7 +46,9 @@ def test_both_kinds_of_clients_get_the_time_that_they_read_and_can_look_up(kafka
 
         (found,) = wire.ask(offset_at("stamped", YEAR_2020_MS)).topics[0].partitions
         assert (found.offset, found.timestamp) == (0, reported[0])
-    assert [milliseconds(one.timestamp) for one in kafka.engine.history("stamped", 9)] == reported
+    assert [
+        milliseconds(message.timestamp) for message in kafka.engine.history("stamped", 9)
+    ] == reported
     consumer = Consumer(
         {"bootstrap.servers": kafka.bootstrap_servers, "group.id": "g", "check.crcs": True}
     )

@@ -44,7 +44,10 @@ def code_for(batch, configs=None, **options):
 def read_by_kafka_python(batch):
     (read,) = iter(MemoryRecords(bytes(batch)).next_batch, None)
     assert read.validate_crc()
-    return [(one.offset, one.timestamp, one.key, one.value, one.headers) for one in read]
+    return [
+        (record.offset, record.timestamp, record.key, record.value, record.headers)
+        for record in read
+    ]
 
 
 @every_codec
@@ -145,14 +148,14 @@ def test_the_largest_timestamp_is_computed(codec, claimed, delays):
     records = b"".join(record(at, delay=delay) for at, delay in enumerate(delays))
     stored = checked(around(records, 3, codec=codec, max_ms=claimed))
     assert batch_header(stored).max_timestamp == 1_070
-    assert [one[1] - 1_000 for one in read_by_kafka_python(stored)] == list(delays)
+    assert [record[1] - 1_000 for record in read_by_kafka_python(stored)] == list(delays)
 
 
 def test_a_header_of_ours_that_is_wrong_about_its_record_is_removed():
     ours, other = (b"aegis", b"j"), (b"trace", b"7")
     records = record(0, b"[1]", headers=[ours]) + record(1, b"\0\1", headers=[ours, other])
     records += record(2, key=b"k", headers=[(b"aegis-key", b"?")])
-    headers = [one.headers for one in decode_batch(checked(around(records, 3)))]
+    headers = [record.headers for record in decode_batch(checked(around(records, 3)))]
     assert headers == [[("aegis", b"j")], [("trace", b"7")], []]
 
 

@@ -22,14 +22,16 @@ def keep(broker, wire):
     def write(batches: int, offsets: set[int]) -> None:
         wire.ask(create(TOPIC))
         (node,) = broker.world.nodes
-        (partition,) = [one for _, one in node.partitions() if one.name.topic == TOPIC]
+        (partition,) = [
+            partition for _, partition in node.partitions() if partition.name.topic == TOPIC
+        ]
         partition.log._cache._bytes_max = 2**20  # all reads come from the frames in memory
         for _ in range(batches):
             wire.ask(produce(TOPIC, batch(b"a", b"b", b"c")))
         frames = partition.log._tail._frames
         for slot, frame in list(enumerate(frames))[-batches:]:
             stored = bytes(frame_payload(frame, decode_header(frame)))
-            kept = [one for one in decode_batch(stored) if one.offset in offsets]
+            kept = [record for record in decode_batch(stored) if record.offset in offsets]
             frames[slot] = rewrite_frame(partition.log_id, frame, with_records(stored, kept))
 
     return write
@@ -39,8 +41,8 @@ def answers(wire, end: int, **options) -> list[list[int | str]]:
     """Reads as KafkaJS does, which goes on after the last record that it has got."""
     found, position = [], 0
     while position < end:
-        (one,) = fetched(wire.ask(fetch(TOPIC, position, **options)))
-        data, answer, first = memoryview(one.records), [], position
+        (result,) = fetched(wire.ask(fetch(TOPIC, position, **options)))
+        data, answer, first = memoryview(result.records), [], position
         while data:
             header = batch_header(data)
             offsets = [record.offset for record in decode_batch(data[: header.size])]

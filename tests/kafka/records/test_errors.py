@@ -14,9 +14,9 @@ from aegis_cluster.kafka.errors import (
 )
 
 ALL = [
-    one
-    for one in vars(errors).values()
-    if isinstance(one, type) and issubclass(one, errors.AegisError)
+    error
+    for error in vars(errors).values()
+    if isinstance(error, type) and issubclass(error, errors.AegisError)
 ]
 JAVA_EXPECTS_IN_FETCH = {0, 1, 3, 6, 9, 29, 56, 74, 75, 78, 100, 103, -1}
 MAY_HAVE_HAPPENED = {ErrorCode.REQUEST_TIMED_OUT, ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND}
@@ -53,7 +53,7 @@ def test_only_a_write_that_may_have_happened_is_reported_so(kind):
         (errors.CorruptLog, ErrorCode.KAFKA_STORAGE_ERROR),
         (errors.BufferFull, ErrorCode.NOT_ENOUGH_REPLICAS),
     ],
-    ids=lambda one: getattr(one, "__name__", ""),
+    ids=lambda value: getattr(value, "__name__", ""),
 )
 def test_the_code_for_a_partition(kind, code):
     assert leader_code_of(kind("It has failed.")) is code

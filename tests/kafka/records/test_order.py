@@ -30,9 +30,9 @@ def numbered(sequence, value=None, **options):
 
 def codes(wire, *written):
     """Send all batches without waiting."""
-    for one in written:
-        wire.send(produce("t", one))
-    return [produced(wire.receive(produce("t", one))).error_code for one in written]
+    for sent in written:
+        wire.send(produce("t", sent))
+    return [produced(wire.receive(produce("t", sent))).error_code for sent in written]
 
 
 def fail_once(broker, wire, data):

@@ -40,16 +40,16 @@ def topic(wire):
 
 
 def read(wire, topic, offset=0, **options):
-    (one,) = fetched(wire.ask(fetch(topic, offset, **options)))
-    assert one.error_code == 0
-    return values_in(one.records)
+    (answer,) = fetched(wire.ask(fetch(topic, offset, **options)))
+    assert answer.error_code == 0
+    return values_in(answer.records)
 
 
 def test_every_version_writes_and_reads(wire, topic):
     values = [b"%d" % version for version in range(3, 10)]
     for offset, value in enumerate(values):
-        one = produced(wire.ask(produce(topic, batch(value)), int(value)))
-        assert (one.error_code, one.base_offset) == (0, offset)
+        answer = produced(wire.ask(produce(topic, batch(value)), int(value)))
+        assert (answer.error_code, answer.base_offset) == (0, offset)
     for version in FetchRequest.api.versions[:-1]:  # the last one names topics by id
         first, second = fetched(wire.ask(fetch(topic, 0, 0), version))
         assert (values_in(first.records), first.high_watermark) == (values, 7)
@@ -71,7 +71,7 @@ def test_refused_writes_keep_their_places_among_the_others(wire, topic):
     good, short = produce(topic, batch(b"1")), produce(topic, b"short")
     requests = [good, produce("nowhere", batch(b"1")), good, *[short] * 500, good]
     wire.write(b"".join(map(framed, requests)))
-    offsets = [produced(wire.receive(one)).base_offset for one in requests]
+    offsets = [produced(wire.receive(request)).base_offset for request in requests]
     assert offsets == [0, -1, 1, *[-1] * 500, 2]
 
 
@@ -122,7 +122,7 @@ def test_a_compacted_topic_takes_only_records_with_keys(wire):
     assert produced(wire.ask(produce("table", batch(b"1")))).error_code == ErrorCode.INVALID_RECORD
     mixed = encode_batch([(1_000, key, b"1", []) for key in (b"k", None, b"k", None)])
     named = produced(wire.ask(produce("table", mixed))).record_errors
-    assert [one.batch_index for one in named] == [1, 3]
+    assert [error.batch_index for error in named] == [1, 3]
     assert produced(wire.ask(produce("table", batch(b"1", key=b"k")))).base_offset == 0
 
 
@@ -133,7 +133,8 @@ def test_a_fetch_keeps_its_limits_but_always_gets_the_first_batch(wire, topic):
 
     def counts(**options):
         return [
-            len(values_in(one.records)) for one in fetched(wire.ask(fetch(topic, 1, 0, **options)))
+            len(values_in(partition.records))
+            for partition in fetched(wire.ask(fetch(topic, 1, 0, **options)))
         ]
 
     assert counts() == [4, 2]
@@ -147,7 +148,7 @@ def test_a_fetch_outside_the_log_is_answered_at_once(broker, wire, topic):
     began = broker.world.now
     for offsets, codes in (((1, 0), [1, 0]), ((0, -5), [0, 1]), ((0, 0, 0), [0, 0, 3])):
         answer = wire.ask(fetch(topic, *offsets, min_bytes=1, **FOR_EVER))
-        assert [one.error_code for one in fetched(answer)] == codes
+        assert [partition.error_code for partition in fetched(answer)] == codes
     unknown = wire.ask(fetch(topic, 0, session_id=5, session_epoch=1))
     assert unknown.error_code == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
     assert broker.world.now - began < 1
@@ -172,8 +173,8 @@ def test_a_fetch_waits_for_as_many_bytes_as_it_wants(broker, wire, topic):
 
 def test_the_offset_of_a_time_is_that_of_its_first_record(wire, topic):
     def at(time_ms, partition=0):
-        one = wire.ask(offset_at(topic, time_ms, partition)).topics[0].partitions[0]
-        return one.error_code, one.timestamp, one.offset
+        answer = wire.ask(offset_at(topic, time_ms, partition)).topics[0].partitions[0]
+        return answer.error_code, answer.timestamp, answer.offset
 
     for times in ([10, 20, 30], [25, 90, 40], [90, 50]):
         wire.ask(produce(topic, batch(*[b"v"] * len(times), times=times, compression="gzip")))
@@ -187,8 +188,8 @@ def test_the_offset_of_a_time_is_that_of_its_first_record(wire, topic):
 def test_no_leader_lacks_what_a_consumer_has_read(wire, topic):
     wire.ask(produce(topic, batch(b"1", b"2")))
     asked = [OffsetForLeaderTopic(topic, [OffsetForLeaderPartition(0, -1, 1)])]
-    one = wire.ask(OffsetForLeaderEpochRequest(topics=asked)).topics[0].partitions[0]
-    assert (one.error_code, one.leader_epoch, one.end_offset) == (0, 1, 2)
+    answer = wire.ask(OffsetForLeaderEpochRequest(topics=asked)).topics[0].partitions[0]
+    assert (answer.error_code, answer.leader_epoch, answer.end_offset) == (0, 1, 2)
 
 
 @pytest.mark.processes

@@ -28,8 +28,8 @@ def code_of(wire, records):
 
 
 def at(wire, time_ms):
-    one = wire.ask(offset_at("t", time_ms)).topics[0].partitions[0]
-    return one.error_code, one.timestamp, one.offset
+    answer = wire.ask(offset_at("t", time_ms)).topics[0].partitions[0]
+    return answer.error_code, answer.timestamp, answer.offset
 
 
 def test_a_write_without_a_task_is_answered_as_one_that_has_waited(wire, monkeypatch):
@@ -69,7 +69,7 @@ def test_a_refusal_names_the_records_with_wrong_times(wire):
     wire.ask(create("t"))
     refused = produced(wire.ask(produce("t", batch(b"1", b"2", b"3", times=[5, 2**51, 7]))))
     assert refused.error_code == ErrorCode.INVALID_TIMESTAMP
-    assert [one.batch_index for one in refused.record_errors] == [1]
+    assert [error.batch_index for error in refused.record_errors] == [1]
 
 
 @pytest.mark.parametrize("first", [batch(bytes(500)), batch(b"1", times=[2**51])], ids=len)
@@ -91,7 +91,7 @@ def test_batches_that_are_checked_in_several_turns_keep_their_order(wire):
     requests.insert(1, produce("t", around(b"?")))
     for request in requests:
         wire.send(request)
-    assert [produced(wire.receive(one)).base_offset for one in requests] == [0, -1, 1, 2]
+    assert [produced(wire.receive(request)).base_offset for request in requests] == [0, -1, 1, 2]
 
 
 def test_times_are_found_although_the_producer_names_no_largest_one(wire):
@@ -129,8 +129,14 @@ def test_what_was_stored_without_checks_is_read_by_our_client(broker, wire, monk
     ):
         assert code_of(wire, stored) == 0
     read = sorted(broker.engine.history("t", 10), key=lambda message: message.offset)
-    assert [one.payload for one in read] == [b"microseconds", b"name", b"same", b"offset", large]
-    assert [one.offset for one in read] == [0, 1, 2, 3, 4]
+    assert [message.payload for message in read] == [
+        b"microseconds",
+        b"name",
+        b"same",
+        b"offset",
+        large,
+    ]
+    assert [message.offset for message in read] == [0, 1, 2, 3, 4]
     assert read[0].timestamp == datetime.max.replace(tzinfo=UTC)
     assert read[1].headers == {"a\ufffd": "1"}
     assert code_of(wire, around(b"\xff" * 30, first_ms=2**52, max_ms=2**52)) == 0
@@ -140,9 +146,14 @@ def test_what_was_stored_without_checks_is_read_by_our_client(broker, wire, monk
 def test_a_fetch_by_id_never_gets_records_of_a_topic_that_was_created_again(broker, wire):
     def read(*ids):
         rows = [FetchPartition(0, partition_max_bytes=1_000)]
-        request = FetchRequest(topics_by_id=[FetchById(one, rows) for one in ids])
-        answers = {one.topic_id: one.partitions[0] for one in wire.ask(request).responses_by_id}
-        return [answers[one].error_code or values_in(answers[one].records) for one in ids]
+        request = FetchRequest(topics_by_id=[FetchById(topic_id, rows) for topic_id in ids])
+        answers = {
+            response.topic_id: response.partitions[0]
+            for response in wire.ask(request).responses_by_id
+        }
+        return [
+            answers[topic_id].error_code or values_in(answers[topic_id].records) for topic_id in ids
+        ]
 
     old = wire.ask(create("t")).topics[0].topic_id
     code_of(wire, batch(b"old"))

@@ -42,10 +42,12 @@ REFUSED = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 @pytest.fixture
 def ids(guarded):
     """The ids of two topics, which have one record each."""
-    made = {name: guarded.admin.ask(create(name)).topics[0].topic_id for name in ("own", "secret")}
-    for name in made:
+    topic_ids = {
+        name: guarded.admin.ask(create(name)).topics[0].topic_id for name in ("own", "secret")
+    }
+    for name in topic_ids:
         guarded.admin.ask(produce(name, batch(b"first")))
-    return made
+    return topic_ids
 
 
 def join(member, names=(), regex=None):
@@ -157,7 +159,7 @@ def sharer(wire, name, names):
 def test_a_share_group_reveals_nothing_of_the_topics_of_its_other_members(guarded, ids):
     guarded.wait_until(lambda: not set_configs(guarded.admin, auto_offset_reset="earliest"), "set")
     other = sharer(guarded.admin, "other", list(ids))
-    assert len([one for row in rows_of(other.fetch()) for one in acquired_in(row)]) == 2
+    assert len([acquired for row in rows_of(other.fetch()) for acquired in acquired_in(row)]) == 2
     guarded.admin.ask(produce("secret", batch(b"second")))
     ann = guarded.user("ann", "all topic own", "all group g")
     for request in (

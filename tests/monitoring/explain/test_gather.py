@@ -47,9 +47,9 @@ NOTHING: dict[str, Any] = {"nodes": [], "topics": []}
 def dead(topic: str) -> dict[str, Any]:
     """Return a status in which the only replica of a topic does not answer."""
     numbers = dict.fromkeys(("log_start", "high_watermark", "last_stable", "leader"))
-    one = {"partition": 0, "group": 9, "replicas": ["node-2"], "in_sync": [], **numbers}
+    partition = {"partition": 0, "group": 9, "replicas": ["node-2"], "in_sync": [], **numbers}
     node = {"name": "node-2", "alive": False, "shards": []}
-    return {"nodes": [node], "topics": [{"name": topic, "partitions": [one]}]}
+    return {"nodes": [node], "topics": [{"name": topic, "partitions": [partition]}]}
 
 
 @pytest.mark.parametrize(

@@ -173,11 +173,11 @@ CASES = {
 def test_each_case_gives_its_findings(case: str) -> None:
     observed, codes, words = CASES[case]
     found = explanation("group", "billing", explain_group(observed)).findings
-    assert [one.code for one in found] == codes
-    reported = " ".join(one.what for one in found)
+    assert [finding.code for finding in found] == codes
+    reported = " ".join(finding.what for finding in found)
     for word in words:
         assert word in reported, reported
-    assert all(one.do for one in found if one.blocks)
+    assert all(finding.do for finding in found if finding.blocks)
 
 
 def test_the_observations_of_a_group_combine_two_looks() -> None:
@@ -185,7 +185,7 @@ def test_the_observations_of_a_group_combine_two_looks() -> None:
     its leader reports them."""
 
     def status(end: int) -> dict[str, object]:
-        one = {
+        partition = {
             "partition": 0,
             "group": 9,
             "leader": "node-1",
@@ -205,7 +205,7 @@ def test_the_observations_of_a_group_combine_two_looks() -> None:
             {"name": "node-1", "alive": True, "shards": [{"damaged": full}]},
             {"name": "node-2", "alive": True, "shards": [{"damaged": damage}]},
         ]
-        return {"nodes": nodes, "topics": [{"name": "orders", "partitions": [one]}]}
+        return {"nodes": nodes, "topics": [{"name": "orders", "partitions": [partition]}]}
 
     def look(position: int) -> GroupDescription:
         return replace(GROUP, members=(ANNA,), positions={FIRST: position}, committed_ms={FIRST: 1})

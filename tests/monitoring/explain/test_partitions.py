@@ -18,12 +18,12 @@ WELL = ObservedPartition("orders/0", (ONE, TWO, THREE), "node-1", 5, 90, 90)
 LOST = replace(WELL, leader=None, log_start=None, high_watermark=None, last_stable=None)
 
 
-def dead(one: ObservedReplica) -> ObservedReplica:
-    return replace(one, alive=False, in_sync=False)
+def dead(observed: ObservedReplica) -> ObservedReplica:
+    return replace(observed, alive=False, in_sync=False)
 
 
-def damaged(one: ObservedReplica) -> ObservedReplica:
-    return replace(one, in_sync=False, damage="frame checksum; it is being rebuilt.")
+def damaged(observed: ObservedReplica) -> ObservedReplica:
+    return replace(observed, in_sync=False, damage="frame checksum; it is being rebuilt.")
 
 
 CASES = {
@@ -101,14 +101,16 @@ CASES = {
 def test_each_case_gives_its_findings(case: str) -> None:
     observed, codes, words = CASES[case]
     found = explain_partition(observed)
-    assert [one.code for one in found] == codes
-    reported = " ".join(one.what for one in found)
+    assert [finding.code for finding in found] == codes
+    reported = " ".join(finding.what for finding in found)
     for word in words:
         assert word in reported
     blocked = codes[0] != "serves"
-    assert any(one.blocks for one in found) is blocked
+    assert any(finding.blocks for finding in found) is blocked
     assert all(
-        one.do for one in found if one.blocks and one.code not in ("disk_full", "disks_lost")
+        finding.do
+        for finding in found
+        if finding.blocks and finding.code not in ("disk_full", "disks_lost")
     )
 
 
@@ -117,9 +119,21 @@ def test_a_replica_is_in_sync_although_another_shard_of_its_node_is_down() -> No
         {"name": "node-1", "alive": True, "shards": []},
         {"name": "node-2", "alive": False, "shards": [{"shard": 0, "alive": False}]},
     ]
-    one = {"partition": 0, "group": 9, "leader": "node-1", "log_start": 0, "high_watermark": 5}
-    one |= {"last_stable": 5, "replicas": ["node-1", "node-2"], "in_sync": ["node-1", "node-2"]}
-    found = partitions_of({"nodes": nodes, "topics": [{"name": "orders", "partitions": [one]}]})
+    partition = {
+        "partition": 0,
+        "group": 9,
+        "leader": "node-1",
+        "log_start": 0,
+        "high_watermark": 5,
+    }
+    partition |= {
+        "last_stable": 5,
+        "replicas": ["node-1", "node-2"],
+        "in_sync": ["node-1", "node-2"],
+    }
+    found = partitions_of(
+        {"nodes": nodes, "topics": [{"name": "orders", "partitions": [partition]}]}
+    )
     (observed,) = found.values()
     assert [finding.code for finding in explain_partition(observed)] == ["serves"]
 

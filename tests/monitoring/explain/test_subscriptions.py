@@ -84,8 +84,8 @@ CASES = {
 def test_each_case_gives_its_findings(case: str) -> None:
     observed, codes, words = CASES[case]
     found = explain_subscription(observed)
-    assert [one.code for one in found] == codes
-    reported = " ".join(one.what for one in found)
+    assert [finding.code for finding in found] == codes
+    reported = " ".join(finding.what for finding in found)
     for word in words:
         assert word in reported
 

@@ -43,7 +43,8 @@ CASES = {
     ),
     "a node is dead": (
         replace(TOPIC, partitions=tuple(
-            replace(one, replicas=(*one.replicas[:2], AWAY)) for one in TOPIC.partitions
+            replace(partition, replicas=(*partition.replicas[:2], AWAY))
+            for partition in TOPIC.partitions
         )),
         ["serves", "replica_missing", "reader_behind"],
         ["node-3 does not answer", "1 more finding like this: `aegis explain partition orders`."],
@@ -61,11 +62,11 @@ CASES = {
 def test_each_case_gives_its_findings(case: str) -> None:
     observed, codes, words = CASES[case]
     found = explain_topic(observed)
-    assert [one.code for one in found] == codes
-    text = " ".join(one.what for one in found)
+    assert [finding.code for finding in found] == codes
+    text = " ".join(finding.what for finding in found)
     for word in words:
         assert word in text
-    assert any(one.blocks for one in found) is (codes[0] != "serves")
+    assert any(finding.blocks for finding in found) is (codes[0] != "serves")
 
 
 class Engine:
@@ -100,19 +101,25 @@ def groups_of_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("answers", [True, False])
 def test_the_cluster_is_asked_for_settings_and_readers(*, answers: bool) -> None:
-    one = {"partition": 0, "group": 9, "leader": "node-1", "log_start": 0, "high_watermark": 5}
-    one |= {"last_stable": 5, "replicas": ["node-1"], "in_sync": ["node-1"]}
+    partition = {
+        "partition": 0,
+        "group": 9,
+        "leader": "node-1",
+        "log_start": 0,
+        "high_watermark": 5,
+    }
+    partition |= {"last_stable": 5, "replicas": ["node-1"], "in_sync": ["node-1"]}
     node = {"name": "node-1", "alive": True, "shards": []}
 
     async def look() -> dict[str, Any]:
-        return {"nodes": [node], "topics": [{"name": "orders", "partitions": [one]}]}
+        return {"nodes": [node], "topics": [{"name": "orders", "partitions": [partition]}]}
 
     engine: Any = Engine(answers=answers)
     found = asyncio.run(gather.topic(engine, look, "orders")).findings
     last = "Group billing has no consumers, and 3 messages wait." if answers else "Who reads it"
     starts = ["orders takes writes", "Settings that differ from the defaults: retention 30d.", last]
     assert len(found) == 3
-    assert all(one.what.startswith(start) for one, start in zip(found, starts, strict=True))
+    assert all(finding.what.startswith(start) for finding, start in zip(found, starts, strict=True))
 
 
 def test_deleted_messages_do_not_wait_for_a_queue() -> None:
@@ -128,12 +135,20 @@ def test_deleted_messages_do_not_wait_for_a_queue() -> None:
 
             return SimpleNamespace(describe=describe)
 
-    one = {"partition": 0, "group": 9, "leader": "node-1", "log_start": 8, "high_watermark": 10}
-    one |= {"last_stable": 10, "replicas": ["node-1"], "in_sync": ["node-1"]}
+    partition = {
+        "partition": 0,
+        "group": 9,
+        "leader": "node-1",
+        "log_start": 8,
+        "high_watermark": 10,
+    }
+    partition |= {"last_stable": 10, "replicas": ["node-1"], "in_sync": ["node-1"]}
     node = {"name": "node-1", "alive": True, "shards": []}
 
     async def look() -> dict[str, Any]:
-        return {"nodes": [node], "topics": [{"name": "orders", "partitions": [one]}]}
+        return {"nodes": [node], "topics": [{"name": "orders", "partitions": [partition]}]}
 
     found = asyncio.run(gather.topic(WithQueue(), look, "orders")).findings
-    assert "Subscription mails has no consumers, and 2 messages wait." in [it.what for it in found]
+    assert "Subscription mails has no consumers, and 2 messages wait." in [
+        finding.what for finding in found
+    ]

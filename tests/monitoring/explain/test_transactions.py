@@ -55,8 +55,8 @@ CASES = {
 def test_each_case_gives_its_findings(case: str) -> None:
     description, codes, words = CASES[case]
     found = explain_transaction(description, PARTITIONS)
-    assert [one.code for one in found] == codes
-    reported = " ".join(one.what for one in found)
+    assert [finding.code for finding in found] == codes
+    reported = " ".join(finding.what for finding in found)
     for word in words:
         assert word in reported
-    assert all(one.do for one in found if one.blocks)
+    assert all(finding.do for finding in found if finding.blocks)

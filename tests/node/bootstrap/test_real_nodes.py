@@ -46,12 +46,20 @@ class Machines:
     def start(self, *numbers, **settings):
         for number in numbers:
             host = f"127.0.0.{number}"
-            own = {"host": host, "base_port": self.port, "name": f"n{number}", "insecure": "true"}
-            own |= {"http_metrics": f"{host}:{self.port + 9}", "kafka": f"{host}:{self.port + 8}"}
+            node_settings = {
+                "host": host,
+                "base_port": self.port,
+                "name": f"n{number}",
+                "insecure": "true",
+            }
+            node_settings |= {
+                "http_metrics": f"{host}:{self.port + 9}",
+                "kafka": f"{host}:{self.port + 8}",
+            }
             with (self.home / f"{number}.log").open("a") as log:
                 self.running[number] = subprocess.Popen(
                     [AEGIS, "node", "run", "--data", self.home / str(number)],
-                    env=self.environment(**own | settings),
+                    env=self.environment(**node_settings | settings),
                     stdout=log,
                     stderr=log,
                 )
@@ -73,8 +81,10 @@ class Machines:
 
     def probe(self, number, route="ready"):
         try:
-            with urllib.request.urlopen(f"http://127.0.0.{number}:{self.port + 9}/{route}") as it:
-                return it.status
+            with urllib.request.urlopen(
+                f"http://127.0.0.{number}:{self.port + 9}/{route}"
+            ) as response:
+                return response.status
         except urllib.error.HTTPError as error:
             error.close()
             return error.code
@@ -83,7 +93,9 @@ class Machines:
 
     def answers(self, code, *numbers):
         for number in numbers:
-            wait_until(partial(lambda it: self.probe(it) == code, number), f"{code} at {number}")
+            wait_until(
+                partial(lambda node: self.probe(node) == code, number), f"{code} at {number}"
+            )
 
     def ready(self):
         return json.loads(self.run("cluster status --ready --wait 3m --json"))
@@ -101,9 +113,9 @@ class Machines:
 @pytest.fixture
 def machines(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    made = Machines(tmp_path)
-    yield made
-    made.stop(*made.running)
+    all_machines = Machines(tmp_path)
+    yield all_machines
+    all_machines.stop(*all_machines.running)
 
 
 def test_empty_nodes_wait_for_init_and_the_first_may_lose_its_disk(machines):

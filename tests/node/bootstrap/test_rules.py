@@ -46,12 +46,12 @@ def test_no_shard_runs_when_the_disk_becomes_a_new_member():
 
 
 def test_a_node_that_was_ready_fails_only_by_its_own_lasting_fault():
-    own, unclear = ReadinessProblem("own"), ReadinessProblem("unclear", blame=FaultOrigin.UNCLEAR)
+    local, unclear = ReadinessProblem("own"), ReadinessProblem("unclear", blame=FaultOrigin.UNCLEAR)
     node = ReadinessTracker()
-    assert node.judge([own, unclear], 0) == [own, unclear]
+    assert node.judge([local, unclear], 0) == [local, unclear]
     assert node.judge([ReadinessProblem("another's", blame=FaultOrigin.OTHERS)], 1) == []
-    assert node.judge([own, unclear], 2) == []
-    assert node.judge([own, unclear], 2 + LASTING_S) == [own]
+    assert node.judge([local, unclear], 2) == []
+    assert node.judge([local, unclear], 2 + LASTING_S) == [local]
 
 
 def test_a_rotation_changes_all_keys_but_the_one_that_applications_know():

@@ -11,7 +11,7 @@ from aegis_cluster.wire.codes import Code
 from aegis_cluster.wire.messages.delayed import SCHEDULE, Schedule
 from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import batch, topic_fields
-from tests.broker.test_strangers import SHAPES
+from tests.broker.test_invalid_input import SHAPES
 from tests.security.acl.table import OTHER, Case, need
 
 ADMIN = (need("alter", "cluster"),)

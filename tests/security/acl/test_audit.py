@@ -15,7 +15,7 @@ from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.wire import audit_trail
 from aegis_cluster.wire.messages.audit import AuditEntry, AuditKind, Event, RecordAudit
 from aegis_cluster.wire.messages.quotas import Direction, Entity, QuotaChange
-from tests.security.acl.world import allow, everything, keyed
+from tests.security.acl.cluster import allow, everything, keyed
 
 
 def test_a_flood_is_bounded_and_counted_and_leaves_space_for_acts_and_other_users():

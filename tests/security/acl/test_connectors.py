@@ -18,7 +18,7 @@ from aegis_cluster.ids import CDC_TOPIC
 from aegis_cluster.security.acl import sets
 from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.wire.topic_rules import is_topic_name
-from tests.security.acl.world import allow, keyed
+from tests.security.acl.cluster import allow, keyed
 
 pytestmark = pytest.mark.usefixtures("quiet")
 OWN = control_topic_of("shop")

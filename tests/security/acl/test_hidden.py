@@ -25,8 +25,8 @@ from aegis_cluster.wire.messages.hosted import (
 from aegis_cluster.wire.messages.moves import AskMoves, Assignment, Reassign
 from aegis_cluster.wire.protocol import Api
 from tests.security.acl import native
-from tests.security.acl.test_gate import send
-from tests.security.acl.world import allow, keyed
+from tests.security.acl.cluster import allow, keyed
+from tests.security.acl.test_access_control import send
 
 pytestmark = pytest.mark.simulation
 SECRET = "merger"
@@ -179,7 +179,9 @@ def test_the_wait_for_moves_covers_hidden_topics():
         cluster.topics(SECRET, replication_factor=1)
         cluster.enforce(allow("ann", "describe", "cluster"))
         cluster.run("admin", move)
-        seen = cluster.run("ann", lambda it: moves.ask(it.cluster, AskMoves(), it.deadline(None)))
+        seen = cluster.run(
+            "ann", lambda engine: moves.ask(engine.cluster, AskMoves(), engine.deadline(None))
+        )
     assert not moves.is_balanced(seen)
     assert SECRET not in str(seen)
 
@@ -194,4 +196,6 @@ def test_hidden_dead_letters_are_forbidden_and_not_absent():
         cluster.run("admin", create)
         cluster.enforce(allow("ann", "read", "topic", "t") + allow("ann", "read", "queue", "s"))
         with pytest.raises(Forbidden, match="dead-letter topic"):
-            cluster.run("ann", lambda it: it.persistent_subscription("t", "s").dead_letters())
+            cluster.run(
+                "ann", lambda engine: engine.persistent_subscription("t", "s").dead_letters()
+            )

@@ -54,7 +54,9 @@ def live(monkeypatch):
 @pytest.fixture
 def without_presets(monkeypatch):
     aegis = Feature.aegis
-    monkeypatch.setattr(Feature, "aegis", lambda it, line: "acl add" in line or aegis(it, line))
+    monkeypatch.setattr(
+        Feature, "aegis", lambda feature, line: "acl add" in line or aegis(feature, line)
+    )
 
 
 def nothing_was_denied(app):

@@ -16,7 +16,7 @@ from aegis_cluster.wire.protocol import Api, convert
 from tests.engine.test_tasks import working
 from tests.planted import assert_found, fails
 from tests.security.acl import native
-from tests.security.acl.world import deny, everything, keyed
+from tests.security.acl.cluster import deny, everything, keyed
 
 TASK_REQUESTS = {
     kind.api: kind for kind in REQUEST_PERMISSIONS if issubclass(kind, tasks.TaskRequest)

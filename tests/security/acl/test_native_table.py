@@ -13,8 +13,8 @@ from aegis_cluster.errors import Forbidden
 from aegis_cluster.wire.messages.records import AskStatus
 from tests.broker.harness import Cluster
 from tests.security.acl import native
+from tests.security.acl.cluster import keyed
 from tests.security.acl.table import USER, wrong_rows
-from tests.security.acl.world import keyed
 
 
 def test_every_request_of_clients_declares_its_needs_and_is_in_the_table():

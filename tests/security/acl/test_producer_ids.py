@@ -14,7 +14,7 @@ from aegis_cluster.ids import DELAYED_TOPIC, GROUPS_TOPIC, TopicPartition
 from aegis_cluster.wire.messages.subscription_admin import ReplayLetters, WrittenLetter
 from aegis_cluster.wire.messages.subscriptions import SettleDeadLetters
 from aegis_cluster.wire.partitioner import partition_for
-from tests.security.acl.world import allow, keyed
+from tests.security.acl.cluster import allow, keyed
 
 KINDS = ("topic", "group", "queue", "transactional_id")
 RULES = [
@@ -34,7 +34,7 @@ def neighbour(cluster, topic, name):
     count = len(partitions_of(cluster, topic))
     place = partition_for(name.encode(), count)
     names = (f"bob-{number}" for number in range(1000))
-    return next(one for one in names if partition_for(one.encode(), count) == place)
+    return next(name for name in names if partition_for(name.encode(), count) == place)
 
 
 @pytest.fixture
@@ -67,9 +67,9 @@ def pending():
                 if partition.name.topic == GROUPS_TOPIC
             )
             return {
-                (who, one.epoch)
+                (who, pending.epoch)
                 for state_machine in state_machines
-                for who, one in state_machine.table.pending.items()
+                for who, pending in state_machine.table.pending.items()
             }
 
         def finish():

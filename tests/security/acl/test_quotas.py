@@ -21,7 +21,7 @@ from aegis_cluster.wire.messages.quotas import (
     QuotaChange,
     budget_of,
 )
-from tests.security.acl.world import keyed
+from tests.security.acl.cluster import keyed
 
 RATE = 50_000
 VALUES = [random.Random(number).randbytes(10_000) for number in range(60)]

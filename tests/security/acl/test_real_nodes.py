@@ -22,8 +22,8 @@ from aegis_cluster.security.keys import (
 )
 from tests.cluster_directory import Directory
 from tests.security.acl import native
+from tests.security.acl.cluster import everything
 from tests.security.acl.table import USER, wrong_rows
-from tests.security.acl.world import everything
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -31,15 +31,15 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 @pytest.fixture
 def directory(tmp_path):
     """One node that accepts the keys `client` and `USER`."""
-    made, pair = Directory(tmp_path, 0), new_pair(USER)
+    directory, pair = Directory(tmp_path, 0), new_pair(USER)
     ensure_nodes(tmp_path, ClusterOptions(1, 1, free_base_port(), True))
     write_new_pair(pair, tmp_path / "nodes/keys")
     write_public(pair, tmp_path / f"nodes/keys/clients/{USER}.pub")
     try:
-        made.run("cluster", "up", "--timeout", "90s")
-        yield made
+        directory.run("cluster", "up", "--timeout", "90s")
+        yield directory
     finally:
-        made.run("cluster", "down")
+        directory.run("cluster", "down")
 
 
 @pytest.mark.release

@@ -29,8 +29,8 @@ from aegis_cluster.security.acl.model import (
 )
 from aegis_cluster.security.acl.rules import RuleSet, decide, decide_for_any
 from aegis_cluster.wire.descriptions import NodeInfo
+from tests.security.acl.cluster import allow, deny
 from tests.security.acl.table import need
-from tests.security.acl.world import allow, deny
 
 ANN = Caller("ann", "10.0.0.1")
 ADMIN = allow("ann", "alter", "cluster")

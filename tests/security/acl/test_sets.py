@@ -15,7 +15,7 @@ from aegis_cluster.errors import Forbidden
 from aegis_cluster.security.acl import sets
 from aegis_cluster.security.acl.authorizer import AccessResult
 from aegis_cluster.stream import Count, StreamProcessor
-from tests.security.acl.world import allow, keyed
+from tests.security.acl.cluster import allow, keyed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 

@@ -14,7 +14,7 @@ from aegis_cluster.errors import AegisError, Refused
 from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
 from tests.planted import find
-from tests.security.acl.world import allow, keyed
+from tests.security.acl.cluster import allow, keyed
 
 pytestmark = pytest.mark.usefixtures("quiet")
 

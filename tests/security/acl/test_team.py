@@ -48,12 +48,12 @@ class Team(Cluster):
 
 @pytest.fixture
 def team():
-    made = Team()
-    made.keys.add("ann")
-    with made.running(0, 1):
+    new_team = Team()
+    new_team.keys.add("ann")
+    with new_team.running(0, 1):
         for command in ("acl add --user admin --admin", "acl enable", "topic create t"):
-            made.aegis(command)
-        yield made
+            new_team.aegis(command)
+        yield new_team
 
 
 @pytest.mark.parametrize(
@@ -91,14 +91,14 @@ def test_keeping_less_of_a_topic_needs_delete(team, less):
 
 def test_a_producer_cancels_only_its_own_delayed_messages(team):
     team.aegis("acl add --user ann --producer --topic t")
-    own, denied, other = (
+    allowed, denied, other = (
         team.does(user, lambda engine: engine.publish("t", 1, delay="1h")).id
         for user in ("ann", "ann", "admin")
     )
     with pytest.raises(Forbidden):
         team.does("ann", lambda engine: engine.cancel(other))
     assert team.changes("ann") == []
-    assert team.does("ann", lambda engine: engine.cancel(own))
+    assert team.does("ann", lambda engine: engine.cancel(allowed))
     assert [entry["operation"] for entry in team.changes("ann")] == ["delete"]
     assert other in team.aegis("later list t --json")
     assert team.follows_advice("ann", lambda engine: engine.cancel(other), "--allow delete")

@@ -35,12 +35,14 @@ from tests.planted import assert_found, fails, replacing
 
 def table(name, key="id", *, by=None, schema="public", parents=(), columns=None, **more):
     """by: the key of its records. columns: their types, by name."""
-    made = tuple(
+    described = tuple(
         Column(column, "enum", kind) if type(kind) is tuple else Column(column, kind)
         for column, kind in (columns or {"id": "integer", "number": "integer"}).items()
     )
     keys = tuple(key.split()), tuple((key if by is None else by).split())
-    return CatalogTable(schema, name, made, *keys, tuple(f"public.{p}" for p in parents), **more)
+    return CatalogTable(
+        schema, name, described, *keys, tuple(f"public.{p}" for p in parents), **more
+    )
 
 
 def adopt(driver, *tables, connector=POSTGRES):
@@ -48,7 +50,7 @@ def adopt(driver, *tables, connector=POSTGRES):
     catalog, task = Catalog(connector, tables), driver._tasks["shop", 0]
     found = Shapes(driver._topology, {"shop": catalog}, {}).tables
     readings = {
-        n: TableReadPlan.of(catalog, it) if it else TableReadPlan() for n, it in found.items()
+        n: TableReadPlan.of(catalog, table) if table else TableReadPlan() for n, table in found.items()
     }
     driver._drive(task.adopt(catalog, readings, 0))
     driver._drive(task.settle())
@@ -82,7 +84,9 @@ def follow_a_family(seed):
         adopt(driver, *(table(name, key, by=by[name], parents=parents[name]) for name in by))
 
     def free(column):
-        return rng.choice(sorted({*range(30)} - {r[column] for it in rows.values() for r in it}))
+        return rng.choice(
+            sorted({*range(30)} - {r[column] for values in rows.values() for r in values})
+        )
 
     def write():
         part = rng.choice([*by])
@@ -108,7 +112,7 @@ def follow_a_family(seed):
             key = rng.choice((key, "id", "number"))
             migrate()
             batch = [change(heir, by[heir], row, "insert") for row in rows[heir]]
-        driver.pipe_many("shop", batch + [it for _ in range(3) for it in write()])
+        driver.pipe_many("shop", batch + [change for _ in range(3) for change in write()])
         if rng.random() < 0.2:
             driver.crash()
         wanted = {row[key]: row for part in ("t", *heirs) for row in rows[part]}
@@ -225,7 +229,7 @@ def test_mistakes_are_named(build, refusal, warning, partitions):
     app, counts = StreamProcessor(None, "app"), {"shop": partitions}
     build(lambda name, **options: app.table(changes("shop", name), **options))
     shapes = Shapes(with_repartitions(app.topology, counts), {"shop": SHOP}, counts)
-    refusals = [it.text for it in shapes.refusals]
+    refusals = [refusal.text for refusal in shapes.refusals]
     for texts, wanted in ((refusals, refusal), (shapes.warnings, warning)):
         assert [wanted in text for text in texts] == [True] * bool(wanted), texts
 
@@ -250,7 +254,7 @@ def test_only_some_aggregates_need_the_types_of_texts(aggregate, is_needed, part
         rows.group_by("id").aggregate(aggregate, name=f"of-{name}")
     topology = with_repartitions(app.topology, counts)
     tables = Shapes(topology, {"shop": catalog}, counts).tables
-    readings = {number: TableReadPlan.of(catalog, it) for number, it in tables.items()}
+    readings = {number: TableReadPlan.of(catalog, table) for number, table in tables.items()}
     assert steps_with_types(topology, readings) == ["of-t"] * is_needed
 
 
@@ -259,11 +263,11 @@ def test_the_writer_of_a_feed_reports_which_tables_need_the_catalog():
     assert catalog_note(f"name=3{note}~1.2@3.4.5") == note
     for needs_key, names in [(True, {"payments", "indexed"}), (False, {"payments"})]:
         found = (
-            it
-            for it in SHOP.tables
-            if may_be_indirect(it.full_name, note.indirect, needs_key=needs_key)
+            table
+            for table in SHOP.tables
+            if may_be_indirect(table.full_name, note.indirect, needs_key=needs_key)
         )
-        assert {it.name for it in found} == names
+        assert {entry.name for entry in found} == names
     assert not Catalog(POSTGRES, SHOP.tables[:5]).indirect
 
 
@@ -371,7 +375,7 @@ class Counted(tuple):
 def test_the_work_of_planning_grows_as_the_topology_does(monkeypatch):
     def counted(topology):
         object.__setattr__(topology, "nodes", Counted(topology.nodes))
-        made(topology)
+        original(topology)
 
     def reads(levels):
         app = StreamProcessor(None, "app")
@@ -383,6 +387,6 @@ def test_the_work_of_planning_grows_as_the_topology_does(monkeypatch):
         driver = TopologyTestDriver(app, partitions=2)
         return Counted.reads / len(driver._topology.nodes)
 
-    made = Topology.__post_init__
+    original = Topology.__post_init__
     monkeypatch.setattr(Topology, "__post_init__", counted)
     assert reads(16) < 1.5 * reads(3)

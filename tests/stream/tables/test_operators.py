@@ -116,11 +116,11 @@ def test_a_row_that_changes_its_foreign_key_is_neither_deleted_nor_overtaken(par
 
 
 @pytest.mark.parametrize("partitions", [1, 5])
-@pytest.mark.parametrize(("one", "other"), [(1, "1"), ("[1,2]", [1, 2]), ("1.5", 1.5)])
-def test_two_groups_never_share_a_message_key(one, other, partitions):
+@pytest.mark.parametrize(("first", "other"), [(1, "1"), ("[1,2]", [1, 2]), ("1.5", 1.5)])
+def test_two_groups_never_share_a_message_key(first, other, partitions):
     app = StreamProcessor(None, "app").table("in").group_by("g").aggregate(Sum("n")).sink("out")
     driver = TopologyTestDriver(app, partitions=partitions)
-    for n, group in enumerate([one, other, one]):
+    for n, group in enumerate([first, other, first]):
         driver.pipe("in", {"g": group, "n": n}, key="a")
     assert [total for _, total in sent(driver)] == [0, 1, 2]
     with pytest.raises(ProcessingFailed, match="cannot tell it from the key"):

@@ -324,8 +324,10 @@ def test_the_snapshot_for_one_application_changes_nothing_for_another(shop):
 @pytest.mark.release
 def test_a_stream_of_the_same_feed_decides_on_its_own_gap(shop):
     def app():
-        made = report(shop)
-        return made.source(changes("shop", "users")).aggregate(Count(), name="seen").sink("more")
+        processor = report(shop)
+        return (
+            processor.source(changes("shop", "users")).aggregate(Count(), name="seen").sink("more")
+        )
 
     capture(shop)
     finish(shop, app())
@@ -497,7 +499,7 @@ def test_a_deployment_looks_unfinished_until_all_tasks_have_rebuilt(shop, partit
     assert unfinished() == "reset"
     with connector(shop):
         shop.until("the guard is lifted", lambda: not unfinished())
-    assert not any(task.rebuild.is_active for it in workers for task in it._tasks.values())
+    assert not any(task.rebuild.is_active for worker in workers for task in worker._tasks.values())
     for worker in workers:
         shop.run(worker.stop())
 

@@ -81,12 +81,18 @@ def test_partitions_keys_and_types_reach_sinks_and_sql(tmp_path):
             f"INSERT INTO paid VALUES (gen_random_uuid(), {values.replace('2026', '2025')})",
         )
         asyncio.run(follow(server.dsn))
-        made = {
+        definitions = {
             name: [*zip(*select(server.dsn, types.format(name)), strict=True)]
             for name in ("paid", "tags", "none")
         }
-    assert made["paid"] == [("uuid", "date", "numeric", "text[]", "interval", "jsonb", "text")]
-    assert made["tags"] == made["none"] == [("text[]", "bigint", "numeric", "interval", "text")]
+    assert definitions["paid"] == [
+        ("uuid", "date", "numeric", "text[]", "interval", "jsonb", "text")
+    ]
+    assert (
+        definitions["tags"]
+        == definitions["none"]
+        == [("text[]", "bigint", "numeric", "interval", "text")]
+    )
 
 
 @needs_postgres()
@@ -150,7 +156,7 @@ def test_the_catalog_of_mysql_follows_migrations_and_masks(started, tmp_path):
         await cdc.is_idle({})
         found = await CatalogReader(engine.cluster, "shop").read(engine.deadline(None))
         (table,) = found.catalog.named("t")
-        return table.key, [(it.name, it.type, it.members) for it in table.columns]
+        return table.key, [(column.name, column.type, column.members) for column in table.columns]
 
     async def follow(url):
         masks = {"t": CDCConfig(masks={"secret": "*"})}

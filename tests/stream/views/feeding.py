@@ -15,10 +15,12 @@ class FedView:
 
     def __init__(self, view, inputs, path=None, memory_bytes=None):
         self.database = ViewDatabase(path, memory_bytes)
-        self.tables = [self.database.table(str(side), it) for side, it in enumerate(inputs)]
+        self.tables = [self.database.table(str(side), source) for side, source in enumerate(inputs)]
         self._ends = [table.end for table in self.tables]
         try:
-            self.plan = self.database.plan(view, [(it, it.input.columns) for it in self.tables])
+            self.plan = self.database.plan(
+                view, [(table, table.input.columns) for table in self.tables]
+            )
         except BaseException:
             self.close()
             raise
@@ -28,7 +30,11 @@ class FedView:
         them."""
         table = self.tables[side]
         columns = table.input.columns
-        documents = {it.name + it.kind.removeprefix("JSON") for it in columns if "JSON" in it.kind}
+        documents = {
+            column.name + column.kind.removeprefix("JSON")
+            for column in columns
+            if "JSON" in column.kind
+        }
         if found := [changes.change_of("t", {"id": key}, row, documents) for key, row in rows]:
             table.rows()
             table.stage(numbered(changes.as_table(found), self._ends[side]))

@@ -35,7 +35,7 @@ class Queries:
         having = f" HAVING {self.aggregate(columns)} > 1" if self.maybe(0.3) else ""
         if self.maybe(0.25):
             return f"SELECT {self.aggregate(columns)} AS p, {total} AS q {rows}{having}"
-        alias = "1" if any(it.endswith(".p") for it in columns) else "p"
+        alias = "1" if any(column.endswith(".p") for column in columns) else "p"
         by = self.rng.choice(("1", alias, "ALL", key, f"{key}, {self.rng.choice(columns)}"))
         return f"SELECT {key} AS p, {total} AS q {rows} GROUP BY {by}{having}"
 
@@ -53,15 +53,15 @@ class Queries:
     def combined(self, depth):
         if not depth:
             return self.plain(0)
-        one, other = self.query(depth - 1), self.query(depth - 1)
+        first, other = self.query(depth - 1), self.query(depth - 1)
         if self.maybe(0.3):
             name = f"w{next(self.numbers)}"
             return (
-                f"WITH {name} AS ({one}) SELECT l.p, r.q FROM {name} l"
+                f"WITH {name} AS ({first}) SELECT l.p, r.q FROM {name} l"
                 f" {self.rng.choice(JOINS)} (FROM {name} UNION ALL ({other})) r ON l.q = r.p"
             )
         how = self.rng.choice(("UNION", "UNION ALL", "UNION ALL", "EXCEPT", "INTERSECT ALL"))
-        return f"({one}) {how} ({other})"
+        return f"({first}) {how} ({other})"
 
     def rows(self, depth, outer=()):
         """Return FROM and WHERE, and their columns."""

@@ -31,7 +31,9 @@ def test_the_judge_finds_results_from_within_a_transaction(tmp_path_factory):
     def run():
         simulate(0, tmp_path_factory.mktemp("run"), nodes=1, in_sql=True)
 
-    mistake = replacing(ConsistencyTracker, "is_reached", property(lambda it: not it.is_reading))
+    mistake = replacing(
+        ConsistencyTracker, "is_reached", property(lambda consistency: not consistency.is_reading)
+    )
     assert_found(mistake, fails(run, match="never gave"))
 
 

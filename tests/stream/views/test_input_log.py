@@ -40,7 +40,7 @@ def write(rng, log, rows, number):
         part, key, chance = rng.choice("ab"), rng.choice(KEYS), rng.random()
         if chance < 0.02:
             found.append({"part": part})
-            for gone in [it for it in rows if it[0] == part]:
+            for gone in [row for row in rows if row[0] == part]:
                 del rows[gone]
         else:
             rows[part, key] = None if chance < 0.3 else value
@@ -99,10 +99,10 @@ def test_a_position_of_another_history_does_not_continue():
     for value, log in enumerate(logs):
         log.add(changes.as_table([changes.change_of("a", {"id": 1}, {"n": value}, ())]))
         log.flush()
-    own, other = (log.header.end for log in logs)
+    first_end, other = (log.header.end for log in logs)
     for _ in range(2):  # at the log's end, and within it
         logs[0].header.applied = logs[0].header.end
-        assert logs[0].continues(own)
+        assert logs[0].continues(first_end)
         assert not logs[0].continues(other)
-        assert not logs[0].continues(LogPosition(99, own.digest))
+        assert not logs[0].continues(LogPosition(99, first_end.digest))
         write(Random(0), logs[0], {}, 1)

@@ -59,7 +59,9 @@ def commits_through(states):
 
 @pytest.mark.parametrize("query", OF_ONE_TABLE)
 def test_every_change_from_one_content_to_another(query):
-    states = [(values,) for one, other in combinations(CONTENTS, 2) for values in (one, other, one)]
+    states = [
+        (values,) for first, other in combinations(CONTENTS, 2) for values in (first, other, first)
+    ]
     follow(query, script=commits_through(states))
 
 

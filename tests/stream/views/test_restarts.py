@@ -203,8 +203,14 @@ def test_single_rows_become_pages_once_the_cluster_is_finalized(shop, monkeypatc
         return processor
 
     def tags():
-        changelogs = (it for it in shop.topics() if ".changelog" in it and ".__" not in it)
-        found = {(it.topic, it.key): it.payload for t in changelogs for it in shop.records(t)}
+        changelogs = (
+            topic for topic in shop.topics() if ".changelog" in topic and ".__" not in topic
+        )
+        found = {
+            (record.topic, record.key): record.payload
+            for t in changelogs
+            for record in shop.records(t)
+        }
         return [key[2] for (_, key), value in found.items() if value and key[0] != "\xff"]
 
     capture(shop, partitions=partitions)

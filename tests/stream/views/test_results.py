@@ -33,7 +33,9 @@ def follow(query, seed=0, commits=12, path=None, script=None):
     """
     rng, view = Random(seed), view_of("v", query, {})
     names = [source.table for source in view.sources]
-    tables = (TableInput(tuple(Incoming(it, "INTEGER") for it in TABLES[name])) for name in names)
+    tables = (
+        TableInput(tuple(Incoming(column, "INTEGER") for column in TABLES[name])) for name in names
+    )
     inputs = [table.needed_by(view) for table in tables]
     shown = Counter()
     with duckdb.connect(config={"threads": 1}) as judge, ExitStack() as opened:
@@ -77,7 +79,7 @@ def store(judge, name, rows):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(8), *(pytest.param(it, marks=pytest.mark.release) for it in range(8, 400))]
+    "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(8, 400))]
 )
 def test_a_generated_query(seed, tmp_path):
     """DuckDB reads saved rows in other ways than those in memory."""
@@ -181,7 +183,7 @@ def test_each_way_to_read_the_clock_gives_the_time_of_the_refresh():
         "ago(INTERVAL 1 DAY)": "2026-03-03 05:06:07+00",
         "age(now() - INTERVAL 2 DAY)": "1 day 18:53:53",
     }
-    query = f"SELECT {', '.join(f'{it}::VARCHAR' for it in wanted)} FROM shop.a"
+    query = f"SELECT {', '.join(f'{column}::VARCHAR' for column in wanted)} FROM shop.a"
     view = view_of("v", query, {}, refresh_ms=1)
     with closing(FedView(view, [TableInput((Incoming("id", "INTEGER"),))])) as fed:
         fed.add(0, [(1, {"id": 1})])

@@ -85,7 +85,7 @@ def test_an_edited_view_sends_only_how_its_result_differs(shop):
         ("Chile", {"country": "Chile", "orders": 9, "revenue": 90})
     ]
     edited = viewing(shop, f"{REVENUE} HAVING median(o.id) < 15.2")
-    assert [it.detail for it in shop.plan(edited).steps if it.name == "v"] == [
+    assert [step.detail for step in shop.plan(edited).steps if step.name == "v"] == [
         "from the current rows; recomputes each changed group for median()"
     ]
     assert sent_by(shop, edited) == [(None, None)]
@@ -250,9 +250,9 @@ def test_a_view_waits_for_the_cluster_to_be_finalized(shop, monkeypatch):
 
 def test_the_partitions_of_a_feed_meet_in_one_task(shop):
     def app(query=REVENUE):
-        made = viewing(shop, query)
-        made.sql("SELECT count(*) AS n FROM shop.orders", name="all", key="n")
-        return made
+        processor = viewing(shop, query)
+        processor.sql("SELECT count(*) AS n FROM shop.orders", name="all", key="n")
+        return processor
 
     capture(shop, partitions=3)
     assert shop.process(app())["all"] == {30: {"n": 30}}

@@ -213,9 +213,9 @@ def transfer(source, stop):
     rng = Random(1)
     with closing(connect(source)) as connection, closing(connection.cursor()) as cursor:
         while not stop.wait(0.01):
-            one, other, amount = rng.randrange(20), rng.randrange(20), rng.randrange(50)
+            payer, other, amount = rng.randrange(20), rng.randrange(20), rng.randrange(50)
             cursor.execute("BEGIN IMMEDIATE" if source.startswith("sqlite") else "BEGIN")
-            cursor.execute(f"UPDATE accounts SET balance = balance - {amount} WHERE id = {one}")
+            cursor.execute(f"UPDATE accounts SET balance = balance - {amount} WHERE id = {payer}")
             cursor.execute(f"UPDATE accounts SET branch = {rng.randrange(3)} WHERE id = {other}")
             cursor.execute(f"UPDATE accounts SET balance = balance + {amount} WHERE id = {other}")
             cursor.execute("COMMIT")

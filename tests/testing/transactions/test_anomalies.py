@@ -18,14 +18,14 @@ OK, ABORTED, UNKNOWN = Status.COMMITTED, Status.ABORTED, Status.UNKNOWN
 
 def tx(name: str, *ops: str, status: Status = OK) -> ListTransaction:
     """`x+1` appends 1 to list x, `x=1,2` reads x as [1, 2], and `x=` reads it as empty."""
-    made: list[Appended | Observed] = []
+    operations: list[Appended | Observed] = []
     for op in ops:
         key, sign, rest = op[0], op[1], op[2:]
         if sign == "+":
-            made.append(Appended(key, rest))
+            operations.append(Appended(key, rest))
         else:
-            made.append(Observed(key, tuple(rest.split(",")) if rest else ()))
-    return ListTransaction(name, status, tuple(made))
+            operations.append(Observed(key, tuple(rest.split(",")) if rest else ()))
+    return ListTransaction(name, status, tuple(operations))
 
 
 def kinds(*transactions: ListTransaction, ordered: bool = True) -> list[str]:

@@ -28,28 +28,28 @@ RESULTS, LATEST, ORDERS = (TopicPartition(name, 0) for name in ("results", "late
 def moves(number: int, offset: int, outcome: Outcome) -> Transaction:
     """One transfer from A to B, with a result and a new balance."""
     tag = b"%d" % number
-    made = Transaction(number, "x", 1, 10 * number, outcome=outcome)
-    made.appends = [
+    created = Transaction(number, "x", 1, 10 * number, outcome=outcome)
+    created.appends = [
         Append(A, tag + b"from", offset=offset, amount=-5),
         Append(B, tag + b"to", offset=offset, amount=5),
         Append(RESULTS, tag + b"result", offset=offset, order=b"order" + tag),
         Append(LATEST, tag + b"balance", key=b"k", offset=offset),
     ]
-    made.commit_us, made.ended_us = 10 * number + 5, 10 * number + 9
-    return made
+    created.commit_us, created.ended_us = 10 * number + 5, 10 * number + 9
+    return created
 
 
 def good() -> TransactionHistory:
     """Two committed transactions with an aborted one between them, and a reader that has read the
     first one."""
     history = TransactionHistory(compacted={LATEST}, lists={A, B}, one_writer_at_a_time=True)
-    one, two, three = (
+    first, second, third = (
         moves(1, 0, Outcome.OK),
         moves(2, 2, Outcome.REFUSED),
         moves(3, 4, Outcome.OK),
     )
-    three.polls = [Poll(A, (b"1from",))]
-    history.transactions = [one, two, three]
+    third.polls = [Poll(A, (b"1from",))]
+    history.transactions = [first, second, third]
     history.takeovers = [Takeover("x", 1, 0, 5)]
     history.inputs = {ORDERS: [(0, None, b"order1"), (1, None, b"order3"), (2, None, b"order4")]}
     history.positions = [Position(ORDERS, 0, 1, 2), Position(ORDERS, 1, -1, 19)]

@@ -37,15 +37,17 @@ def test_a_run_without_faults_exercises_every_checked_operation() -> None:
     run = simulation.transactions
     assert run is not None
     record = run.record
-    outcomes = {one.outcome for one in record.transactions}
+    outcomes = {transaction.outcome for transaction in record.transactions}
     assert {Outcome.OK, Outcome.REFUSED} <= outcomes
     assert sum(len(rows) for rows in record.inputs.values()) > 20
-    assert any(one.polls for one in record.transactions)
+    assert any(transaction.polls for transaction in record.transactions)
     assert len(record.takeovers) > 3
     assert run.repeated_requests > 0
     for node in simulation.nodes:
         logs = [
-            one.log for log_id, one in node.partitions() if log_id in simulation.watch.compacted
+            partition.log
+            for log_id, partition in node.partitions()
+            if log_id in simulation.watch.compacted
         ]
         assert any(segment.header.compactions for log in logs for segment in log.segments)
 

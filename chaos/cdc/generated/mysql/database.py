@@ -13,7 +13,7 @@ from uuid import UUID
 from aegis_cluster.cdc import MySQLSource
 from chaos.cdc.generated.capture import FEED
 from chaos.cdc.generated.mysql.spelling import OTHER, OURS, qualified, quoted
-from chaos.cdc.generated.story import MARKS, Column, Contents, Refused, Table
+from chaos.cdc.generated.statements import MARKS, Column, Contents, Refused, Table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

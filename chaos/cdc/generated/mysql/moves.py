@@ -22,10 +22,10 @@ from chaos.cdc.generated.mysql.spelling import (
     quoted,
     spelled,
 )
-from chaos.cdc.generated.story import MARKS, Moves
+from chaos.cdc.generated.statements import MARKS, Moves
 
 if TYPE_CHECKING:
-    from chaos.cdc.generated.story import Statements, Story
+    from chaos.cdc.generated.statements import Statements, Story
 
 MOVES: Final = Moves("types", "keys", "no-keys", "generated")
 _SERVER_SETTINGS: Final = (

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from chaos.cdc.generated.mysql.spelling import any_database, named, quoted, spelled
 
 if TYPE_CHECKING:
-    from chaos.cdc.generated.story import Statements, Story, Table
+    from chaos.cdc.generated.statements import Statements, Story, Table
 
 _PLAIN_TYPES: Final = ("INT", "VARCHAR(20)", "DECIMAL(8,2)")
 _TYPES: Final = (

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from chaos.cdc.generated.story import Table
+from chaos.cdc.generated.statements import Table
 
 if TYPE_CHECKING:
-    from chaos.cdc.generated.story import Statements, Story
+    from chaos.cdc.generated.statements import Statements, Story
 
 OURS, OTHER = "store", "elsewhere"
 """The captured database, and one that is captured only with the feature `both-databases`."""

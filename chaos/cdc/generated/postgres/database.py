@@ -12,7 +12,7 @@ from uuid import UUID
 from aegis_cluster.cdc import PostgresSource
 from chaos.cdc.generated.capture import FEED
 from chaos.cdc.generated.postgres.schema import DATABASE, PUBLICATION, quoted
-from chaos.cdc.generated.story import MARKS, Column, Contents, Refused, Table
+from chaos.cdc.generated.statements import MARKS, Column, Contents, Refused, Table
 
 if TYPE_CHECKING:
     from collections.abc import Callable

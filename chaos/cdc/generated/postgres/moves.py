@@ -17,10 +17,10 @@ from chaos.cdc.generated.postgres.schema import (
     some_rows,
     write,
 )
-from chaos.cdc.generated.story import MARKS, Moves
+from chaos.cdc.generated.statements import MARKS, Moves
 
 if TYPE_CHECKING:
-    from chaos.cdc.generated.story import Statements, Story
+    from chaos.cdc.generated.statements import Statements, Story
 
 MOVES: Final = Moves("large-values")
 _SETTINGS: Final = (

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from chaos.cdc.generated.capture import FEED
 
 if TYPE_CHECKING:
-    from chaos.cdc.generated.story import Column, Statements, Story, Table
+    from chaos.cdc.generated.statements import Column, Statements, Story, Table
 
 DATABASE: Final = "store"
 PUBLICATION: Final = f"aegis_{FEED}"

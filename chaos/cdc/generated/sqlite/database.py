@@ -10,7 +10,7 @@ from aegis_cluster.cdc import SQLiteSource
 from aegis_cluster.cdc.names import quoted
 from chaos.cdc.databases import NAMES, connect
 from chaos.cdc.generated.capture import FEED
-from chaos.cdc.generated.story import MARKS, Column, Contents, Refused, Table
+from chaos.cdc.generated.statements import MARKS, Column, Contents, Refused, Table
 
 
 class SQLite:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cdc.names import quoted
-from chaos.cdc.generated.story import MARKS, Moves
+from chaos.cdc.generated.statements import MARKS, Moves
 
 if TYPE_CHECKING:
-    from chaos.cdc.generated.story import Statements, Story, Table
+    from chaos.cdc.generated.statements import Statements, Story, Table
 
 MOVES: Final = Moves("keys", "no-keys", "generated")
 _ANY: Final = ("1", "1.0", "'1'", "x'31'", "''", "'A'", "'a'", "1e999", "9223372036854775807")

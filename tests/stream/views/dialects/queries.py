@@ -43,8 +43,8 @@ class TypedQueries:
         if self.maybe(0.3):
             return f"SELECT DISTINCT {self.key(tables)} AS k, {self.key(tables)} AS l {rows}"
         if self.maybe(0.4):
-            inner, own = self.rows(tables)
-            results += f", (SELECT {self.aggregate(own)} {inner}) AS s"
+            inner, inner_columns = self.rows(tables)
+            results += f", (SELECT {self.aggregate(inner_columns)} {inner}) AS s"
         return f"SELECT {tables[0]}.id, {results} {rows}"
 
     def grouped(self, kind=None):

@@ -161,7 +161,9 @@ def test_another_file_of_the_same_name_replaces_no_views(new_database, tmp_path)
 
     async def work():
         async with running(tmp_path, source, {"first": "SELECT id FROM t"}) as views:
-            here, there = (FileOwner(views.engine, "app", tmp_path / it / "app.sql") for it in "ab")
+            here, there = (
+                FileOwner(views.engine, "app", tmp_path / name / "app.sql") for name in "ab"
+            )
             await here.note()
             await here.check(["renamed"])
             await there.check(["first", "second"])

@@ -29,7 +29,7 @@ def answer_to(node: LocalNode, fields: list[Any], *, by: str) -> Hello | AegisEr
     endpoint = peers_endpoint(*node.config.address)
     with zmq.Context[Any]() as context, context.socket(zmq.DEALER) as socket:
         socket.linger = 0
-        give_keys(socket, node.name, own=by)
+        give_keys(socket, node.name, key_name=by)
         socket.connect(endpoint)
         socket.send_multipart(encode_request(Api.HELLO, fields, correlation=1, ms_left=ANSWER_MS))
         if not socket.poll(ANSWER_MS):

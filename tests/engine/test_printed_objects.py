@@ -27,7 +27,7 @@ def test_an_engine_shows_where_it_is_and_takes_a_list_of_addresses():
 def test_objects_show_what_they_stand_for(tmp_path):
     with sync.StreamingEngine.open(tmp_path, durability="memory") as engine:
         assert repr(engine) == f"<blocking StreamingEngine in {tmp_path}, open>"
-        for one in (
+        for printed in (
             engine.channel("orders"),
             engine.subscribe("orders"),
             engine.group("orders"),
@@ -35,7 +35,7 @@ def test_objects_show_what_they_stand_for(tmp_path):
             sync.EventStore(engine, "orders"),
             sync.StreamProcessor(engine, "orders"),
         ):
-            assert repr(one).endswith(" orders>")
+            assert repr(printed).endswith(" orders>")
         with pytest.raises(Misuse, match=r"auto_offset_reset is not an option here\. Possible: "):
             engine.subscribe("orders", auto_offset_reset="earliest")
 
@@ -51,4 +51,4 @@ def test_an_error_in_a_pool_keeps_the_line_of_the_users_function():
         {}["prise"]
     line = raised.tb.tb_lineno
     arrived = pickle.loads(pickle.dumps(pool._sendable(raised.value)))
-    assert f"test_first_sights.py, line {line}, in test_an_error" in user_code_location(arrived)
+    assert f"test_printed_objects.py, line {line}, in test_an_error" in user_code_location(arrived)

@@ -1,8 +1,8 @@
 """What programs for release 0.2.0 store through Kafka's protocol and HTTP: `store` writes data of
 every kind, and `go_on` continues with them.
 
-    python -m tests.released.doors store FOLDER       an embedded engine; or go-on
-    python -m tests.released.doors store KAFKA URL    a cluster, at which `USER` can log in
+    python -m tests.released.gateways store FOLDER       an embedded engine; or go-on
+    python -m tests.released.gateways store KAFKA URL    a cluster, at which `USER` can log in
 
 `store` ends as a program that is killed: its groups keep their members, and a transaction stays
 open.
@@ -109,9 +109,9 @@ async def served(session):
             from aegis_cluster.http.access import AccessControl, GatewayListener
             from aegis_cluster.http.own_node import OwnNode
 
-            own, gate = OwnNode(1, tuple(session.cluster._bootstrap)), AccessControl(session)
+            local_node, gate = OwnNode(1, tuple(session.cluster._bootstrap)), AccessControl(session)
             stack.push_async_callback(gate.close)
-            table = app.routes(session, own, Examiner(in_this_process))
+            table = app.routes(session, local_node, Examiner(in_this_process))
             parts = table, GatewayListener(gate, has_users=False)
         async with listening(app.application(*parts, host="127.0.0.1")) as (host, port):
             yield f"http://{host}:{port}"
@@ -177,15 +177,15 @@ async def go_on_with_topics(doors: Doors) -> None:
             (answer,) = await admin.describe_configs(
                 [ConfigResource(ConfigResourceType.TOPIC, name)]
             )
-            assert configs.items() <= {one[:2] for one in answer.resources[0][4]}
+            assert configs.items() <= {config[:2] for config in answer.resources[0][4]}
     async with AIOKafkaProducer(**doors.settings, enable_idempotence=True) as producer:
         await producer.send_and_wait("orders", b"new", timestamp_ms=1)
     *orders, new = await read(doors, ORDERS)
-    assert [(one.key, one.value, one.headers) for one in orders] == [
+    assert [(record.key, record.value, record.headers) for record in orders] == [
         (b"key", value, (("from", b"shop"),)) for value in VALUES
     ]
     assert new.timestamp >= orders[-1].timestamp, "the topic still gives its records their times"
-    assert [one.value for one in await read(doors, TopicPartition("__own", 0))] == [b"state"]
+    assert [record.value for record in await read(doors, TopicPartition("__own", 0))] == [b"state"]
 
 
 # ---- groups
@@ -215,7 +215,7 @@ def beat(doors: Doors, epoch: int, **more):
 
 def described(doors: Doors, group: str, request):
     answer = doors.ask_coordinator(
-        group, request([group]), lambda one: not one.groups[0].error_code
+        group, request([group]), lambda response: not response.groups[0].error_code
     )
     return answer.groups[0]
 
@@ -236,16 +236,21 @@ async def go_on_with_groups(doors: Doors) -> None:
     modern = await asyncio.to_thread(
         described, doors, "modern", groups.ConsumerGroupDescribeRequest
     )
-    (one,) = modern.members
-    assert (one.member_id, list(one.subscribed_topic_names)) == ("member-1", ["orders"])
-    assert [held.topic_name for held in one.assignment.topic_partitions] == ["orders"]
-    assert (await asyncio.to_thread(beat, doors, one.member_epoch)).member_epoch == one.member_epoch
+    (only_member,) = modern.members
+    assert (only_member.member_id, list(only_member.subscribed_topic_names)) == (
+        "member-1",
+        ["orders"],
+    )
+    assert [held.topic_name for held in only_member.assignment.topic_partitions] == ["orders"]
+    assert (
+        await asyncio.to_thread(beat, doors, only_member.member_epoch)
+    ).member_epoch == only_member.member_epoch
 
     packers = await asyncio.to_thread(described, doors, "packers", groups.DescribeGroupsRequest)
-    (one,) = packers.members
-    assert (packers.group_state, one.client_id) == ("Stable", "packer")
-    assert one.group_instance_id == "packer-1"
-    assert b"orders" in one.member_assignment
+    (only_member,) = packers.members
+    assert (packers.group_state, only_member.client_id) == ("Stable", "packer")
+    assert only_member.group_instance_id == "packer-1"
+    assert b"orders" in only_member.member_assignment
     assert await offsets_of(doors, "packers") == {ORDERS: (3, "up to März")}
     assert await offsets_of(doors, "gone") == {ORDERS: (1, "")}
     async with static_member(doors) as member:
@@ -280,15 +285,15 @@ async def store_transactions(doors: Doors) -> None:
 
 
 async def go_on_with_transactions(doors: Doors) -> None:
-    written = [one.value for one in await read(doors, PAYMENTS, "read_uncommitted")]
+    written = [record.value for record in await read(doors, PAYMENTS, "read_uncommitted")]
     assert written == [b"committed", b"aborted", b"open"]
-    assert [one.value for one in await read(doors, PAYMENTS)] == [b"committed"]
+    assert [record.value for record in await read(doors, PAYMENTS)] == [b"committed"]
     assert await offsets_of(doors, "payers") == {ORDERS: (1, "committed")}
     for position, name in enumerate(("killed", "done"), start=4):  # the first aborts the open one
         async with payer(doors, name) as producer:
             await pay(producer, name.encode(), position)
             await producer.commit_transaction()
-    while len(found := [one.value for one in await read(doors, PAYMENTS)]) < 3:
+    while len(found := [record.value for record in await read(doors, PAYMENTS)]) < 3:
         assert found in ([b"committed"], [b"committed", b"killed"])  # markers follow the answer
     assert found == [b"committed", b"killed", b"done"]
     while (offsets := await offsets_of(doors, "payers")) != {ORDERS: (5, "done")}:

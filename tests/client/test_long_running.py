@@ -61,7 +61,11 @@ def test_a_client_forgets_the_partitions_of_deleted_topics():
                 assert {place.topic for place in member.positions.logs} == {"stays", "last"}
                 assert not member._revoked
             metadata = engine.cluster.metadata
-            log_ids = {one.log_id for info in metadata.topics.values() for one in info.partitions}
+            log_ids = {
+                partition.log_id
+                for info in metadata.topics.values()
+                for partition in info.partitions
+            }
             assert {*metadata.leaders, *metadata._asked, *metadata._failed} <= log_ids
             assert list(engine._publisher._accumulator._partitions) == [("last", 0)]
 

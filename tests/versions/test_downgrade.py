@@ -41,8 +41,8 @@ def test_a_release_can_continue_with_what_came_through_the_doors_of_this_one(old
     if old.version == versions.FIRST_PROGRAM:
         does_not_apply("this release has no doors")
     assert run(old, tmp_path, "begin") == ""
-    record.run(TODAY, "tests.released.doors", "store", tmp_path)
-    record.run(old, "tests.released.doors", "go-on", tmp_path)
+    record.run(TODAY, "tests.released.gateways", "store", tmp_path)
+    record.run(old, "tests.released.gateways", "go-on", tmp_path)
 
 
 def test_a_release_refuses_a_finalized_directory(old, tmp_path) -> None:

@@ -15,8 +15,8 @@ import pytest
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig
 from aegis_cluster.cdc import CDCEngine, SQLiteSource, SQLiteTarget
 from aegis_cluster.cdc.envelope import change_from
+from chaos.cdc.checker import Judge
 from chaos.cdc.databases import read_tables
-from chaos.cdc.judge import Judge
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -74,14 +74,14 @@ def test_a_complete_feed_is_valid(captured: tuple[Path, list[Any]]) -> None:
     [
         (lambda changes: changes[:-1], "users: 1 rows too many and 0 missing"),
         (
-            lambda changes: [one for one in changes if one is not changes[2]],
+            lambda changes: [change for change in changes if change is not changes[2]],
             "notes: 0 rows too many",
         ),
         (lambda changes: [*changes, changes[-1]], "is not above the last"),
         (
             lambda changes: [
-                replace(one, new_row={"id": 0, "name": "Bob"}) if number == 1 else one
-                for number, one in enumerate(changes)
+                replace(change, new_row={"id": 0, "name": "Bob"}) if number == 1 else change
+                for number, change in enumerate(changes)
             ],
             "users: 1 rows too many and 1 missing",
         ),

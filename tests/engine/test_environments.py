@@ -47,9 +47,9 @@ with kafka_broker(topics=["orders"]) as kafka:
 
 def test_a_broker_starts_from_sys_path_and_its_port_is_named_as_kafkas(tmp_path):
     venv.create(tmp_path / "bare", symlinks=True)
-    (own := tmp_path / "own").mkdir()
-    (own / "queue.py").write_text("raise SystemExit(7)")
-    paths = own, Path(__file__).parents[2], *sys.path
+    (private := tmp_path / "own").mkdir()
+    (private / "queue.py").write_text("raise SystemExit(7)")
+    paths = private, Path(__file__).parents[2], *sys.path
     ended = run(tmp_path, tmp_path / "bare/bin/python", "-c", ON_THE_PATH, *paths)
     assert "listener for Kafka" in ended.stderr.splitlines()[-1], ended.stderr
 

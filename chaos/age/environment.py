@@ -17,7 +17,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.testing.plan import SMALL_STORE
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from chaos.age.findings import Finding
-from chaos.age.residents import KEYS
+from chaos.age.long_lived import KEYS
 from chaos.age.usage import work_of
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.simulator.node import SimulatedNode
     from aegis_cluster.testing.simulator.program import Program
     from aegis_cluster.testing.world import World
-    from chaos.age.residents import Resident
+    from chaos.age.long_lived import Resident
 
 T = TypeVar("T")
 

@@ -1,6 +1,6 @@
 """A connector that always believes that it has the lease, the worst error of a lease service.
 
-python -m chaos.cdc.rogue CONFIG BOOTSTRAP
+python -m chaos.cdc.stale_connector CONFIG BOOTSTRAP
 """
 
 from __future__ import annotations

@@ -125,7 +125,11 @@ def test_a_mysql_snapshot_does_not_block_other_sessions(kind: Callable[..., MySQ
         found = [change for change in await all_of(source) if change.op == "r"]
         assert {change.key["id"] for change in found} >= {*range(50)} - {5}
         statements = server.run("SELECT CONVERT(argument USING utf8mb4) FROM mysql.general_log")
-        assert not [one for (one,) in statements if one.upper().startswith(("LOCK", "FLUSH"))]
+        assert not [
+            statement
+            for (statement,) in statements
+            if statement.upper().startswith(("LOCK", "FLUSH"))
+        ]
         await source.close()
 
         source = MySQLSource(url, tables="keyless")

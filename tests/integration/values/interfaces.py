@@ -13,7 +13,7 @@ from aegis_cluster.cli.app import run
 from aegis_cluster.cli.topics import publish
 from aegis_cluster.event import EventStore
 from aegis_cluster.http.ui.local import dashboard
-from tests.http.visitors import Visitor
+from tests.http.users import Visitor
 
 
 class Borrowed(nullcontext):

@@ -5,7 +5,7 @@ import pytest
 from aegis_cluster.cli.nodes.status_report import problems
 from aegis_cluster.client.admin.status import node_json, partition_json
 from aegis_cluster.wire.messages.records import Status
-from tests.cli.test_own_logs import explained, printed
+from tests.cli.test_internal_logs import explained, printed
 from tests.client.reports import LOG, replica, snapshot_of
 
 NODES = [1, 2, 3]
@@ -24,11 +24,11 @@ def seen(*, leader, silent, linked, behind=()):
         return Status({"keepers": NODES}, list(linked), replicas, [], None)
 
     snapshot = snapshot_of(*(None if node in silent else report(node) for node in NODES))
-    own = partition_json(snapshot, 0, snapshot.metadata)
+    metadata_log = partition_json(snapshot, 0, snapshot.metadata)
     orders = partition_json(snapshot, 0, snapshot.partition(LOG, NODES))
     return {
-        "controller": own["leader"],
-        "metadata": own | {"wanted": own["replicas"]},
+        "controller": metadata_log["leader"],
+        "metadata": metadata_log | {"wanted": metadata_log["replicas"]},
         "nodes": [node_json(snapshot, info) for info in snapshot.nodes],
         "topics": [{"name": "orders", "partitions": [orders], "internal": False}],
     }

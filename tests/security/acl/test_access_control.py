@@ -21,7 +21,7 @@ from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.protocol import Api, encode_request
 from chaos.users import HOST
 from tests.broker.harness import Client, Cluster, batch, hello
-from tests.security.acl.world import allow, everything, keyed
+from tests.security.acl.cluster import allow, everything, keyed
 
 
 @pytest.fixture

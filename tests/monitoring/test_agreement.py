@@ -24,10 +24,10 @@ from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT, KAFKA_PORT
 from chaos.kafka.wire import framed, response_in
 from tests.http.test_dashboard import begin_group
-from tests.http.visitors import GatewayCluster
+from tests.http.users import GatewayCluster
 from tests.kafka.share.members import Member, set_configs
 from tests.kafka.simulated_broker import SimulatedBroker
-from tests.security.acl.world import everything, keyed
+from tests.security.acl.cluster import everything, keyed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 

@@ -36,25 +36,25 @@ def test_only_a_commit_that_still_waits_is_late() -> None:
 
 
 def test_a_quick_commit_leaves_no_reason_to_wake_up() -> None:
-    hurry, one = SlowCommits(), partition(1, last_index=5, commit_index=4)
-    hurry.follow(one, 10)
-    one.replica.commit_index, one.replica.relies_on_few = 5, False
-    hurry.follow(one, 11)
+    hurry, replica = SlowCommits(), partition(1, last_index=5, commit_index=4)
+    hurry.follow(replica, 10)
+    replica.replica.commit_index, replica.replica.relies_on_few = 5, False
+    hurry.follow(replica, 11)
     assert hurry.due_ms is None
 
 
 def slow_among(hurry, times_ms):
     """Let commits take these times, one after the other, and return whether each was slow."""
-    one, found, now_ms = partition(1, last_index=0, commit_index=0), [], 0
+    replica, found, now_ms = partition(1, last_index=0, commit_index=0), [], 0
     for took_ms in times_ms:
-        one.replica.log.last_index += 1
-        one.replica.relies_on_few = True
-        hurry.follow(one, now_ms)
+        replica.replica.log.last_index += 1
+        replica.replica.relies_on_few = True
+        hurry.follow(replica, now_ms)
         now_ms += took_ms
-        found.append(hurry.late(now_ms - 1) == [one])
-        one.replica.commit_index += 1
-        one.replica.relies_on_few = False
-        hurry.follow(one, now_ms)
+        found.append(hurry.late(now_ms - 1) == [replica])
+        replica.replica.commit_index += 1
+        replica.replica.relies_on_few = False
+        hurry.follow(replica, now_ms)
     return found
 
 
@@ -80,4 +80,4 @@ def test_every_replica_learns_of_a_commit_without_another_entry() -> None:
         client.stored(log_id, batch(b"x"))
     cluster.tick(5)
     replicas = [host.partition(log_id) for host in cluster.alive]
-    assert {one.log.commit_index for one in replicas} == {replicas[0].log.last_index}
+    assert {replica.log.commit_index for replica in replicas} == {replicas[0].log.last_index}

@@ -24,7 +24,7 @@ from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.messages.records import AlterTopic, ChangeTopics
 from tests.kafka.guarded import GuardedBroker
 from tests.planted import assert_found, replacing
-from tests.security.acl.world import allow, keyed
+from tests.security.acl.cluster import allow, keyed
 
 HOUR, GIGA = 3_600_000, 10**9
 CLEANUPS = ("delete", "compact", "compact,delete", "")
@@ -114,14 +114,16 @@ class Native:
 
     async def ask(self, engine, requests):
         await engine.cluster.controller_endpoint(engine.deadline(None))
-        asked = (engine.cluster.ask_controller(one, engine.deadline(None)) for one in requests)
+        asked = (
+            engine.cluster.ask_controller(request, engine.deadline(None)) for request in requests
+        )
         replies = await asyncio.gather(*asked, return_exceptions=True)
         return [isinstance(reply, Exception) and reply for reply in replies]
 
 
 class NativeTogether(Native):
     async def ask(self, engine, requests):
-        request = ChangeTopics([(one.api, list(one)) for one in requests])
+        request = ChangeTopics([(request.api, list(request)) for request in requests])
         reply = await engine.cluster.ask_controller(request, engine.deadline(None))
         return [code and error_from_reply(code, fields) for code, *fields in reply.results]
 

@@ -14,17 +14,22 @@ def status_of(*alive):
 
     def report(number):
         role = "leader" if number == alive[0] else "follower"
-        own = replica(role, group=0, leader=alive[0], voters=VOTERS, in_sync=VOTERS)
-        return shard(own, keepers=VOTERS)
+        metadata_log = replica(role, group=0, leader=alive[0], voters=VOTERS, in_sync=VOTERS)
+        return shard(metadata_log, keepers=VOTERS)
 
     snapshot = snapshot_of(*(report(n) if n in alive else None for n in VOTERS))
-    own = partition_json(snapshot, 0, snapshot.metadata)
-    own["wanted"] = own["replicas"]
+    metadata_log = partition_json(snapshot, 0, snapshot.metadata)
+    metadata_log["wanted"] = metadata_log["replicas"]
     leader = f"node-{alive[0]}"
-    orders = own | {"group": 1, "leader": leader, "replicas": [leader], "in_sync": [leader]}
+    orders = metadata_log | {
+        "group": 1,
+        "leader": leader,
+        "replicas": [leader],
+        "in_sync": [leader],
+    }
     return {
         "controller": leader,
-        "metadata": own,
+        "metadata": metadata_log,
         "nodes": [
             {"name": f"node-{n}", "endpoint": f"tcp://host:{n}", "alive": n in alive, "shards": []}
             for n in VOTERS
