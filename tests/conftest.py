@@ -18,7 +18,13 @@ if TYPE_CHECKING:
 
     from _pytest.terminal import TerminalReporter
 
-pytest_plugins = ["tests.tiers", "tests.sampling", "tests.planted", "tests.compiled"]
+pytest_plugins = [
+    "tests.tiers",
+    "tests.sampling",
+    "tests.ordering",
+    "tests.planted",
+    "tests.compiled",
+]
 
 # Hypothesis uses the same examples in each run, and no test fails because the machine is busy.
 settings.register_profile(
