@@ -7,11 +7,13 @@ with mysql() as server:
 
 from __future__ import annotations
 
+import atexit
 import os
 import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import cache
@@ -19,7 +21,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.testing.database_server import DatabaseServer, runner, running
+from aegis_cluster.host import system
+from aegis_cluster.testing.database_server import USER, DatabaseServer, runner, running
 
 DATABASE: Final = "shop"
 NEEDED: Final = "This needs a MySQL {} to start: micromamba create -c conda-forge mysql-server."
@@ -58,6 +61,24 @@ def _program(version: str) -> str | None:
     return None
 
 
+def _directories(directory: Path) -> list[str]:
+    """A server that starts deletes the temporary tables of all others in the same directory."""
+    return ["--no-defaults", f"--datadir={directory / 'data'}", f"--tmpdir={directory}"]
+
+
+@cache
+def _template(program: str, *options: str) -> Path:
+    """Create the files of an empty server. That takes seconds, so each server gets a copy."""
+    directory = Path(tempfile.mkdtemp(prefix="aegis-template-"))
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    if system.is_root():
+        system.give_to(USER, directory)
+    command = [program, *_directories(directory), *options]
+    subprocess.run(command, check=True, capture_output=True, cwd="/", **runner())
+    (directory / "data/auto.cnf").unlink(missing_ok=True)  # each MySQL then draws its own UUID
+    return directory
+
+
 class MySQLServer(DatabaseServer):
     """A server that can be started and stopped; its data stays in `directory`."""
 
@@ -86,17 +107,9 @@ class MySQLServer(DatabaseServer):
         )  # fmt: skip
         return program
 
-    @property
-    def _directories(self) -> list[str]:
-        """A server that starts deletes the temporary tables of all others in the same directory."""
-        data = self.directory / "data"
-        return ["--no-defaults", f"--datadir={data}", f"--tmpdir={self.directory}"]
-
     def _make(self, program: str, *options: str) -> None:
-        subprocess.run(
-            [program, *self._directories, *options],
-            check=True, capture_output=True, cwd="/", **runner(),
-        )  # fmt: skip
+        copy = ["cp", "-R", f"{_template(program, *options)}/data", str(self.directory)]
+        subprocess.run(copy, check=True, cwd="/", **runner())
 
     @property
     def url(self) -> str:
@@ -105,7 +118,7 @@ class MySQLServer(DatabaseServer):
 
     def _command(self) -> list[str | Path]:
         return [
-            self._program, *self._directories,
+            self._program, *_directories(self.directory),
             f"--port={self.port}", "--bind-address=127.0.0.1",
             f"--socket={self.directory / 'socket'}", f"--pid-file={self.directory / 'pid'}",
             f"--log-error={self.directory / 'error.log'}",
