@@ -10,8 +10,10 @@ deals the seeds anew, so a run names those that are stale, and `./tools/seeds` r
 from __future__ import annotations
 
 import re
+from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -26,6 +28,7 @@ KNOWN = Path(__file__).with_name("known_seeds.txt")
 _HEAD = "# A seed that finds each planted mistake. ./tools/seeds writes this file.\n"
 _found: list[tuple[str, int]] = []
 """What the running test has found, until its report takes it to the process that prints."""
+_state = SimpleNamespace(is_planted=False)
 
 
 def known_seeds() -> dict[str, int]:
@@ -57,6 +60,7 @@ def find(mistake: Mistake, is_found: Callable[[int], object], seeds: int = 50) -
 
 def _is_found_only_with(mistake: Mistake, is_found: Callable[..., object], *seed: int) -> bool:
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(_state, "is_planted", True)
         mistake(patch)
         if not is_found(*seed):
             return False
@@ -64,6 +68,25 @@ def _is_found_only_with(mistake: Mistake, is_found: Callable[..., object], *seed
         run = f"Seed {seed[0]}" if seed else "The run"
         pytest.fail(f"{run} also fails without {mistake.__name__}: {finding!r}")
     return True
+
+
+def shared(run: Callable[..., Any]) -> Callable[..., Any]:
+    """Let the controls and tests of a file share the result of equal runs without a mistake.
+
+    The result must depend only on the arguments, so all callers need the same fixtures.
+    """
+    results = {}
+
+    @wraps(run)
+    def run_once(*arguments: object) -> Any:
+        if _state.is_planted:
+            return run(*arguments)
+        key = repr(arguments)
+        if key not in results:  # the arguments are kept, because the key may have their addresses
+            results[key] = run(*arguments), arguments
+        return results[key][0]
+
+    return run_once
 
 
 def replacing(owner: object, name: str, wrong: object) -> Mistake:

@@ -25,7 +25,7 @@ from aegis_cluster.wire.protocol import Api
 from tests.broker.groups.test_failover import Group
 from tests.broker.harness import Asked, Client, Cluster, batch, topic_fields
 from tests.broker.transactions import test_failover as transactions
-from tests.planted import assert_found
+from tests.planted import assert_found, shared
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -175,6 +175,7 @@ EXCHANGES = [
 ]
 
 
+@shared
 def grown(exchange: Callable[[Cluster, int], None]) -> dict[str, tuple[int, int]]:
     """Return the containers that have grown after more of these exchanges, once all is quiet."""
     cluster = Cluster()

@@ -27,6 +27,7 @@ from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import SMALL, Asked, Client, Cluster, Host, batch
 from tests.broker.test_repair import holds_all, lead_with
 from tests.broker.test_retention import segments, starts
+from tests.planted import assert_found, fails, replacing
 
 pytestmark = pytest.mark.timeout(300)  # heavy computation; a busy machine needs longer
 
@@ -331,13 +332,11 @@ def check_a_giver_that_starts_anew() -> None:
     assert ask(theirs, 2) == theirs
 
 
-def test_a_restarted_sender_does_not_continue_an_older_snapshot(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    check_a_giver_that_starts_anew()
-    monkeypatch.setattr(snapshot_transfer, "zlib", SimpleNamespace(crc32=lambda _: 0))
-    with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
-        check_a_giver_that_starts_anew()  # a planted mistake: each start counts from 1
+def test_a_restarted_sender_does_not_continue_an_older_snapshot() -> None:
+    mistake = replacing(snapshot_transfer, "zlib", SimpleNamespace(crc32=lambda _: 0))
+    assert_found(
+        mistake, fails(check_a_giver_that_starts_anew, pytest.fail.Exception, match="DID NOT RAISE")
+    )
 
 
 def test_the_number_of_snapshots_sent_at_once_is_limited() -> None:

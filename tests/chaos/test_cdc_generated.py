@@ -16,6 +16,7 @@ from chaos.cdc.generated.statements import Contents
 from chaos.cdc.generated.trial import Ending, run_seed
 from tests.chaos import cdc_mistakes as planted
 from tests.needs import needs_mariadb, needs_mysql, needs_postgres
+from tests.planted import assert_found
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -117,11 +118,13 @@ changes, the next seeds are tried."""
     [pytest.param(*case, id=case[0].__name__, marks=NEEDS[case[1]]) for case in MISTAKES],
 )
 def test_a_planted_mistake_is_found(servers, mistake, kind, feature, first):
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        mistake(monkeypatch)
-        reports = (run_seed(servers[kind], seed, [feature]) for seed in range(first, first + 20))
-        wrong = next((report for report in reports if report.ending is Ending.DIFFERS), None)
-    assert wrong is not None, f"{mistake.__name__} survived 20 seeds"
+    reports = []
+
+    def is_found(seed):
+        reports.append(run_seed(servers[kind], seed, [feature]))
+        return reports[-1].ending is Ending.DIFFERS
+
+    assert_found(mistake, is_found, seeds=range(first, first + 20))
+    *_, wrong, control = reports
     assert any(": key " in problem for problem in wrong.problems)
-    right = run_seed(servers[kind], wrong.seed, [feature])
-    assert right.ending is Ending.EQUAL, right.describe()
+    assert control.ending is Ending.EQUAL, control.describe()

@@ -8,7 +8,7 @@ from aegis_cluster.testing.report import Verdict
 from aegis_cluster.testing.simulation import run_seed
 from chaos.scenarios import COMPACTING, scenario
 from tests.chaos import compaction_mistakes as planted
-from tests.planted import find
+from tests.planted import find, shared
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
 
@@ -22,6 +22,7 @@ MISTAKES = [
 ]
 
 
+@shared
 def run(seed):
     return run_seed(seed, scenario(seed, COMPACTING, nodes=3))
 
@@ -40,7 +41,7 @@ def test_some_seed_finds_the_planted_mistake(mistake, says):
 
 @pytest.mark.sampled
 @pytest.mark.simulation
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [2, 0, 1])
 def test_without_a_mistake_all_promises_are_kept(seed):
     report = run(seed)
     assert report.verdict is Verdict.OK, report.problems

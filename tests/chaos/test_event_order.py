@@ -7,15 +7,17 @@ import pytest
 from aegis_cluster.testing.report import Verdict
 from chaos.event_order import run_seed
 from chaos.soak import describe
-from tests.planted import find
+from tests.planted import find, shared
 from tests.testing import event_mistakes as planted
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
+run_seed = shared(run_seed)
+
 
 @pytest.mark.simulation
 @pytest.mark.sampled
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [2, 0, 1, *range(3, 10)])
 def test_the_order_holds_with_failovers_and_wrong_clocks(seed):
     report = run_seed(seed)
     assert report.verdict is Verdict.OK, describe(report)

@@ -9,12 +9,13 @@ from aegis_cluster.client.read.sessions import FetchSession
 from aegis_cluster.kafka.records.reading import ConsumerReads
 from aegis_cluster.kafka.records.repeated_fetch import RepeatedFetch
 from tests.chaos.fetch_sessions import Run
-from tests.planted import find
+from tests.planted import find, shared
 from tests.testing.gateway_mistakes import edit
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
 
+@shared
 def problems_of(seed):
     with pytest.MonkeyPatch.context() as patch:
         return Run(seed, patch).play()

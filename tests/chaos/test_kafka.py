@@ -24,6 +24,7 @@ from chaos.kafka.sessions import SESSIONS
 from chaos.kafka.wire import Wire
 from tests.kafka.clients.programs import Java
 from tests.needs import needs
+from tests.planted import assert_found
 
 needs_kafka = needs("clients", "Apache Kafka", lambda: shutil.which("java") and Java.JARS)
 
@@ -85,13 +86,22 @@ MISTAKES = {
 }
 
 
-class Mistaken(Wire):
-    def __init__(self, mistake, address):
-        super().__init__(address)
-        self._mistake = mistake
+def altering(alter):
+    def mistake(patch):
+        patch.setattr(AlteredWire, "alter", staticmethod(alter))
+        patch.setattr(pair, "LAG_S", 1)  # an altered answer never becomes right
+
+    mistake.__name__ = alter.__name__
+    return mistake
+
+
+class AlteredWire(Wire):
+    @staticmethod
+    def alter(response):
+        """A planted mistake replaces this method."""
 
     def receive(self, request, version=None):
-        self._mistake(response := super().receive(request, version))
+        self.alter(response := super().receive(request, version))
         return response
 
 
@@ -108,11 +118,12 @@ def test_sessions_get_the_answers_of_apache_kafka_and_mistakes_are_found(kafka, 
                 outcome = play(session, seed, Broker(ours), Broker(theirs))
                 assert outcome.mismatch == "", f"--session {session} --seed {seed}"
                 assert len(outcome.steps) > 2
-        monkeypatch.setattr(pair, "LAG_S", 1)
-        for mistake, (session, says) in MISTAKES.items():
-            mistaken = Broker(ours, partial(Mistaken, mistake))
-            outcomes = (play(session, seed, mistaken, Broker(theirs)) for seed in range(20))
-            assert any(says in outcome.mismatch for outcome in outcomes), mistake.__name__
+
+        def is_found(session, says, seed):
+            return says in play(session, seed, Broker(ours, AlteredWire), Broker(theirs)).mismatch
+
+        for alter, (session, says) in MISTAKES.items():
+            assert_found(altering(alter), partial(is_found, session, says), seeds=range(20))
 
 
 @pytest.mark.release

@@ -8,16 +8,21 @@ from aegis_cluster.testing.report import Verdict
 from chaos import moves
 from chaos.soak import describe
 from tests.chaos import moves_mistakes as mistakes
-from tests.planted import find
+from tests.planted import find, shared
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
+
+
+@shared
+def run(seed):
+    return moves.Moving(seed).run()
 
 
 @pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(4))
 def test_nodes_leave_whoever_dies_at_a_step(seed):
-    report = moves.Moving(seed).run()
+    report = run(seed)
     assert report.verdict is Verdict.OK, describe(report)
 
 
@@ -33,4 +38,4 @@ def test_nodes_leave_whoever_dies_at_a_step(seed):
     ids=lambda value: getattr(value, "__name__", ""),
 )
 def test_a_planted_mistake_is_found(mistake, finding):
-    find(mistake, lambda seed: any(finding in what for what in moves.Moving(seed).run().problems))
+    find(mistake, lambda seed: any(finding in what for what in run(seed).problems))

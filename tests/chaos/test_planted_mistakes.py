@@ -36,7 +36,7 @@ from chaos.scenarios import (
     scenario,
 )
 from tests.chaos import mistakes as planted
-from tests.planted import find
+from tests.planted import assert_found, find, shared
 
 if TYPE_CHECKING:
     from tests.planted import Mistake
@@ -103,6 +103,7 @@ MISTAKES: Final[list[tuple[Mistake, Faults]]] = [
 ]
 
 
+@shared
 def run(seed: int, faults: Faults) -> Report:
     nodes = 4 if faults is MOVES else 3
     return run_seed(seed, None if faults is None else scenario(seed, faults, nodes=nodes))
@@ -144,7 +145,10 @@ class Shrinking(Simulation):
         )
 
 
-def test_a_living_voter_that_is_removed_beside_a_dead_one_is_found(monkeypatch) -> None:
-    assert not Shrinking(0, Plan(safety_us=3 * SECOND)).run().problems
-    planted.living_voters_are_removed_beside_dead_ones(monkeypatch)
-    assert Shrinking(0, Plan(safety_us=3 * SECOND)).run().verdict is Verdict.LIVENESS
+def test_a_living_voter_that_is_removed_beside_a_dead_one_is_found() -> None:
+    def problems() -> list[str]:
+        report = Shrinking(0, Plan(safety_us=3 * SECOND)).run()
+        assert report.verdict in (Verdict.OK, Verdict.LIVENESS), report.problems
+        return report.problems
+
+    assert_found(planted.living_voters_are_removed_beside_dead_ones, problems)

@@ -7,16 +7,21 @@ import pytest
 from aegis_cluster.client.connection.delays import QuotaDelays
 from aegis_cluster.network.pacing import RateLimiter
 from chaos.quotas import Run
-from tests.planted import find
+from tests.planted import find, shared
 
 pytestmark = pytest.mark.usefixtures("quiet")
+
+
+@shared
+def problems_of(seed):
+    return Run(seed).play()
 
 
 @pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", [0, 7])
 def test_a_user_gets_its_quota_and_the_others_do_not_wait(seed):
-    assert Run(seed).play() == []
+    assert problems_of(seed) == []
 
 
 def each_shard_has_the_whole_quota(patch):
@@ -41,4 +46,4 @@ def deadlines_run_while_a_quota_delays(patch):
     ids=lambda mistake: mistake.__name__,
 )
 def test_some_seed_finds_the_planted_mistake(mistake):
-    find(mistake, lambda seed: bool(Run(seed).play()), seeds=20)
+    find(mistake, problems_of, seeds=20)

@@ -12,9 +12,11 @@ from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.broker.subscriptions.turns import RoundRobinQueue
 from aegis_cluster.testing.report import Verdict
 from chaos.tasks import run_seed
-from tests.planted import find
+from tests.planted import find, shared
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(900)]
+
+run_seed = shared(run_seed)
 
 
 def the_end_of_a_cancelled_task_replaces_its_state(patch):

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 from itertools import islice
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -16,6 +17,7 @@ from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_n
 from aegis_cluster.sync import StreamingEngine
 from aegis_cluster.testing.local_chaos.schedule import FAULT_KINDS, planned_faults
 from tests.cluster_directory import ENVIRONMENT, Directory
+from tests.planted import assert_found, replacing
 from tests.waiting import WAIT_MAX_S, wait_until
 
 NODES = ["node-1", "node-2", "node-3"]
@@ -105,17 +107,25 @@ class TestOnRealNodes:
         return process.returncode, out.decode()
 
     def test_a_planted_loss_of_acknowledged_records_fails(self, cluster):
-        (cluster.path / "loses").touch()
-        try:
-            code, said = self.chaos(cluster, "--fault=restart")
-        finally:
-            (cluster.path / "loses").unlink()
-        assert code == 1, said
-        verdict = said.splitlines()[-1]
-        assert verdict.startswith("FAILED")
-        assert " 0 lost" not in verdict
-        assert " lost" in verdict
-        assert cluster.alive() == NODES
+        nodes = SimpleNamespace(lose_records=False)
+
+        def reports_a_loss():
+            if nodes.lose_records:
+                (cluster.path / "loses").touch()
+            try:
+                code, said = self.chaos(cluster, "--fault=restart")
+            finally:
+                (cluster.path / "loses").unlink(missing_ok=True)
+            assert cluster.alive() == NODES
+            if code:
+                verdict = said.splitlines()[-1]
+                assert code == 1, said
+                assert verdict.startswith("FAILED")
+                assert " 0 lost" not in verdict
+                assert " lost" in verdict
+            return code
+
+        assert_found(replacing(nodes, "lose_records", True), reports_a_loss)
 
     def test_a_healthy_cluster_passes_and_nothing_is_left(self, cluster):
         address = f"tcp://127.0.0.1:{cluster.base_port + 101}"

@@ -13,7 +13,7 @@ import pytest
 from msgspec import structs
 
 from aegis_cluster.stream.deployments import migration, plan
-from tests.planted import assert_found, fails
+from tests.planted import assert_found, fails, shared
 from tests.stream.deploying import opened_shop
 from tests.stream.edits import SOURCES, Trial
 from tests.stream.memory_shop import MemoryShop
@@ -29,18 +29,13 @@ PROGRAMS = {
     "a join": [[["orders"], [("join", "a"), ("table", "b")], "out-a"], [["more"], [], "out-b"]],
 }
 NEW_STEPS = ("numbers", "side", "join", "y")
-NEW_IN_CI = {
-    "two sources": ("numbers", "y"),
-    "a repartition": ("numbers", "side"),
-    "a join": ("numbers", "join"),
-}
 NEW_BRANCHES = ([("table", "")], [("x", ""), ("numbers", "")])
 
 
-def edited(program, name, kinds=NEW_STEPS):
+def edited(program, name):
     """Yield the program after each edit. name: of the step or sink that the edit adds."""
     for number, branch in enumerate(program):
-        for changed in edited_branch(*branch, name, kinds):
+        for changed in edited_branch(*branch, name):
             yield [*program[:number], changed, *program[number + 1 :]]
         if len(program) > 1:
             yield [*program[:number], *program[number + 1 :]]
@@ -50,9 +45,9 @@ def edited(program, name, kinds=NEW_STEPS):
     yield program[::-1]
 
 
-def edited_branch(sources, steps, sink, name, kinds):
+def edited_branch(sources, steps, sink, name):
     for at in range(len(steps) + 1):
-        for kind in kinds:
+        for kind in NEW_STEPS:
             yield [sources, [*steps[:at], (kind, name), *steps[at:]], sink]
     for at, (kind, _) in enumerate(steps):
         yield [sources, [*steps[:at], *steps[at + 1 :]], sink]
@@ -62,11 +57,11 @@ def edited_branch(sources, steps, sink, name, kinds):
     yield [[*SOURCES], steps, sink]
 
 
-def after_two_edits(program, kinds):
+def after_two_edits(program):
     """Return each result once, whichever of the two edits came first."""
     found = {}
-    for once in edited(program, "new-1", kinds):
-        for twice in edited(once, "new-2", kinds):
+    for once in edited(program, "new-1"):
+        for twice in edited(once, "new-2"):
             found.setdefault(str(with_own_names(twice)).replace("new-2", "new-1"), twice)
     return [*found.values()]
 
@@ -89,16 +84,16 @@ def try_programs(shop, *programs):
             raise
 
 
-def try_all_pairs(name, kinds):
-    for program in after_two_edits(PROGRAMS[name], kinds):
+@shared
+def try_all_pairs(name):
+    for program in after_two_edits(PROGRAMS[name]):
         try_programs(MemoryShop(), PROGRAMS[name], program)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_all_kinds", [False, True])
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_all_pairs_of_edits(name, has_all_kinds):
-    try_all_pairs(name, NEW_STEPS if has_all_kinds else NEW_IN_CI[name])
+def test_all_pairs_of_edits(name):
+    try_all_pairs(name)
 
 
 @pytest.mark.slow
@@ -160,4 +155,4 @@ def deletes_the_next_step_with_a_dropped_one(patch):
     [fills_only_the_sources_of_the_last_new_step, deletes_the_next_step_with_a_dropped_one],
 )
 def test_a_planted_mistake_is_found(mistake):
-    assert_found(mistake, fails(lambda: try_all_pairs("two sources", NEW_IN_CI["two sources"])))
+    assert_found(mistake, fails(lambda: try_all_pairs("two sources")))

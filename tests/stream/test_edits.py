@@ -67,15 +67,15 @@ def test_an_edited_topology_does_what_its_plan_says(tmp_path, seed):
 
 
 MISTAKES = {
-    "a fill reaches kept steps": (decisions, "_obstacle", lambda *_: None),
-    "a moved step is kept": (decisions, "mismatch", lambda *_: None),
-    "a fill runs all steps": (BackfillTask, "_wired", task.Task._wired),
+    "a fill reaches kept steps": replacing(decisions, "_obstacle", lambda *_: None),
+    "a moved step is kept": replacing(decisions, "mismatch", lambda *_: None),
+    "a fill runs all steps": replacing(BackfillTask, "_wired", task.Task._wired),
 }
 
 
 @pytest.mark.release
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.parametrize("mistake", [*MISTAKES.values()], ids=[*MISTAKES])
 def test_a_planted_mistake_is_found(tmp_path_factory, mistake):
     is_found = fails(lambda seed: try_seed(tmp_path_factory.mktemp("run"), seed))
-    assert_found(replacing(*MISTAKES[mistake]), is_found, seeds=range(40))
+    assert_found(mistake, is_found, seeds=range(40))

@@ -13,6 +13,7 @@ from aegis_cluster.stream.stores import changelog
 from aegis_cluster.stream.stores.changelog import record_key, restore
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 from aegis_cluster.wire import fingerprint
+from tests.planted import assert_found, fails, replacing
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -79,7 +80,7 @@ def test_an_interrupted_restore_continues_without_losing_keys(tmp_path: Path) ->
 
 
 def test_a_partial_restore_that_is_marked_as_complete_is_detected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     """The planted mistake marks the first part as the whole state."""
     right = SqliteStore.load
@@ -87,6 +88,5 @@ def test_a_partial_restore_that_is_marked_as_complete_is_detected(
     def load(self: SqliteStore, rows: Any, checkpoint: int, known_ms: Any, seen: int) -> None:
         right(self, rows, KEYS, known_ms, fingerprint.of_time(fingerprint.time_of(seen)))
 
-    monkeypatch.setattr(SqliteStore, "load", load)
-    with pytest.raises(AssertionError):
-        restored(tmp_path)
+    is_found = fails(lambda: restored(tmp_path_factory.mktemp("run")))
+    assert_found(replacing(SqliteStore, "load", load), is_found)

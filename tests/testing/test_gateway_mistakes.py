@@ -9,7 +9,7 @@ from aegis_cluster.testing.report import Verdict
 from aegis_cluster.testing.simulator.network import NetworkFaults
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from chaos.gateways.simulation import GatewaySimulation
-from tests.planted import find
+from tests.planted import find, shared
 from tests.testing import gateway_mistakes as planted
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.mistakes, pytest.mark.timeout(300)]
@@ -70,6 +70,7 @@ MISTAKES = {
 CASES = [(mistake, name) for name, mistakes in MISTAKES.items() for mistake in mistakes]
 
 
+@shared
 def run(seed, name):
     """The workload has troubles of its own, so it needs little else. Races need several nodes."""
     nodes = 3 if name == "schemas" else 1
@@ -77,6 +78,7 @@ def run(seed, name):
     return GatewaySimulation(seed, plan).run()
 
 
+@shared
 def run_pipelines(seed):
     """Faults after which the cluster soon serves again, on a network that keeps requests in flight
     for a while."""

@@ -14,7 +14,7 @@ from aegis_cluster.testing.plan import draw_plan
 from aegis_cluster.testing.report import Report, Verdict
 from chaos.gateways.simulation import THROUGH_GATEWAYS, GatewaySimulation
 from chaos.soak import describe
-from tests.planted import find
+from tests.planted import find, shared
 from tests.testing import client_mistakes as planted
 from tests.testing import event_mistakes as events
 from tests.testing import stream_mistakes as streams
@@ -30,6 +30,7 @@ SEEDS_MAX = 50
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(300)]
 
 
+@shared
 def run(seed: int, name: str) -> Report:
     plan = draw_plan(random.Random(seed))
     plan.workloads = (name,)

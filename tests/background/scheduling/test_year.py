@@ -8,14 +8,16 @@ from aegis_cluster.background.scheduling import schedule
 from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.event import ExpectedVersion
 from chaos.schedules import problems_of
-from tests import planted
+from tests.planted import find, shared
 
 pytestmark = pytest.mark.timeout(600)
+
+problems_of = shared(problems_of)
 
 
 @pytest.mark.simulation
 @pytest.mark.sampled
-@pytest.mark.parametrize(("seed", "stops"), [(0, 6), (1, 100), (2, 100)])
+@pytest.mark.parametrize(("seed", "stops"), [(0, 20), (1, 100), (2, 100)])
 def test_a_year_equals_the_list_of_the_library(seed, stops):
     assert problems_of(seed, stops) == []
 
@@ -55,4 +57,4 @@ def ticks_by_one_clock(patch):
     ],
 )
 def test_a_planted_mistake_is_found(mistake, symptom):
-    planted.find(mistake, lambda seed: symptom in str(problems_of(seed, 20)), seeds=10)
+    find(mistake, lambda seed: symptom in str(problems_of(seed, 20)), seeds=10)

@@ -9,9 +9,11 @@ from aegis_cluster.client.subscriptions.runner import Runner
 from aegis_cluster.event import EventStore
 from aegis_cluster.testing.report import Verdict
 from chaos.workers import run_seed
-from tests.planted import find
+from tests.planted import find, shared
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
+
+run_seed = shared(run_seed)
 
 
 def an_interrupted_job_is_acknowledged(patch):
@@ -72,10 +74,10 @@ def test_some_seed_finds_the_planted_mistake(mistake, workload, says):
 
 @pytest.mark.simulation
 @pytest.mark.parametrize(
-    ("workload", "counted"),
-    [("jobs", "tracebacks"), ("single tries", "stops"), ("orders", "orders")],
+    ("seed", "workload", "counted"),
+    [(0, "jobs", "tracebacks"), (1, "single tries", "stops"), (0, "orders", "orders")],
 )
-def test_without_a_mistake_all_promises_are_kept(workload, counted):
-    report = run_seed(1, workload)
+def test_without_a_mistake_all_promises_are_kept(seed, workload, counted):
+    report = run_seed(seed, workload)
     assert report.verdict is Verdict.OK, report.problems
     assert report.counts[counted] > 0

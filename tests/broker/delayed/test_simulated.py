@@ -8,9 +8,11 @@ from aegis_cluster.broker.delayed.commands import ClockReading
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.testing.report import Verdict
 from chaos.delayed_messages import run_seed
-from tests.planted import find
+from tests.planted import find, shared
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
+
+run_seed = shared(run_seed)
 
 
 def messages_wait_by_the_time_of_day(patch):

@@ -7,7 +7,7 @@ import pytest
 from aegis_cluster.cluster.recovery_plan import Survivors
 from chaos.recovery.run import Case, run_seed
 from tests.broker.recovery.mistakes import MISTAKES
-from tests.planted import assert_found, find, replacing
+from tests.planted import assert_found, find
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -52,15 +52,20 @@ def test_a_planted_mistake_is_found(mistake, case, words):
     find(mistake, lambda seed: any(words in problem for problem in run_seed(seed, case)))
 
 
-@pytest.mark.release
-@pytest.mark.mistakes
-def test_a_replica_that_has_moved_away_must_not_count_as_damaged():
+def a_moved_replica_counts_as_damaged(patch):
     damaged = Survivors.damaged
 
     def wrong(self, log_id):
         moved = {member for member, each in self.logs[log_id] if log_id and each.is_incomplete}
         return damaged(self, log_id) | moved
 
+    patch.setattr(Survivors, "damaged", wrong)
+
+
+@pytest.mark.release
+@pytest.mark.mistakes
+def test_a_replica_that_has_moved_away_must_not_count_as_damaged():
     case = Case(4, 3, 3, kills=False, moves="after")
-    mistake = replacing(Survivors, "damaged", wrong)
-    assert_found(mistake, lambda: "without a leader" in str(run_seed(1, case)))
+    assert_found(
+        a_moved_replica_counts_as_damaged, lambda: "without a leader" in str(run_seed(1, case))
+    )

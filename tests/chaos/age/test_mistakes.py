@@ -11,9 +11,11 @@ from chaos.age.findings import CHECKERS
 from chaos.age.plan import Plan
 from chaos.age.run import run_seed
 from tests.chaos.age import mistakes as planted
-from tests.planted import find
+from tests.planted import find, shared
 
 pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
+
+run_seed = shared(run_seed)
 
 READER = Plan(nodes=1, residents=(long_lived.Resident,))
 TOPICS = Plan(nodes=1, visitors=(short_lived.topic,))

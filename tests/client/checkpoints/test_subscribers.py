@@ -12,6 +12,7 @@ from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.wire import fingerprint
 from chaos.application.cluster import Cluster
 from tests.client.checkpoints.conftest import expire
+from tests.planted import assert_found, replacing
 
 pytestmark = pytest.mark.slow
 
@@ -133,10 +134,7 @@ def test_a_restore_that_loses_only_the_commit_diverges():
         assert verdicts == ["continues", "diverged"]
 
 
-@pytest.mark.parametrize("is_planted", [False, True])
-def test_a_running_reader_does_not_pass_into_a_recovered_history(monkeypatch, is_planted):
-    if is_planted:
-        monkeypatch.setattr(fingerprint, "time_of", lambda _: 0)
+def reader_passes_into_a_recovered_history():
     cluster, seen = Cluster(), []
 
     async def follow():
@@ -163,5 +161,10 @@ def test_a_running_reader_does_not_pass_into_a_recovered_history(monkeypatch, is
         cluster.run(publish(cluster.engine, "new", "new"))
         program.resume()
         cluster.until("the reader ends", reader.done)
-        assert isinstance(reader.exception(), OffsetOutOfRange) != is_planted
-        assert ("new" in seen) == is_planted
+        assert isinstance(reader.exception(), OffsetOutOfRange) != ("new" in seen)
+        return "new" in seen
+
+
+def test_a_running_reader_does_not_pass_into_a_recovered_history():
+    mistake = replacing(fingerprint, "time_of", lambda _: 0)
+    assert_found(mistake, reader_passes_into_a_recovered_history)

@@ -78,11 +78,11 @@ def test_results_stay_right_through_kills(tmp_path, seed, partitions, nodes):
 
 @pytest.mark.release
 @pytest.mark.usefixtures("quiet")
-def test_the_judge_finds_results_from_within_a_transaction(tmp_path_factory):
+@pytest.mark.parametrize("mistake", [replacing(ConsistencyTracker, "is_reached", True)])
+def test_the_judge_finds_results_from_within_a_transaction(mistake, tmp_path_factory):
     def run():
         simulate(0, tmp_path_factory.mktemp("run"), nodes=1)
 
-    mistake = replacing(ConsistencyTracker, "is_reached", True)
     assert_found(mistake, fails(run, match="never gave"))
 
 
@@ -118,29 +118,25 @@ async def from_the_oldest(rows):
     return (await stored_offsets(rows._engine, rows._source)).start, 0
 
 
-MISTAKES = {
-    "results show during a rebuild": (
-        "deploy",
-        (Rebuild, "holds_steps", False),
-        (output, "is_final", lambda *_: False),
-    ),
-    "a gap is continued across": ("expire", (FeedRows, "begin", from_the_oldest)),
-}
+def results_show_during_a_rebuild(patch):
+    patch.setattr(Rebuild, "holds_steps", False)
+    patch.setattr(output, "is_final", lambda *_: False)
+
+
+def a_gap_is_continued_across(patch):
+    patch.setattr(FeedRows, "begin", from_the_oldest)
 
 
 @pytest.mark.mistakes
 @pytest.mark.sampled_mistakes
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("quiet", "long_rebuilds")
-@pytest.mark.parametrize("mistake", MISTAKES)
-def test_the_judge_finds_mistakes_of_a_rebuild(tmp_path_factory, mistake):
-    change, *replacements = MISTAKES[mistake]
-
-    def plant(patch):
-        for replacement in replacements:
-            patch.setattr(*replacement)
-
+@pytest.mark.parametrize(
+    ("mistake", "change"),
+    [(results_show_during_a_rebuild, "deploy"), (a_gap_is_continued_across, "expire")],
+)
+def test_the_judge_finds_mistakes_of_a_rebuild(tmp_path_factory, mistake, change):
     def run():
         simulate(0, tmp_path_factory.mktemp("run"), nodes=1, changes=[change])
 
-    assert_found(plant, fails(run, match="never gave"))
+    assert_found(mistake, fails(run, match="never gave"))

@@ -27,13 +27,18 @@ def test_on_simulated_nodes(tmp_path, seed, partitions, nodes, changes):
 
 
 @pytest.mark.release
-def test_the_judge_finds_results_from_within_a_transaction(tmp_path_factory):
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        replacing(
+            ConsistencyTracker, "is_reached", property(lambda consistency: not consistency.is_reading)
+        )
+    ],
+)
+def test_the_judge_finds_results_from_within_a_transaction(mistake, tmp_path_factory):
     def run():
         simulate(0, tmp_path_factory.mktemp("run"), nodes=1, in_sql=True)
 
-    mistake = replacing(
-        ConsistencyTracker, "is_reached", property(lambda consistency: not consistency.is_reading)
-    )
     assert_found(mistake, fails(run, match="never gave"))
 
 

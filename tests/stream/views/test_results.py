@@ -248,7 +248,6 @@ MISTAKES = {
 }
 
 
-@pytest.mark.sampled_mistakes
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_is_found(mistake, monkeypatch):
     query, owner, method, right, wrong = MISTAKES[mistake]

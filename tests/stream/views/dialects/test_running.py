@@ -26,6 +26,7 @@ from aegis_cluster.stream.views.dialects.terms import Term
 from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVerification
 from chaos.cdc.databases import connect, run
 from tests.needs import needs_postgres
+from tests.planted import assert_found
 from tests.stream.views.dialects.judging import DATABASES, MARIADB, POSTGRES, answer_of
 from tests.waiting import WAIT_MAX_S
 
@@ -316,10 +317,18 @@ def test_a_verification_meets_the_sources_commit_while_it_is_written_to(
         assert int(theirs[1]) == int(ours[1]) + 1
 
 
+def a_verification_has_no_cutoff(patch):
+    patch.setattr(Holds, "_are_later", lambda _, changes, cutoff: [True] * len(changes))
+
+
 @pytest.mark.release
-def test_without_its_cutoff_it_would_not(new_database, tmp_path, monkeypatch):
-    monkeypatch.setattr(Holds, "_are_later", lambda _, changes, cutoff: [True] * len(changes))
-    assert verify_while_writing(new_database("sqlite"), tmp_path)[0].verdict == "differs"
+@pytest.mark.parametrize("mistake", [a_verification_has_no_cutoff])
+def test_a_planted_mistake_is_found(mistake, new_database, tmp_path_factory):
+    def differs():
+        result, _ = verify_while_writing(new_database("sqlite"), tmp_path_factory.mktemp("run"))
+        return result.verdict == "differs"
+
+    assert_found(mistake, differs)
 
 
 def test_ties_raise_no_alarm_but_a_changed_table_does(shop, tmp_path):
