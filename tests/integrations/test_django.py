@@ -20,7 +20,6 @@ from aegis_cluster.testing.postgres_server import postgres
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from tests.cluster_directory import ENVIRONMENT
 from tests.needs import DJANGO6_PYTHON, needs_django6, needs_postgres
-from tests.pages.blocks import ROOT, blocks
 from tests.places import SimulatedCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -52,19 +51,6 @@ def test_tasks_commit_with_the_database(tmp_path, database, monkeypatch):
 @needs_django6
 def test_the_admin_lists_tasks(tmp_path):
     output_of(tmp_path, DJANGO6_PYTHON, "-m", "unittest", "tests.integrations.django6.admin")
-
-
-@pytest.mark.release
-@needs_django6
-def test_the_manuals_test_of_a_task_passes_twice(tmp_path):
-    page = [block.text for block in blocks((ROOT / "docs/guides/django.md").read_text("utf-8"))]
-    output_of(tmp_path, DJANGO6_PYTHON, "-m", "django", "startproject", "shop", ".")
-    test = next(text for text in page if "Sandbox" in text) + "\nclass Again(SignUpTest): pass"
-    imports = "from django.test import TransactionTestCase\nfrom shop.tasks import *\n"
-    for name, text in {"settings": page[0], "tasks": page[1], "tests": imports + test}.items():
-        with (tmp_path / f"shop/{name}.py").open("a") as file:
-            file.write(text)
-    assert "Found 2 test" in output_of(tmp_path, DJANGO6_PYTHON, "manage.py", "test")
 
 
 @needs_postgres()

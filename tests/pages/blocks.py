@@ -4,7 +4,8 @@
   other one is run at once. `sql` and `toml` blocks that begin with a name are saved too.
 - In a `console` block, each line after `$ ` is a command, and the lines after it are its expected
   output. `…` stands for any text. The output of a command without such lines is not checked.
-- Blocks without a language or in other languages are not run; `py` and `sh` mark fragments.
+- Blocks without a language or in other languages are not run; `py` and `sh` mark fragments,
+  which the tests in `fragments` run.
 """
 
 from __future__ import annotations

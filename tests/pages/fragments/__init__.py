@@ -1,0 +1,1 @@
+"""Tests that run the `py` and `sh` blocks of the manual."""

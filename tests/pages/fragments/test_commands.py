@@ -1,0 +1,285 @@
+"""The commands of the `sh` fragments work, most of them within this process."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import shlex
+import shutil
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from aegis_cluster import sync
+from aegis_cluster.errors import ProcessingFailed
+from aegis_cluster.event import Event
+from aegis_cluster.node.local_cluster.free_ports import free_base_port
+from aegis_cluster.node_config import own_node_config
+from chaos.application.cluster import Cluster
+from chaos.cdc import databases
+from tests.background.worker.processes import program
+from tests.cluster_directory import Directory
+from tests.needs import needs_postgres
+from tests.pages.blocks import moved, run
+from tests.pages.fragments.running import aegis, fragment, session, variables_of, words_of
+from tests.stream.views.dialects.judging import answer_of
+from tests.waiting import WAIT_MAX_S, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+METRICS = """
+from aegis_cluster.sync import StreamProcessor
+
+processor = StreamProcessor(None, "metrics")
+processor.source("shop-events").map(lambda number: 1 / (number - 17)).sink("out")
+"""
+PAYMENTS = """
+import aegis_cluster.event
+
+def to_cents(event):
+    return event
+
+class Payments(aegis_cluster.event.Projection):
+    name = "payments"
+
+    def create(self, db):
+        db.execute("CREATE TABLE payments (amount)")
+
+    def drop(self, db):
+        db.execute("DROP TABLE IF EXISTS payments")
+
+    def apply(self, event, db):
+        db.execute("INSERT INTO payments VALUES (?)", (event.data,))
+
+payments = Payments()
+"""
+ORDERS = (
+    "CREATE TABLE orders (id integer PRIMARY KEY, total integer)",
+    "INSERT INTO orders VALUES (1, 7)",
+)
+REVENUE = "CREATE MATERIALIZED VIEW revenue AS SELECT sum(total) AS revenue FROM orders"
+
+
+def started(line, **variables):
+    """Start a command that runs until it is stopped."""
+    variables.setdefault("AEGIS_BOOTSTRAP", "./data")
+    return program(Path.cwd(), "aegis_cluster.cli", *words_of(line)[1:], **variables)
+
+
+def next_job(queue):
+    return queue.poll(1, timeout=WAIT_MAX_S)[0]
+
+
+# ---- on an application's directory
+
+
+def test_queues(engine):
+    for topic in ("mails", "calls", "dead"):
+        engine.create_topic(topic)
+    with engine.persistent_subscription("calls", "callers"):
+        aegis(fragment("reference/tasks", "--rate-limit"))
+    with engine.persistent_subscription("mails", "senders", dead_letter="dead") as queue:
+        for error in (ConnectionError("down"), ValueError("wrong")):
+            engine.publish("mails", str(error))
+            next_job(queue).nack(retry=False, reason=error)
+        wait_until(lambda: len(queue.dead_letters()) == 2, "both are dead letters")
+        aegis(fragment("reference/queues", "queue update"))
+        session(fragment("reference/queues", "queue pause"))
+        session(fragment("reference/queues", "queue dead", {"0/1234": "0/1"}))
+        assert next_job(queue).payload == "down"
+
+
+def test_tasks(engine):
+    enqueue, *lines = fragment("reference/tasks", "task enqueue").splitlines()
+    engine.create_topic("reports")
+    with engine.persistent_subscription("reports", "builders") as queue:
+        ids = dict.fromkeys(("show", "result"), aegis(enqueue).strip())
+        next_job(queue).ack(result="built")
+        for command in ("retry", "dismiss"):
+            ids[command] = engine.enqueue("reports", command).id
+            next_job(queue).nack(retry=False)
+    ids["cancel"] = engine.enqueue("reports", "unwanted").id
+    engine.enqueue("reports", "unwanted", key="customer-7")
+    outputs = [aegis(line.replace("ID", ids.get(line.split()[2], ""))) for line in lines]
+    assert "built" in outputs[2]
+
+
+def test_topics_and_queries(engine):
+    for topic in ("orders", "shop"):
+        engine.create_topic(topic)
+    order = {"price": 1.5, "customer": {"id": 7, "since": "2020-01-31"}}
+    engine.publish("orders", order)
+    aegis(fragment("reference/tables", "topic alter"))
+    assert "1.5" in aegis(fragment("reference/sql", "--type"))
+    session(fragment("reference/sql", "aegis find", {"2/19269": "0/0"}))
+    assert [message.payload for message in engine.history("orders", 9)] == [order] * 2
+
+
+def test_processors(engine):
+    def process():
+        with importlib.import_module("metrics").processor.start(engine) as running:
+            running.finish()
+
+    Path("metrics.py").write_text(METRICS)
+    for topic in ("shop-events", "out"):
+        engine.create_topic(topic)
+    engine.publish_many("shop-events", list(range(19)))
+    aegis(fragment("reference/streams", "stream plan"))
+    with pytest.raises(ProcessingFailed):
+        process()
+    aegis(fragment("reference/streams", "stream skip"))
+    process()
+    assert len(engine.history("out", 99)) == 18
+    session(fragment("reference/streams", "stream reset"))
+
+
+def test_node_settings(monkeypatch):
+    others = "AEGIS_HOST=10.0.0.1 AEGIS_DATA=data AEGIS_TLS__KEY=tls.key AEGIS_INSECURE=true\n"
+    lines = others + fragment("reference/configuration", "AEGIS_SHARDS")
+    for name, value in variables_of(lines).items():
+        monkeypatch.setenv(name, value)
+    config = own_node_config(None)
+    assert (config.shards, len(config.peers), len(config.kafka_listeners)) == (2, 3, 1)
+
+
+@pytest.mark.processes
+def test_workers(engine):
+    Path("app.py").write_text(
+        "from aegis_cluster import Worker\njobs = Worker('jobs', 'workers', lambda job: 'done')"
+    )
+    engine.create_topic("jobs")
+    health = {"8080": f"127.0.0.1:{free_base_port()}"}
+    with started(fragment("reference/queues", "aegis worker", health)):
+        assert engine.enqueue("jobs", 1).result(timeout=WAIT_MAX_S) == "done"
+
+
+def test_projections(engine):
+    Path("views.py").write_text(PAYMENTS + fragment("reference/events", "def make_store"))
+    sync.EventStore(engine).append("account-1", Event("Paid", 5))
+    aegis(fragment("reference/events", "event project"))
+    assert answer_of("sqlite:views.sqlite", "SELECT * FROM payments")[0] == [[5]]
+
+
+@pytest.mark.processes
+def test_views_of_sqlite(engine):
+    databases.run("sqlite:shop.db", *ORDERS)
+    Path("views.sql").write_text(REVENUE)
+    with started(fragment("reference/views", "run views.sql --dialect source --source")) as command:
+        command.until_it_says("is running")
+        sync.MaterializedView(engine, "revenue").wait(timeout=WAIT_MAX_S)
+        assert "equal" in aegis(fragment("reference/views", "view verify"))
+        assert "7" in aegis(fragment("reference/views", "aegis sql"))
+
+
+@needs_postgres()
+def test_existing_views_of_postgres(engine, server):
+    databases.run(server.dsn, "CREATE DATABASE shop", "CREATE DATABASE reports")
+    shop, reports = (server.dsn.replace("/postgres?", f"/{name}?") for name in ("shop", "reports"))
+    by_month = "CREATE MATERIALIZED VIEW sales.by_month AS SELECT count(*) FROM orders"
+    databases.run(shop, *ORDERS, REVENUE, "CREATE SCHEMA sales", by_month)
+    source = {"postgresql://app@db/shop": shop}
+    export, existing, dumped = fragment(
+        "reference/views", "--existing", source | {"postgresql://app@db/reports": reports}
+    ).splitlines()
+    dump, from_file = dumped.split(" && ")
+    run(["sh", "-c", f"PGHOST={server.directory} PGUSER=postgres {server._bin}/{dump}"], Path.cwd())
+    assert "revenue" in aegis(fragment("reference/views", "view plan", source))
+    for line in (existing, from_file):
+        with started(line, **variables_of(export)) as command:
+            command.until_it_says("is running")
+            sync.MaterializedView(engine, "revenue").wait(timeout=WAIT_MAX_S)
+            assert answer_of(reports, "SELECT revenue FROM revenue")[0] == [[7]]
+            command.process.terminate()
+            assert command.code() == 0
+
+
+# ---- on clusters
+
+
+@pytest.mark.simulation
+def test_moves():
+    cluster = Cluster()
+    with cluster.running(seed=0, nodes=4):
+        for line in fragment("operations/deployment", "node decommission").splitlines():
+            cluster.aegis(shlex.join(words_of(line)[1:]))
+        assert "node-1" not in cluster.aegis("cluster status")
+
+
+@contextmanager
+def local_cluster(line):
+    """Run a line with `aegis cluster up`, and stop the nodes at the end of the block."""
+    directory = Directory(Path.cwd(), base_port=0)
+    try:
+        directory.run(*words_of(line)[1:])
+        yield
+    finally:
+        aegis("aegis cluster down")
+
+
+@pytest.mark.processes
+def test_backups_and_the_users_of_a_restored_cluster(engine, tmp_path, monkeypatch):
+    archive = {"/backups/shop": tmp_path / "backups"}
+    engine.create_topic("orders")
+    engine.publish("orders", 7)
+    with engine.subscribe("orders", group="billing", start="earliest") as orders:
+        orders.poll(timeout=WAIT_MAX_S)
+        orders.commit()
+        session(fragment("operations/monitoring", "consumer list"))
+        *questions, doctor = fragment("operations/troubleshooting", "aegis doctor").splitlines()
+        session("\n".join(questions))
+        aegis(doctor, codes=(0, 1))  # its verdict depends on the machine
+    session(fragment("operations/backup", "backup create", archive))
+    aegis(fragment("operations/backup", "--topic orders", archive))
+    assert len(engine.history("orders-of-monday", 9)) == 1
+
+    enter, restore, up = fragment("operations/backup", "mkdir", archive).splitlines()
+    monkeypatch.chdir(run(["sh", "-c", f"{enter} && pwd"], tmp_path).strip())
+    monkeypatch.delenv("AEGIS_BOOTSTRAP")
+    aegis(f"{restore} --base-port {free_base_port()}")
+    with local_cluster(up):
+        aegis(fragment("operations/deployment", "--ready"))
+        issue, export = fragment("operations/security", "keys issue").splitlines()
+        aegis(issue)
+        with monkeypatch.context() as patch:
+            patch.setenv(*variables_of(export).popitem())
+            assert "orders" in aegis("aegis topic list")
+        session(fragment("operations/security", "acl test"))
+        aegis(fragment("guides/celery", "acl add"))
+        aegis(fragment("guides/django", "acl add"))
+        session(fragment("operations/security", "quota set"))
+        session(fragment("operations/security", "user remove"))
+
+
+@pytest.mark.clients(needs="curl", is_there=lambda: shutil.which("curl"))
+def test_http_on_a_cluster_that_was_a_directory(tmp_path, monkeypatch):
+    def curl(line):
+        return run([*words_of(line), "--fail", "--noproxy", "*"], tmp_path)
+
+    with sync.StreamingEngine.open("data") as engine:
+        sync.EventStore(engine, partitions=1).append("account-0", Event("Opened"))
+    port = free_base_port()
+    gateway = {"localhost:8081": f"127.0.0.1:{port + 45}"}
+    with_ui = {"--from": f"--ui --http-port {port + 45} --from"}
+    up, export = moved(fragment("operations/deployment", "up --from", with_ui), port).splitlines()
+    with local_cluster(up):
+        monkeypatch.setenv(*variables_of(export).popitem())
+        create, publish, follow, *appends = fragment(
+            "reference/http", "curl -N", gateway
+        ).splitlines()
+        aegis(create)
+        for line in (publish, *appends):
+            curl(line)
+        command = [*words_of(follow), "--noproxy", "*"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as follower:
+            try:
+                assert any('"total"' in line for line in follower.stdout)
+            finally:
+                follower.kill()
+        with sync.StreamingEngine.connect() as engine:
+            engine.publish_many("orders", [{"sum": number} for number in (1, 2, 3)])
+        query, answer, download = fragment("reference/http", "/sql", gateway).splitlines()
+        assert json.loads(curl(query)) == json.loads(answer.removeprefix("#"))
+        curl(download)
+        assert Path("orders.parquet").read_bytes().startswith(b"PAR1")
