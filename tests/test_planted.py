@@ -40,6 +40,12 @@ def words_in(module):
     return set(re.findall(r"\w+", inspect.getsource(module)))
 
 
+@cache
+def assigned_in(module):
+    """Return the attributes that the mistakes of a module add, which have no underscore."""
+    return set(re.findall(r"\bself\.([a-z]\w*) = ", inspect.getsource(module)))
+
+
 def words_around(owner):
     """Return all words in the modules of a class, its bases and its subclasses."""
     family = (*owner.__mro__, *type.__subclasses__(owner))
@@ -55,6 +61,7 @@ class CheckedPatch(pytest.MonkeyPatch):
             used = set() if raising else {name}
             if inspect.isfunction(value[0]):
                 used.update(re.findall(r"\bself\.((?!__)\w+)", inspect.getsource(value[0])))
+                used -= assigned_in(inspect.getmodule(value[0]))
             missing = used - words_around(owner)
             assert not missing, f"{owner.__name__} no longer has {missing}"
         super().setattr(owner, name, *value, raising=raising)

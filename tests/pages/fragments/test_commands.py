@@ -150,8 +150,9 @@ def test_workers(engine):
         "from aegis_cluster import Worker\njobs = Worker('jobs', 'workers', lambda job: 'done')"
     )
     engine.create_topic("jobs")
-    health = {"8080": f"127.0.0.1:{free_base_port()}"}
-    with started(fragment("reference/queues", "aegis worker", health)):
+    health = {"8080": f"127.0.0.1:{free_base_port() + 45}"}
+    with started(fragment("reference/queues", "aegis worker", health)) as command:
+        command.until_it_says("is running")
         assert engine.enqueue("jobs", 1).result(timeout=WAIT_MAX_S) == "done"
 
 
