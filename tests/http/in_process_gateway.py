@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 async def served(session: Session, node: int = 1) -> AsyncIterator[str]:
     """Serve a door for this session. Returns its address."""
     local_node = OwnNode(NodeId(node), tuple(session.cluster._bootstrap))
-    table, gate = routes(session, local_node, SchemaJobRunner(in_this_process)), AccessControl(session)
+    table, gate = (
+        routes(session, local_node, SchemaJobRunner(in_this_process)),
+        AccessControl(session),
+    )
     app = application(table, GatewayListener(gate, has_users=False), host="127.0.0.1")
     try:
         async with listening(app) as (host, port):

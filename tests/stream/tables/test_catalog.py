@@ -50,7 +50,8 @@ def adopt(driver, *tables, connector=POSTGRES):
     catalog, task = Catalog(connector, tables), driver._tasks["shop", 0]
     found = Shapes(driver._topology, {"shop": catalog}, {}).tables
     readings = {
-        n: TableReadPlan.of(catalog, table) if table else TableReadPlan() for n, table in found.items()
+        n: TableReadPlan.of(catalog, table) if table else TableReadPlan()
+        for n, table in found.items()
     }
     driver._drive(task.adopt(catalog, readings, 0))
     driver._drive(task.settle())

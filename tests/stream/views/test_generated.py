@@ -31,7 +31,9 @@ def test_on_simulated_nodes(tmp_path, seed, partitions, nodes, changes):
     "mistake",
     [
         replacing(
-            ConsistencyTracker, "is_reached", property(lambda consistency: not consistency.is_reading)
+            ConsistencyTracker,
+            "is_reached",
+            property(lambda consistency: not consistency.is_reading),
         )
     ],
 )
