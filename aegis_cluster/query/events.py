@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import RecordColumns
 
 COLUMNS: Final = ("stream", "version", "event_type", "event_id", "metadata")
+ENCRYPTED: Final = "The data of an event is encrypted."
 
 
 def events_in(batch: RecordColumns) -> list[dict[str, Any] | None]:

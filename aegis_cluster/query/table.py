@@ -74,7 +74,7 @@ class TopicTable:
         self._own = OF_RECORDS | (_OF_EVENTS if settings.holds_events else {})
         self._reserved = {*self._own, *ON_REQUEST}
         self._names = frozenset(name for name in wanted.names if name.lower() not in self._reserved)
-        self._uses_fields = wanted.takes_all or bool(self._names)
+        self.uses_fields = wanted.takes_all or bool(self._names)
         self._fields = Fields(wanted._replace(names=self._names, types=self._users_types()))
         self._decoding = Decoding(self.name, records.registry, is_feed=settings.kind == FEED_KIND)
         self._lock = threading.Lock()  # DuckDB reads from several threads
@@ -90,7 +90,7 @@ class TopicTable:
         self.scans: list[Bounds] = []
         self.failure: BaseException | None = None
         """Why a scan has failed. DuckDB would pass on only its text."""
-        if self._uses_fields:
+        if self.uses_fields:
             self._assume()
 
     def _users_types(self) -> dict[str, Any]:
@@ -252,7 +252,7 @@ class TopicTable:
         yield from losses.remarks(self.name)
         forced = dict(leaves({name: self._fields.shapes[name] for name in self._users_types()}))
         absent = {path: leaf for path, leaf in forced.items() if type(leaf) is Scalar}
-        used = (absent if self._uses_fields else {}) | self._used_leaves()
+        used = (absent if self.uses_fields else {}) | self._used_leaves()
         yield from remarks.of_types(self.name, used, self._fields.as_text)
         known = {path for path, shape in used.items() if shape is MIXED_TYPE or path in absent}
         yield from remarks.of_order(
@@ -335,7 +335,7 @@ class TopicTable:
 
         names: None: only learn, and go on if the columns change.
         """
-        if not self._uses_fields:
+        if not self.uses_fields:
             yield from ((part, {}) for part in parts)
             return
         fields = self._fields
@@ -369,7 +369,7 @@ class TopicTable:
             case "key":
                 return decoding.texts(rows.keys, "key")
             case "payload":
-                return decoding.texts(rows.values, "value", None if self._uses_fields else losses)
+                return decoding.texts(rows.values, "value", None if self.uses_fields else losses)
             case "headers":
                 maps = (each["headers"].items() for each in part.more)
                 texts = [[(n, decoding.text_of(v, "value")) for n, v in each] for each in maps]

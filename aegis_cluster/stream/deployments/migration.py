@@ -156,8 +156,8 @@ def _fit_log(state: TaskState, topology: Topology, table: Node, number: int) -> 
     # That log is in the task's state, and has the table's changes in batches for SQL views. The
     # `LOG_ONLY` entry says that the rows are not also stored by key.
     if state.get(prefix_of(number, logged.LOG_ONLY)) is not None:
-        return logged.is_only_for_views(topology, table)
-    if not logged.views_of(topology, table):
+        return logged.needs_only_log(topology, table)
+    if not logged.log_readers(topology, table):
         for prefix in (prefix_of(number, tag) for tag in (logged.LOG_HEADER, logged.LOG_PAGES)):
             for name, _ in entries(state, prefix):
                 state.delete(prefix + name)

@@ -78,7 +78,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         memory_bytes = memory_of_each(self.layout.topology, settings)
         # The directory and the memory limit for the DuckDB databases of SQL views.
         self._workspace = Workspace(files.folder.path / "views", memory_bytes, self.engine.session)
-        self._workspace.tidy(self.layout.topology)
+        self._workspace.tidy(self.layout.topology, self.layout.stateful_tasks)
         self.commit_cycle = CommitCycle(self.layout)
         self._key_checks = KeyChecks(self.layout)
         self._loaded_first = loaded_first(self.layout.topology)
@@ -279,12 +279,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         """Let the tasks that have committed everything save the databases of their views."""
         for source, task in [*self.items()]:
             is_committed = source not in self.commit_cycle.changed and not task.state.changes
-            if (
-                task.views
-                and task.task_views
-                and is_committed
-                and not isinstance(task, BackfillTask)
-            ):
+            if task.task_views and is_committed and not isinstance(task, BackfillTask):
                 await task.task_views.maintain(is_last=is_last)
                 if task.state.changes:
                     self.commit_cycle.add(task)

@@ -295,7 +295,7 @@ class Catalogs:
         consistency = task.context.consistency
         # A refused task holds its results back.
         consistency.is_refused = bool((task.captured or task.views) and self._common_refusals)
-        if task.views:
+        if task.task_views:
             task.context.catalogs = {**self._catalogs}
             task.context.refusals = {
                 view: refusal.text for refusal in self.refusals for view in refusal.views

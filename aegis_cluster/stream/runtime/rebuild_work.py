@@ -129,7 +129,7 @@ def is_at_consistent_point(task: Task) -> bool:
     """Whether the task's tables are in a state that it may show."""
     consistency = task.context.consistency
     # `is_reading`: a snapshot is under way. `is_postponed`: a failed row awaits its correction.
-    is_waiting = consistency.is_reading or consistency.is_postponed
+    is_waiting = consistency.is_reading or consistency.is_postponed or consistency.receiving
     return consistency.is_at_consistent_point if consistency.captured else not is_waiting
 
 

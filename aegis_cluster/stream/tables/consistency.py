@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.limits import STREAM_MERGED_CHANGES_MAX
 from aegis_cluster.stream.common.envelopes import ENVELOPES, Envelope
 from aegis_cluster.stream.stores.state import NEVER
-from aegis_cluster.stream.tables.specs import AwaitTable, CapturedTable, TableSpec, View
+from aegis_cluster.stream.tables.logged import is_of_views
+from aegis_cluster.stream.tables.specs import AwaitTable, CapturedTable, TableSpec
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
@@ -68,11 +69,15 @@ class ConsistencyTracker:
         """Whether the worker has fetched records that follow the task's present ones."""
         self.is_merging = False
         """Whether this point is passed over for that reason."""
+        self.receiving: set[int] = set()
+        """The inputs of a view that have got only a part of another task's changes, by node."""
         self._has_views = bool(topology.views)
         self.commit: list[Any] | None = unpack(state.get(_COMMIT) or pack(None))
         """For views, the position, transaction and time of the last change before a point."""
         # Tables may lag behind their source unless a stream joins them.
-        self._merges = topology.may_lag and any(isinstance(spec, View) for spec in specs)
+        self._merges = topology.may_lag and any(
+            is_of_views(topology, node, has_pages=True) for node in topology.stateful(topic)
+        )
         """Whether it passes over points while records wait. A view takes about as long for one
         transaction as for a thousand."""
         self._last_point = 0
@@ -89,7 +94,7 @@ class ConsistencyTracker:
     @property
     def is_at_consistent_point(self) -> bool:
         """Whether the task is at a consistent point."""
-        if self.is_postponed or self.is_merging or self.is_refused:
+        if self.is_postponed or self.is_merging or self.is_refused or self.receiving:
             return False
         if not self.tables:
             return True

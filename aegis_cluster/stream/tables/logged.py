@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.stream.node_specs import Source
-from aegis_cluster.stream.tables.specs import CapturedTable, TableOutput, View, ViewInput
+from aegis_cluster.stream.tables.specs import CapturedTable, Route, TableOutput, View, ViewInput
 from aegis_cluster.stream.topology import NodeOutput
 
 if TYPE_CHECKING:
@@ -53,12 +53,44 @@ def is_only_for_views(topology: Topology, node: Node) -> bool:
     return bool(readers) and readers == views_of(topology, node)
 
 
+def sends_to_view(topology: Topology, node: Node) -> bool:
+    """Whether a step sends a captured table to a view in another task."""
+    if not isinstance(node.spec, TableOutput):
+        return False
+    routes = [
+        step for step in topology.fed_by(NodeOutput(node.number)) if isinstance(step.spec, Route)
+    ]
+    return any(
+        isinstance(receiver.spec, ViewInput)
+        for route in routes
+        for repartition in topology.fed_by(NodeOutput(route.number))
+        for receiver in topology.fed_by(NodeOutput(repartition.number))
+    )
+
+
+def log_readers(topology: Topology, table: Node) -> list[Node]:
+    """Return the steps that read a captured table's log: views, and senders to views."""
+    return [
+        reader
+        for reader in topology.fed_by(NodeOutput(table.number))
+        if isinstance(reader.spec, View) or sends_to_view(topology, reader)
+    ]
+
+
+def needs_only_log(topology: Topology, table: Node) -> bool:
+    """Whether no step needs the single rows of a captured table."""
+    readers = topology.fed_by(NodeOutput(table.number))
+    return bool(readers) and readers == log_readers(topology, table)
+
+
 def is_of_views(topology: Topology, node: Node, *, has_pages: bool) -> bool:
-    """Whether a step is a view, or keeps a log for views."""
+    """Whether a step is a view, or keeps or sends a log for views."""
     if isinstance(node.spec, CapturedTable):
-        return bool(views_of(topology, node))
-    has_messages = has_pages and reads_messages(topology.nodes[node.inputs[0].node])
-    return has_messages or isinstance(node.spec, View | ViewInput)
+        return bool(log_readers(topology, node) if has_pages else views_of(topology, node))
+    if isinstance(node.spec, View | ViewInput):
+        return True
+    source = topology.nodes[node.inputs[0].node]
+    return has_pages and (reads_messages(source) or sends_to_view(topology, node))
 
 
 def reads_messages(node: Node) -> bool:

@@ -27,6 +27,7 @@ _DELETED: Final = pack_record(None)
 _UNKNOWN: Final = b"?"
 """The digest of a row that its sink may have lost."""
 KEYS: Final = b"m"
+SENT_ROWS: Final = b"s"
 
 
 class Keys(NamedTuple):
@@ -55,7 +56,7 @@ class OutputStep(LiveStep):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._sent = self._prefix(b"s")
+        self._sent = self._prefix(SENT_ROWS)
         self._waiting = self._prefix(b"n")
         self._fresh: dict[bytes, bytes] = {}
         """Waiting rows that are not in the store. Most are sent before they have to be."""

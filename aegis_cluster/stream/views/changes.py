@@ -102,6 +102,13 @@ def with_origins(changes: Any, deleted: str | None) -> Any:
     return changes.drop_columns("op").append_column("origin", origins)
 
 
+def of_partition(changes: Any, partition: str) -> Any:
+    """Add a feed's partition to each `part`. Partitions have no common order, so a deletion or a
+    truncate must affect only the rows that its own partition has brought."""
+    parts = pc.binary_join_element_wise(changes["part"], partition, "/")
+    return changes.set_column(SCHEMA.get_field_index("part"), "part", parts)
+
+
 def truncates(parts: Iterable[str]) -> Any:
     return as_table([{"part": part} for part in parts])
 

@@ -64,7 +64,8 @@ async def _learn(engine: StreamingEngine, topic: TopicInput, most: int | None) -
         left = left if most is None else left[-most:]
         while left:
             batches, left = await read_some(engine, partition, left)
-            for messages in (of_records(number, batch) for batch in batches):
+            if batches:
+                messages = of_records(number, batches)
                 await topic.prepare(messages)
                 await in_thread_to_end(partial(topic.learn, messages))
     topic.settle()

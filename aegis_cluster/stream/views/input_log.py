@@ -116,6 +116,8 @@ class LogHeader(msgspec.Struct):
     small_pages: how many were written since the last merge.
     parts: the names under which its table may have rows.
     deleted: the key of the last change, if that is a deletion.
+    senders: the partitions of which it has only a part of a transfer; see `transfers`.
+    unsent: the sequence number of the first message that other tasks have yet to get.
     """
 
     end: LogPosition = LogPosition()
@@ -127,6 +129,8 @@ class LogHeader(msgspec.Struct):
     small_pages: int = 0
     parts: list[str] = []
     deleted: str | None = None
+    senders: list[str] = []
+    unsent: int | None = None
 
 
 class InputLog:

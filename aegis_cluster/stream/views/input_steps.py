@@ -31,21 +31,29 @@ from aegis_cluster.stream.stores.state import key_bytes, key_order, split_key
 from aegis_cluster.stream.tables.base import RESULTS_TAG, entries
 from aegis_cluster.stream.tables.captured import CapturedStep, TableReadPlan
 from aegis_cluster.stream.tables.consistency import is_among
-from aegis_cluster.stream.tables.logged import LOG_ONLY, is_only_for_views
+from aegis_cluster.stream.tables.logged import LOG_ONLY, needs_only_log
 from aegis_cluster.stream.tables.specs import ViewSource
-from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.stream.views import changes, messages
-from aegis_cluster.stream.views.input_log import PAGE_BYTES, InputLog, Page, in_pages, numbered
+from aegis_cluster.stream.views.input_log import (
+    CHUNK_BYTES,
+    PAGE_BYTES,
+    InputLog,
+)
 from aegis_cluster.stream.views.inputs import TableInput
-from aegis_cluster.wire.values import pack_record, unpack
+from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager
+
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.topology import Node
     from aegis_cluster.stream.views.sources import SharedTable
     from aegis_cluster.stream.views.workspace import ScratchStore
+    from aegis_cluster.wire.records import RecordColumns
 
+_MESSAGE_BYTES: Final = 200
+"""The estimated memory of a decoded message without its value."""
 _PLAIN_KEYS: Final = ("SMALLINT", "INTEGER", "BIGINT", "VARCHAR")
 """The types of keys that have one spelling in a feed."""
 
@@ -57,6 +65,9 @@ class LogReaders(Protocol):
     def scratch(self) -> ScratchStore: ...
     def reads(self, given: LoggedStep) -> bool: ...
     def current_table(self, given: LoggedStep) -> SharedTable | None: ...
+    def replacing_damage(self) -> AbstractAsyncContextManager[None]: ...
+    async def catch_up(self) -> None: ...
+    def store_pages(self) -> None: ...
 
 
 class LoggedStep(Step):
@@ -74,6 +85,11 @@ class LoggedStep(Step):
         state = self.context.state
         store = state if self.context.has_pages else self._views.scratch
         return InputLog(store, state.prefix_of(self.node.number, b""))
+
+    def discard_log(self) -> None:
+        """Let the next `prepare` begin another log."""
+        vars(self).pop("log", None)
+        self._is_prepared = False
 
     async def prepare(self) -> None:
         """Begin a new log with the rows that are stored one by one."""
@@ -154,23 +170,6 @@ def _named(key: Any, names: Sequence[str]) -> dict[str, Any]:
     return dict(zip(names, values, strict=True))
 
 
-class ViewInputStep(LoggedStep):
-    """Keeps the rows that come to a view from other tasks."""
-
-    def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
-        super().__init__(node, context, views)
-        (view,) = context.topology.fed_by(NodeOutput(node.number))
-        self.source = view.spec.sources[view.inputs.index(NodeOutput(node.number))]
-
-    async def process(self, batch: Columns, index: int) -> None:
-        await self.prepare()
-        self.log.add(self._as_changes(batch.keys, batch.values))
-        if not self.context.has_pages:
-            names = [self._tagged(RESULTS_TAG) + key_bytes(key) for key in batch.keys]
-            rows = [None if row is None else pack_record(row) for row in batch.values]
-            self.context.state.replace_many(names, rows)
-
-
 class UnusedInputStep(LoggedStep):
     """Takes the place of a `ViewInputStep` whose view reads the log of a topic in its own task."""
 
@@ -194,21 +193,49 @@ class MessagesStep(LoggedStep):
     def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
         super().__init__(node, context, views)
         self.source = ViewSource(context.source.topic)
+        self._batches: list[RecordColumns] = []
+        """Batches are converted together, since many have just one message or event."""
+        self._batch_bytes = 0
 
     async def take_records(self, records: Any) -> None:
-        found = messages.of_records(self.context.source.partition, records.columns)
-        self.log.add(found)
+        batch = records.columns
+        self._batches.append(batch)
+        self._batch_bytes += sum(map(len, filter(None, batch.values))) + _MESSAGE_BYTES * len(batch)
+        if self._batch_bytes >= CHUNK_BYTES:
+            self._log_batches()
+
+    def _log_batches(self) -> None:
+        if not self._batches:
+            return
         # `next` has the steps that follow.
-        if self.next:
+        if self.next and self.log.header.unsent is None:
+            self.log.header.unsent = self.log.end
+        self.log.add(messages.of_records(self.context.source.partition, self._batches))
+        self._batches = []
+        self._batch_bytes = 0
+
+    async def finish(self, mark: int) -> None:
+        # `is_merging`: more records follow at once.
+        if not self.context.consistency.is_merging:
+            self._log_batches()
+            await self._send_pages(mark)
+
+    async def _send_pages(self, mark: int) -> None:
+        if (start := self.log.header.unsent) is None:
+            return
+        self.log.header.unsent = None
+        self.log.flush()
+        key = str(self.context.source.partition)
+        for page in self.log.pages(start):
             batch = Columns.empty()
-            mark = self.context.watermark
-            for part in in_pages(numbered(found, 0)):
-                key = f"{self.context.source.partition}/{part['offset'][0]}+"
-                batch.add(key, Page.of(part).encoded(), mark, mark, self.context.origin)
+            batch.add(key, page.encoded(), mark, mark, self.context.origin)
             await self.emit(batch)
+            self.context.state.weight += len(page.data) // KIB
+            await self.context.spill()
 
     def flush(self) -> None:
-        if self._is_prepared and not self._views.reads(self):
+        self._log_batches()
+        if self._is_prepared and not self._views.reads(self) and self.log.header.unsent is None:
             self.log.merge(self.log.end)
         super().flush()
 
@@ -228,7 +255,7 @@ class LoggedTableStep(LoggedStep, CapturedStep):
     def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
         super().__init__(node, context, views)
         self.source = ViewSource(node.spec.feed, node.spec.table)
-        self.needs_rows = not (context.has_pages and is_only_for_views(context.topology, node))
+        self.needs_rows = not (context.has_pages and needs_only_log(context.topology, node))
 
     # ---- changes
 

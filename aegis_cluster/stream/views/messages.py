@@ -13,14 +13,15 @@ import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from aegis_cluster.query import events
 from aegis_cluster.query.records import PartitionRecords, Records
 from aegis_cluster.query.remarks import NulledValues
 from aegis_cluster.query.rows import BinaryColumn, Rows
@@ -28,8 +29,8 @@ from aegis_cluster.query.shapes import Mismatch
 from aegis_cluster.query.table import OF_RECORDS, TopicTable
 from aegis_cluster.query.wanted import WantedColumns, types_by_topic
 from aegis_cluster.schemas.payloads import Payloads
-from aegis_cluster.stream.other_sources import StoredMessage, stored_messages
-from aegis_cluster.stream.views import syntax
+from aegis_cluster.stream.other_sources import StoredMessage
+from aegis_cluster.stream.views import event_columns, syntax
 from aegis_cluster.stream.views.input_log import Page
 from aegis_cluster.stream.views.values import Incoming
 from aegis_cluster.wire.descriptions import FEED_KIND
@@ -51,23 +52,28 @@ SCHEMA: Final = pa.schema(
         "key": pa.binary(),
         "value": pa.binary(),
         "headers": _HEADERS,
-        "event": pa.binary(),
+        "stream": pa.string(),
+        "version": pa.int64(),
     }
 )
-"""The columns of a topic's log; see `StoredMessage`."""
+"""The columns of a topic's log. Only the events of a store have the last two."""
 
 
-def of_records(partition: int, batch: RecordColumns) -> Any:
-    """Return records in the form of `SCHEMA`."""
-    # An annotation is metadata of a whole batch, which an event store adds to its appends.
-    if batch.annotation:  # they may be events
-        return of_rows([*stored_messages(partition, batch)])
-    count = len(batch)
-    headers = batch.headers
+def of_records(partition: int, batches: Sequence[RecordColumns]) -> Any:
+    """Return consecutive batches of a partition in the form of `SCHEMA`."""
+
+    def joined(field: str) -> list[Any]:
+        return [*chain.from_iterable(map(attrgetter(field), batches))]
+
+    offsets = np.array(joined("offsets"), np.int64)
+    count = len(offsets)
+    headers = joined("headers")
     if headers.count(headers[0]) == count:
         headers = pa.array(headers[:1], _HEADERS).take(np.zeros(count, np.int32))
-    numbers = np.full(count, partition, np.int32), batch.offsets, batch.timestamps
-    return pa.table([*numbers, batch.keys, batch.values, headers, [None] * count], SCHEMA)
+    numbers = np.full(count, partition, np.int32), offsets, joined("timestamps")
+    of_events = event_columns.streams_and_versions(batches, offsets)
+    columns = [*numbers, joined("keys"), joined("values"), headers, *of_events]
+    return event_columns.readable(pa.table(columns, SCHEMA))
 
 
 def of_rows(rows: Sequence[Any]) -> Any:
@@ -79,11 +85,10 @@ def of_rows(rows: Sequence[Any]) -> Any:
             continue
         messages = [*map(StoredMessage._make, run)]
         headers = [[*map(tuple, message.headers)] for message in messages]
-        events = [
-            msgspec.msgpack.encode(message.event) if message.event else None for message in messages
-        ]
+        streams = [message.event.get("stream") for message in messages]
+        versions = [message.event.get("version") for message in messages]
         plain = [*map(list, zip(*messages, strict=True))][:-2]
-        tables.append(pa.table([*plain, headers, events], SCHEMA))
+        tables.append(pa.table([*plain, headers, streams, versions], SCHEMA))
     return pa.concat_tables(tables)
 
 
@@ -103,6 +108,7 @@ class TopicInput:
         self.examples: list[tuple[int, int]] = []
         self._view = view
         self._is_feed = info.settings.kind == FEED_KIND
+        self._event_columns = events.COLUMNS if info.settings.holds_events else ()
         # The client of the schema registry.
         self._registry = registry
         types = types_by_topic(dict(view.types), view.topics)[info.name]
@@ -158,7 +164,7 @@ class TopicInput:
             if self._table.may_read(field.name)
             if self._view.has_star
             or field.name in {*names, "offset"}
-            or field.name not in OF_RECORDS
+            or field.name not in (*OF_RECORDS, *self._event_columns)
         ]
         self._schema = pa.schema(fields)
         types = syntax.parser().from_arrow(self._schema.empty_table()).types
@@ -167,19 +173,29 @@ class TopicInput:
     def arrays(self, messages: Any) -> dict[Incoming, Any]:
         """Return its columns. Raises `Mismatch`."""
         part = _part_of(messages, with_headers="headers" in self._schema.names)
+        schema = pa.schema(field for field in self._schema if field.name not in self._event_columns)
         try:
             with self._noting_example(messages):
-                batch = self._table.converted(part, self._schema, self._losses)
+                batch = self._table.converted(part, schema, self._losses)
         except Mismatch:
             self.is_outdated = True
             raise
-        if not self._has_warned and (remark := next(self._losses.remarks(self.topic), None)):
+        if not self._has_warned:
+            self._warn_of_losses(messages)
+        return {column: self._array(column.name, messages, batch) for column in self.columns}
+
+    def _array(self, name: str, messages: Any, converted: Any) -> Any:
+        if name in self._event_columns:
+            return event_columns.column(messages, name)
+        return messages[name] if name == "partition" else converted[name]
+
+    def _warn_of_losses(self, messages: Any) -> None:
+        if self._event_columns and self._table.uses_fields:
+            for _ in range(event_columns.are_encrypted(messages).true_count):
+                self._losses.undecoded(events.ENCRYPTED)
+        if remark := next(self._losses.remarks(self.topic), None):
             self._has_warned = True
             LOG.warning("View %s: %s", self._view.queries[-1][0], remark)
-        return {
-            column: messages["partition"] if column.name == "partition" else array
-            for column, array in zip(self.columns, batch.columns, strict=True)
-        }
 
 
 class SharedTopic(NamedTuple):
@@ -231,10 +247,8 @@ def _part_of(messages: Any, *, with_headers: bool) -> PartitionRecords:
     )
     numbers = messages["offset"].to_numpy(), messages["time"].to_numpy()
     more: list[dict[str, Any]] = []
-    if with_headers or messages["event"].null_count < len(messages):
-        for each in messages.select(["headers", "event"]).to_pylist():
-            pairs = ((header["name"], header["value"]) for header in each["headers"])
-            shown = {name: value for name, value in pairs if name not in RESERVED_HEADERS}
-            event = msgspec.msgpack.decode(each["event"]) if each["event"] else {}
-            more.append({**event, "headers": shown})
+    for headers in messages["headers"].to_pylist() if with_headers else ():
+        pairs = ((header["name"], header["value"]) for header in headers)
+        shown = {name: value for name, value in pairs if name not in RESERVED_HEADERS}
+        more.append({"headers": shown})
     return PartitionRecords(0, Rows(*numbers, keys, payloads, [*filter(None, types)]), more)

@@ -23,7 +23,7 @@ import pyarrow.compute as pc
 from aegis_cluster.errors import ProcessingFailed, StateDamaged
 from aegis_cluster.limits import KIB
 from aegis_cluster.query.shapes import Mismatch
-from aegis_cluster.stream.tables.specs import CapturedTable, View, ViewInput
+from aegis_cluster.stream.tables.specs import CapturedTable, TableOutput, View, ViewInput
 from aegis_cluster.stream.views.changes import completed
 from aegis_cluster.stream.views.database import ViewDatabase
 from aegis_cluster.stream.views.dialects.step import SourceViewStep
@@ -34,11 +34,11 @@ from aegis_cluster.stream.views.input_steps import (
     LoggedTableStep,
     MessagesStep,
     UnusedInputStep,
-    ViewInputStep,
 )
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.messages import SharedTopic, TopicInput
 from aegis_cluster.stream.views.step import ViewStep
+from aegis_cluster.stream.views.transfers import TableSenderStep, ViewInputStep
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -77,6 +77,8 @@ class TaskViews:
         self.is_busy = False
         self.updated_ms = 0
         self._stand_ins: dict[int, LoggedStep] = {}
+        self._sent_tables: list[LoggedStep] = []
+        """Inputs of other tasks' views. The database has their keys, to compact their logs."""
         self._database: ViewDatabase | None = None
         self._tables: dict[LoggedStep, SharedTable] = {}
         self._catalogs: object = None
@@ -97,6 +99,9 @@ class TaskViews:
             return self.steps[-1]
         if isinstance(node.spec, CapturedTable):
             return LoggedTableStep(node, context, self)
+        if isinstance(node.spec, TableOutput):
+            self._sent_tables += inputs
+            return TableSenderStep(node, context, self, inputs[0])
         if not isinstance(node.spec, ViewInput):
             return MessagesStep(node, context, self)
         if not isinstance(inputs[0], MessagesStep):
@@ -116,7 +121,8 @@ class TaskViews:
 
     @property
     def _inputs(self) -> list[LoggedStep]:
-        return [*dict.fromkeys(given for step in self.steps for given in step.inputs)]
+        read = [given for step in self.steps for given in step.inputs]
+        return [*dict.fromkeys(read + self._sent_tables)]
 
     def reads(self, given: LoggedStep) -> bool:
         return given in self._inputs
@@ -140,6 +146,14 @@ class TaskViews:
         if "scratch" in vars(self):
             self.scratch.close()
             del self.scratch
+
+    def store_pages(self) -> None:
+        """Replace the temporary logs by logs in the task's state."""
+        self.close()
+        self.rearrange()
+        self._context.has_pages = True
+        for given in self._inputs:
+            given.discard_log()
 
     async def in_thread(self, work: Callable[..., Any], *arguments: Any) -> Any:
         """Use the database. Raises the errors of `explained`."""
@@ -165,7 +179,7 @@ class TaskViews:
             self._database.destroy()
             raise StateDamaged(f"{error} They are built again.") from error
         except ViewError as error:  # no single view has caused it
-            name = self.steps[0].node.name
+            name = (self.steps or self._sent_tables)[0].node.name
             raise ProcessingFailed(f"The views have failed. {error}.", step=name) from error
 
     # ---- changes
@@ -277,7 +291,7 @@ class TaskViews:
         self._catalogs = self._context.catalogs
         if self._database is None:
             is_copy = self._context.rebuild.is_suspended
-            path = self.workspace.file_of(self._context.source.topic, is_copy=is_copy)
+            path = self.workspace.file_of(self._context.source, is_copy=is_copy)
             self._database = await self.in_thread(ViewDatabase, path, self.workspace.memory_bytes)
         database = self._database
         # Examples are the messages from which a topic's columns were inferred.

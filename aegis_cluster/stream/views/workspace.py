@@ -12,9 +12,11 @@ from aegis_cluster.limits import MIB, STREAM_FILE_NAME_BYTES_MAX, STREAM_VIEW_BY
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from aegis_cluster.client.session import Session
+    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
 
@@ -47,20 +49,22 @@ class Workspace(NamedTuple):
     memory_bytes: int | None
     session: Session
 
-    def file_of(self, topic: str, *, is_copy: bool = False) -> Path:
-        """Return the path of the database for the views in the task of a topic.
+    def file_of(self, task: TopicPartition, *, is_copy: bool = False) -> Path:
+        """Return the path of a task's database.
 
-        is_copy: for a backfill, which runs copies of them.
+        is_copy: for a backfill, which runs copies of the views.
         """
-        ending = ".copy" * is_copy + ".duckdb"
-        return self.folder / bounded_name(topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
+        ending = f"-{task.partition}{'.copy' * is_copy}.duckdb"
+        return self.folder / bounded_name(task.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
 
     def scratch(self) -> ScratchStore:
         return ScratchStore(self.folder / f"scratch-{next(_NUMBERS)}.sqlite", "")
 
-    def tidy(self, topology: Topology) -> None:
+    def tidy(self, topology: Topology, tasks: Iterable[TopicPartition]) -> None:
         """Delete the files that a killed worker has left, and those of views that are gone."""
-        kept = {*map(self.file_of, topics_with_views(topology))}
+        feeds = {feed for view in topology.views for feed in view.spec.feeds}
+        topics = {*feeds, *topics_with_views(topology)}
+        kept = {self.file_of(task) for task in tasks if task.topic in topics}
         for path in {*self.folder.glob("*")} - kept:
             if path.is_dir():
                 shutil.rmtree(path, ignore_errors=True)
@@ -69,7 +73,7 @@ class Workspace(NamedTuple):
 
 
 def topics_with_views(topology: Topology) -> list[str]:
-    """Return the topics whose tasks have a database."""
+    """Return the topics whose tasks compute views."""
     views = {view.number for view in topology.views}
     return [
         topic

@@ -15,6 +15,7 @@ import pytest
 
 from aegis_cluster import StreamingEngine, sync
 from aegis_cluster.cdc import CDCEngine, PostgresSource
+from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.stream import MaterializedView, StreamProcessor, TableSink
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.databases import connect, run
@@ -75,7 +76,8 @@ def test_values_come_back_to_postgres_as_they_were(tmp_path):
 
 
 @needs_postgres()
-def test_a_long_value_that_an_update_leaves_out_stays(tmp_path):
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_a_long_value_that_an_update_leaves_out_stays(tmp_path, partitions):
     query = "SELECT id, n, length(text) AS size FROM shop.t"
     with postgres() as server, sync.StreamingEngine.open(tmp_path) as engine:
         run(
@@ -86,7 +88,8 @@ def test_a_long_value_that_an_update_leaves_out_stays(tmp_path):
         )
         app = sync.StreamProcessor(engine, "app")
         app.sql(query, name="v")
-        with sync.CDCEngine(engine, PostgresSource(server.dsn, name="shop")), app.start():
+        source = PostgresSource(server.dsn, name="shop")
+        with sync.CDCEngine(engine, source, topic=TopicConfig(partitions)), app.start():
             run(server.dsn, "UPDATE t SET n = 2", "UPDATE t SET id = 3")
             sync.MaterializedView(engine, "v").wait(timeout=WAIT_MAX_S)
         wanted = [{"id": 3, "n": 2, "size": 9000}]

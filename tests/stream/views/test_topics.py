@@ -113,6 +113,19 @@ def test_a_view_joins_events_with_a_captured_table(engine, shop, tmp_path):
         assert [row["amount"] for row in read_tables(f"sqlite:{tmp_path}/report.db")["v"]] == [13]
 
 
+@pytest.mark.parametrize("partitions", [1, 2])
+def test_a_view_has_the_event_columns_of_a_query(engine, partitions):
+    query = "SELECT stream, version, event_type, event_id, metadata, amount FROM events"
+    store = sync.EventStore(engine, partitions=partitions)
+    for number in range(7):
+        paid = Event("Paid", {"amount": number}, metadata={"by": "é"})
+        store.append(f"account-{number % 3}", [Event("Seen", {}), paid][number % 2 :])
+    store.configure("account-0", max_count=100)
+    with viewing(engine, query).start():
+        assert shown(engine) == rows(engine, query)
+        assert len(shown(engine)) == 11
+
+
 def test_a_view_says_which_commit_it_shows_and_who_is_behind(engine, shop):
     view = sync.MaterializedView(engine, "app.v")
     with pytest.raises(TopicNotFound, match=r"no view 'app.v'"):
