@@ -44,6 +44,12 @@ class RowDifference(NamedTuple):
     def __bool__(self) -> bool:
         return bool(self.missing or self.extra)
 
+    def shared_with(self, other: RowDifference) -> RowDifference:
+        """Return the rows that differ in the same way in both."""
+        missing = Counter(self.missing) & Counter(other.missing)
+        extra = Counter(self.extra) & Counter(other.extra)
+        return RowDifference([*missing.elements()], [*extra.elements()])
+
 
 class RowComparison:
     """Compares rows in the types of one view.

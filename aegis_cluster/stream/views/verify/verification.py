@@ -1,7 +1,8 @@
 """Compares views, and their tables in a target, with one snapshot of their source.
 
-A view that the source computes is of a later commit than its feed. So it can be compared only if
-nothing was committed meanwhile. A difference counts once a second attempt shows one too.
+A difference counts once a second attempt shows one too. A view that the source computes has a
+snapshot of its own, so it may lack or have the latest commits. While the source is written to, a
+row of such a view counts as different only if it is so in every attempt.
 
 The feed is the source's CDC topic. A hold pauses it at the snapshot's log position (the
 cutoff). The hold is exact if the feed had just the snapshot's transactions, and quiet if nothing
@@ -32,7 +33,7 @@ from aegis_cluster.cdc.verify.requests import (
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
-from aegis_cluster.stream.freshness import MaterializedView
+from aegis_cluster.stream.freshness import Freshness, MaterializedView
 from aegis_cluster.stream.views.dialects.source_query import session_class
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
 from aegis_cluster.stream.views.verify import ties
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.views.dialects.session import SourceAnswer, SourceSession, ViewOutline
 
 ATTEMPTS_MAX: Final = 8
+REPEATS_MIN: Final = 4
+"""A row has to differ in so many comparisons at different commits to count as wrong."""
 CLOCK_WAIT_MS: Final = 60_000
 """The longest wait for a view's next reading of the clock."""
 _LOOK_S: Final = 0.02
@@ -120,6 +123,13 @@ class ViewVerdict:
         return data
 
 
+class _Attempt(NamedTuple):
+    """One comparison. `is_same_commit` is False if the view may be of another commit."""
+
+    verdict: ViewVerdict
+    is_same_commit: bool
+
+
 class _Database:
     """A session in a thread of its own."""
 
@@ -186,18 +196,27 @@ class ViewVerification:
         stored = PublishedRows(self._engine, view_topic(self._application_id, view.name))
         shown = MaterializedView(self._engine, f"{self._application_id}.{view.name}")
         suspected: ViewVerdict | None = None
+        persistent: RowDifference | None = None
+        repeats = 0
         verdict = ViewVerdict(view.name, "unknown", note="Its feed could not be held at a commit.")
         for _ in range(ATTEMPTS_MAX):
             try:
                 await shown.wait(timeout=self._wait_s)
                 await stored.catch_up()
                 async with AsyncExitStack() as opened:
-                    found = await self._attempt(view, shown, stored, opened)
+                    attempt = await self._attempt(view, shown, stored, opened)
             except (ProcessingFailed, RequestTimeout, Unanswered) as error:
                 return ViewVerdict(view.name, "unknown", note=str(error))
-            if found is None:
+            if attempt is None:
                 continue
-            verdict = found
+            verdict = found = attempt.verdict
+            if found.verdict == "differs" and found.of_view and not attempt.is_same_commit:
+                earlier = found.of_view if persistent is None else persistent
+                if persistent := found.of_view.shared_with(earlier):
+                    verdict = replace(found, of_view=persistent)
+                    repeats += 1
+                    continue
+                verdict = found = _without_changing_rows(found)
             if found.verdict != "differs":
                 return found
             if suspected is not None:
@@ -205,7 +224,8 @@ class ViewVerification:
             suspected = found
             if found.of_view and not await _next_tick(view):
                 return _lasting(ViewVerdict(view.name, "unknown"), found)
-        return replace(verdict, verdict="unknown")
+        is_certain = persistent and view.is_steady and repeats >= REPEATS_MIN
+        return verdict if is_certain else replace(verdict, verdict="unknown")
 
     async def _attempt(
         self,
@@ -213,8 +233,8 @@ class ViewVerification:
         shown: MaterializedView,
         stored: PublishedRows,
         opened: AsyncExitStack,
-    ) -> ViewVerdict | None:
-        """Compare once. Return None if the view and its source were not at one commit."""
+    ) -> _Attempt | None:
+        """Compare once. Return None if the view could not be held still."""
         source = _Database(self._source, opened)
         target = _Database(self._target, opened) if self._target else None
         connector = running_connector(self._engine, self._feed)
@@ -229,7 +249,7 @@ class ViewVerification:
                     background_tasks(_answer(source, view))
                 )
                 await link.ask(AdvanceHold(hold, cutoff))
-                is_computed = await self._caught_up(shown)
+                fresh = await self._caught_up(shown)
                 await stored.catch_up()
                 if target is not None:
                     await target.call("begin", ())
@@ -237,9 +257,9 @@ class ViewVerification:
             finally:
                 report = HoldReport(*await link.ask(EndHold(hold)))
             if (
-                is_computed is None
+                fresh is None
                 or (is_changed and target)
-                or not (report.is_exact or is_computed)
+                or not (report.is_exact or fresh.is_computed)
             ):
                 return None
             answer = await answering
@@ -248,24 +268,21 @@ class ViewVerification:
         comparison = RowComparison([kind for _, kind in columns])
         rows = await in_thread_to_end(partial(comparison.normalized, texts))
         verdict = ViewVerdict(view.name, "equal", len(rows), names)
-        if is_computed and not report.is_quiet:
-            note = "The source computes it and was written to, so only its table is compared."
-            verdict = replace(verdict, note=note)
-        else:
-            verdict = await _against_source(verdict, view, answer, source, comparison, rows)
+        verdict = await _against_source(verdict, view, answer, source, comparison, rows)
         if target is not None:
             verdict = await _against_table(verdict, target, comparison, rows)
-        return verdict
+        is_current = report.is_quiet and not fresh.lag_records
+        return _Attempt(verdict, is_same_commit=is_current or not fresh.is_computed)
 
-    async def _caught_up(self, shown: MaterializedView) -> bool | None:
-        """Wait until a view shows all of its feed. Returns whether the source computes it, which is
-        not waited for; None if it takes too long."""
+    async def _caught_up(self, shown: MaterializedView) -> Freshness | None:
+        """Wait until a view shows all of its feed, unless the source computes it. Returns None if
+        that takes too long."""
         with suppress(TimeoutError):
             async with asyncio.timeout(HOLD_S):
                 while True:
                     fresh = await shown.freshness()
                     if fresh.is_computed or not fresh.lag_records:
-                        return fresh.is_computed
+                        return fresh
                     await asyncio.sleep(_LOOK_S)
         return None
 
@@ -325,6 +342,20 @@ async def _against_table(
         lambda: comparison.difference(rows, comparison.rows_of(answer))
     )
     return replace(verdict, verdict="differs", of_table=difference) if difference else verdict
+
+
+def _without_changing_rows(verdict: ViewVerdict) -> ViewVerdict:
+    """Judge a view that differs from its source only in rows that writers keep changing."""
+    if verdict.of_table or verdict.note:
+        return replace(verdict, of_view=RowDifference())
+    equal_rows = verdict.rows - len(verdict.of_view.extra)
+    note = (
+        f"The source computes it, and {max(map(len, verdict.of_view)):,} of its rows changed too"
+        " quickly to be compared. To compare those, verify while they are not written to."
+    )
+    return ViewVerdict(
+        verdict.name, "equal" if equal_rows else "unknown", verdict.rows, verdict.columns, note=note
+    )
 
 
 async def _next_tick(view: CheckedView) -> bool:

@@ -317,6 +317,29 @@ def test_a_verification_meets_the_sources_commit_while_it_is_written_to(
         assert int(theirs[1]) == int(ours[1]) + 1
 
 
+def test_a_view_that_the_source_computes_is_compared_between_writes(shop, tmp_path, monkeypatch):
+    query = "SELECT json_quote(id) AS id, total AS total FROM orders"
+
+    async def begin_and_write(holds, name):
+        await begin(holds, name)
+        await asyncio.to_thread(run, shop, "UPDATE orders SET total = total + 1 WHERE id = 1")
+
+    async def write_and_end(holds, name):
+        await asyncio.to_thread(run, shop, "UPDATE orders SET total = total + 1 WHERE id = 1")
+        return await end(holds, name)
+
+    async def work():
+        async with running(tmp_path, shop, {"v": query}) as views:
+            assert (await views.verify("v")).verdict == "equal"
+            wrong = await views.verify("v", query.replace("total AS", "total + (id = 3) AS"))
+            assert (wrong.verdict, wrong.of_view) == ("differs", ([("3", "9")], [("3", "8")]))
+
+    begin, end = Holds.begin, Holds.end
+    monkeypatch.setattr(Holds, "begin", begin_and_write)
+    monkeypatch.setattr(Holds, "end", write_and_end)
+    asyncio.run(work())
+
+
 def a_verification_has_no_cutoff(patch):
     patch.setattr(Holds, "_are_later", lambda _, changes, cutoff: [True] * len(changes))
 
