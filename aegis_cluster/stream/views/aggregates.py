@@ -1,8 +1,8 @@
 """Chooses the relations for the aggregates of one `SELECT`, and joins their results.
 
-A relation is an incrementally maintained part of a query. `Totals` keeps running totals, and
-`Groups` computes each changed group again. A total is exact if a removed row can be taken back
-without rounding. A `SyntaxTree` is a node of DuckDB's syntax tree.
+A relation is an incrementally maintained part of a query. `RunningAggregates` keeps running totals,
+and `RecomputedGroups` computes each changed group again. A total is exact if a removed row can be
+taken back without rounding. A `SyntaxTree` is a node of DuckDB's syntax tree.
 """
 
 from __future__ import annotations
@@ -12,8 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.query.trees import tables_in
 from aegis_cluster.stream.views import syntax
-from aegis_cluster.stream.views.groups import Groups, Total, Totals, input_columns, input_name
-from aegis_cluster.stream.views.scopes import NamedRelation, Sources
+from aegis_cluster.stream.views.groups import (
+    IncrementalAggregate,
+    RecomputedGroups,
+    RunningAggregates,
+    input_columns,
+    input_name,
+)
+from aegis_cluster.stream.views.scopes import NamedRelation, RelationCompiler
 
 if TYPE_CHECKING:
     from aegis_cluster.query.trees import SyntaxTree
@@ -23,7 +29,7 @@ _TOTALS: Final = ("count", "sum", "avg", "min", "max")
 
 
 def aggregates(
-    compiler: Sources, source: Relation, keys: int, calls: Sequence[SyntaxTree]
+    compiler: RelationCompiler, source: Relation, keys: int, calls: Sequence[SyntaxTree]
 ) -> Relation:
     """Return a relation with the key of each group, and then the results of these calls.
 
@@ -40,33 +46,43 @@ def aggregates(
         key = input_columns(keys)
         grouping = {"group_expressions": key, "group_sets": [[*range(keys)]] if keys else []}
         # `checked` creates a relation's tables, and lets DuckDB bind its statements.
-        return compiler.checked(Groups(source, keys, [*key, *calls], grouping, reasons))
-    parts: dict[int | None, dict[int, Total]] = {}  # by the column whose distinct values count
+        return compiler.checked(RecomputedGroups(source, keys, [*key, *calls], grouping, reasons))
+    parts: dict[
+        int | None, dict[int, IncrementalAggregate]
+    ] = {}  # by the column whose distinct values count
     for place, (call, total) in enumerate(zip(calls, exact, strict=True)):
         distinct = _column_of(call["arguments"][0]["expression"]) if call["distinct"] else None
         parts.setdefault(distinct, {})[place] = total
     if parts.keys() <= {None}:
-        return compiler.checked(Totals(compiler.tables, source, range(keys), exact))
+        return compiler.checked(RunningAggregates(compiler.tables, source, range(keys), exact))
     computed = [_part(compiler, source, keys, column, part) for column, part in parts.items()]
     return _joined(compiler, computed, keys, len(calls))
 
 
 def _part(
-    compiler: Sources, source: Relation, keys: int, distinct: int | None, totals: dict[int, Total]
+    compiler: RelationCompiler,
+    source: Relation,
+    keys: int,
+    distinct: int | None,
+    totals: dict[int, IncrementalAggregate],
 ) -> NamedRelation:
     """Return some totals, named by their positions among the calls."""
     selected = [*totals.values()]
     if distinct is not None:
-        source = compiler.checked(Totals(compiler.tables, source, [*range(keys), distinct]))
+        source = compiler.checked(
+            RunningAggregates(compiler.tables, source, [*range(keys), distinct])
+        )
         selected = [total._replace(value=f"c{keys}") for total in selected]
-    relation = compiler.checked(Totals(compiler.tables, source, range(keys), selected))
+    relation = compiler.checked(RunningAggregates(compiler.tables, source, range(keys), selected))
     return NamedRelation(
         relation,
         [*(f"k{position}" for position in range(keys)), *(f"a{position}" for position in totals)],
     )
 
 
-def _joined(compiler: Sources, parts: Sequence[NamedRelation], keys: int, calls: int) -> Relation:
+def _joined(
+    compiler: RelationCompiler, parts: Sequence[NamedRelation], keys: int, calls: int
+) -> Relation:
     """All parts have the same groups."""
     first, *others = (syntax.quoted(compiler.define("totals", part)) for part in parts)
     if not others:
@@ -88,12 +104,12 @@ def _joined(compiler: Sources, parts: Sequence[NamedRelation], keys: int, calls:
     return compiler.source(query).relation
 
 
-def _total(call: SyntaxTree, types: Sequence[Any]) -> Total | None:
+def _total(call: SyntaxTree, types: Sequence[Any]) -> IncrementalAggregate | None:
     """Return an aggregate of the input's columns as a running total, if it has that form."""
     function = call["function_name"].removesuffix("_star")
     if function not in _TOTALS or call["export_state"] or len(call["arguments"]) > 1:
         return None
-    total = Total(function, "1")
+    total = IncrementalAggregate(function, "1")
     for argument in call["arguments"]:
         is_one = function == "count" and syntax.ordinal(argument["expression"]) is not None
         if (column := _column_of(argument["expression"])) is not None:
@@ -113,6 +129,6 @@ def _column_of(expression: SyntaxTree) -> int | None:
     return int(number) if is_input else None
 
 
-def _in_words(call: SyntaxTree, total: Total | None) -> str:
+def _in_words(call: SyntaxTree, total: IncrementalAggregate | None) -> str:
     name = call["function_name"].removesuffix("_star")
     return f"{name}()" if total is None else f"{name}() of {total.kind}"

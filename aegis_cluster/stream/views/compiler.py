@@ -1,11 +1,12 @@
 """Splits a query into relations that can follow changes.
 
-A `SELECT` becomes a `Joined` for its FROM and WHERE, and relations of `groups` on top of it. What
-this does not cover becomes a `Whole`. DuckDB has the last word on each part: unless it binds all
-its statements, with the types of the original, that part becomes a `Whole` too.
+A `SELECT` becomes a `JoinRelation` for its FROM and WHERE, and relations of `groups` on top of it.
+What this does not cover becomes a `RecomputedQuery`. DuckDB has the last word on each part: unless
+it binds all its statements, with the types of the original, that part becomes a `RecomputedQuery`
+too.
 
-A relation is a part of a query with its own table in DuckDB. A `Whole` is computed again after each
-change.
+A relation is a part of a query with its own table in DuckDB. A `RecomputedQuery` is computed again
+after each change.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ import duckdb
 
 from aegis_cluster.query.trees import rename_table, tables_in
 from aegis_cluster.stream.views import syntax
-from aegis_cluster.stream.views.groups import Totals
-from aegis_cluster.stream.views.relations import Union, Whole, renamed
+from aegis_cluster.stream.views.groups import RunningAggregates
+from aegis_cluster.stream.views.relations import RecomputedQuery, Union, renamed
 from aegis_cluster.stream.views.scopes import NamedRelation
 from aegis_cluster.stream.views.selects import Select
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class Compiler:
-    """Makes the relations of one view, as empty tables; see `Sources`.
+    """Makes the relations of one view, as empty tables; see `RelationCompiler`.
 
     Its queries read only the tables that `define` has named.
 
@@ -75,7 +76,9 @@ class Compiler:
         except duckdb.Error:
             reason = "names or functions that cannot be moved to another part of the query"
         inputs = (self._sources[table["table_name"]].relation for table in tables_in(query))
-        return NamedRelation(self.checked(Whole(self.tables, text, inputs, reason)), names)
+        return NamedRelation(
+            self.checked(RecomputedQuery(self.tables, text, inputs, reason)), names
+        )
 
     def _following(self, query: SyntaxTree) -> Relation:
         if self._only_whole:
@@ -91,8 +94,8 @@ class Compiler:
         union = self.checked(Union(self.tables, parts))
         if query["setop_all"]:
             return union
-        # Without aggregates, `Totals` keeps the distinct rows.
-        return self.checked(Totals(self.tables, union, range(union.width)))
+        # Without aggregates, `RunningAggregates` keeps the distinct rows.
+        return self.checked(RunningAggregates(self.tables, union, range(union.width)))
 
     def _read_definitions(self, query: SyntaxTree) -> None:
         """Replace the names of a query's WITH by those of their relations."""
@@ -130,7 +133,9 @@ class Compiler:
         if any(tables_in(query)):
             raise Unsupported("a subquery in the arguments of a table function")
         text = syntax.sql_of(query)
-        return NamedRelation(self.checked(Whole(self.tables, text, ())), self.tables.names(text))
+        return NamedRelation(
+            self.checked(RecomputedQuery(self.tables, text, ())), self.tables.names(text)
+        )
 
     def _binds(self, query: SyntaxTree) -> bool:
         try:

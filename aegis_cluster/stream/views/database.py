@@ -5,8 +5,7 @@ takes one, with the positions of all inputs in it. After a crash the file is as 
 
 Its methods block; one caller at a time may use them.
 
-A plan keeps one view's result, as relations: the parts of its query, each with a table. `Incoming`
-and `Outgoing` describe the columns of inputs and results.
+A plan keeps one view's result, as relations: the parts of its query, each with a table.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.query_plan import PlanState, QueryPlan
 from aegis_cluster.stream.views.relations import GROUP_ROWS, Relation, Tables
 from aegis_cluster.stream.views.sources import ArrowSlot, SharedTable, TableState
-from aegis_cluster.stream.views.values import Incoming, Outgoing, literal
+from aegis_cluster.stream.views.values import InputColumn, OutputColumn, literal
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -60,18 +59,18 @@ Examples = dict[str, list[tuple[int, int]]]
 """For each topic of a view, the ranges of the messages from which its columns were inferred."""
 
 
-class Bound(NamedTuple):
+class BoundView(NamedTuple):
     """A view that fits its tables.
 
     way: how it follows changes, in words.
     """
 
-    columns: Sequence[Outgoing]
+    columns: Sequence[OutputColumn]
     way: str
 
 
 @lru_cache(maxsize=256)
-def bound(view: View, columns: tuple[tuple[Incoming, ...], ...]) -> Bound:
+def bound(view: View, columns: tuple[tuple[InputColumn, ...], ...]) -> BoundView:
     """Check a view without any rows. Raises `ViewError`.
 
     columns: those of each input.
@@ -82,7 +81,7 @@ def bound(view: View, columns: tuple[tuple[Incoming, ...], ...]) -> Bound:
             for at, declared in enumerate(columns)
         ]
         plan = database.plan(view, inputs)
-        return Bound(plan.results, "; ".join(plan.notes) or "incremental")
+        return BoundView(plan.results, "; ".join(plan.notes) or "incremental")
 
 
 class _Saved(msgspec.Struct):
@@ -201,7 +200,7 @@ class ViewDatabase:
         return self._tables[prefix]
 
     def plan(
-        self, view: View, inputs: Sequence[tuple[SharedTable, Sequence[Incoming]]]
+        self, view: View, inputs: Sequence[tuple[SharedTable, Sequence[InputColumn]]]
     ) -> QueryPlan:
         """Return the plan of a view over some columns of its tables."""
         read = [(table.name, columns) for table, columns in inputs]

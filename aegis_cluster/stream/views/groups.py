@@ -45,7 +45,7 @@ def _in_groups(rows: str, keys: Sequence[str], groups: str, how: str = "SEMI") -
     return f"FROM {rows} own {how} JOIN {groups} other ON {' AND '.join(same)}"
 
 
-class Groups(Relation):
+class RecomputedGroups(Relation):
     """Computes each changed group again.
 
     keys: how many of the input's first columns are the key.
@@ -96,7 +96,7 @@ class Groups(Relation):
         return Change(stale, self._over(f"({rows})"))
 
 
-class Total(NamedTuple):
+class IncrementalAggregate(NamedTuple):
     """A `count`, `sum`, `avg`, `min` or `max`.
 
     value, condition: SQL over the input's columns.
@@ -146,7 +146,7 @@ class Total(NamedTuple):
         return f"CASE WHEN count_{number} > 0 THEN {total} END"
 
 
-class Totals(Relation):
+class RunningAggregates(Relation):
     """Adds each change to the state of its group. Only a group that loses its minimum or maximum is
     read again.
 
@@ -156,7 +156,11 @@ class Totals(Relation):
     """
 
     def __init__(
-        self, tables: Tables, source: Relation, keys: Sequence[int], totals: Sequence[Total] = ()
+        self,
+        tables: Tables,
+        source: Relation,
+        keys: Sequence[int],
+        totals: Sequence[IncrementalAggregate] = (),
     ) -> None:
         super().__init__(tables, len(keys) + len(totals), [source])
         self._source = source

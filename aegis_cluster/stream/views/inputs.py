@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from aegis_cluster.stream.views.values import JSON_STRING, Incoming, literal
+from aegis_cluster.stream.views.values import JSON_STRING, InputColumn, literal
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog
@@ -29,7 +29,7 @@ class Input(Protocol):
     """A table or a topic, as far as views read it."""
 
     @property
-    def columns(self) -> tuple[Incoming, ...]: ...
+    def columns(self) -> tuple[InputColumn, ...]: ...
 
     def converted(self, changes: Any) -> tuple[Any, str]:
         """Return an Arrow table for changes of its log, and a query over `changes` that gives its
@@ -39,8 +39,7 @@ class Input(Protocol):
 class TableInput(NamedTuple):
     """A captured table."""
 
-    # An `Incoming` is a column with its DuckDB type.
-    columns: tuple[Incoming, ...]
+    columns: tuple[InputColumn, ...]
 
     @classmethod
     def of(cls, source: ViewSource, catalogs: Mapping[str, Catalog]) -> TableInput | None:
@@ -49,7 +48,7 @@ class TableInput(NamedTuple):
         catalog = catalogs.get(source.topic)
         if catalog is None or len(found := catalog.named(source.table)) != 1:
             return None
-        return cls(tuple(Incoming.of(catalog.connector, column) for column in found[0].columns))
+        return cls(tuple(InputColumn.of(catalog.connector, column) for column in found[0].columns))
 
     def needed_by(self, view: View) -> TableInput:
         """Return the columns that a view may read."""
@@ -58,14 +57,14 @@ class TableInput(NamedTuple):
             return self
         names = {name.lower() for name in view.names}
         needed = tuple(column for column in self.columns if column.name.lower() in names)
-        return TableInput(needed or (Incoming("", "BIGINT"),))
+        return TableInput(needed or (InputColumn("", "BIGINT"),))
 
     def converted(self, changes: Any) -> tuple[Any, str]:
         return with_part_numbers(changes), _conversion(self.columns)
 
 
 @lru_cache(maxsize=256)
-def _conversion(columns: tuple[Incoming, ...]) -> str:
+def _conversion(columns: tuple[InputColumn, ...]) -> str:
     # With a slash in front, a path is a JSON pointer, which can name any column.
     names = (column.name.replace("~", "~0").replace("/", "~1") for column in columns)
     paths = ", ".join(literal(f"/{name}") for name in names)

@@ -7,7 +7,7 @@ computed again. A change in any other table counts as a change of the rows that 
 Most readers need neither these ids nor a table. Then the outdated results are computed too, from
 the rows as they were.
 
-An `Item` is one use of a relation in the query, and a `Link` is an equality between two items. A
+An item is one use of a relation in the query, and a link is an equality between two items. A
 relation's delta has the rows that the last change has removed or added, with a weight `w` of -1 or
 1.
 
@@ -27,25 +27,24 @@ from aegis_cluster.stream.views.relations import Change, Relation, Tables, numbe
 from aegis_cluster.stream.views.syntax import quoted, text_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.views.scopes import Item, Link, Reader
+    from aegis_cluster.stream.views.scopes import JoinLink, RelationUse, SelectAnalysis
 
 
-class Joined(Relation):
+class JoinRelation(Relation):
     """The rows of one FROM and WHERE.
 
     query: selects its columns, and then the ids of the preserved items.
     width: the number of these columns.
     """
 
-    def __init__(self, tables: Tables, query: str, width: int, reader: Reader) -> None:
-        # The reader has analyzed the query's FROM and WHERE.
-        self._preserved = preserved = reader.preserved
-        self._others = others = reader.others()
+    def __init__(self, tables: Tables, query: str, width: int, analysis: SelectAnalysis) -> None:
+        self._preserved = preserved = analysis.preserved
+        self._others = others = analysis.others()
         super().__init__(tables, width, (item.relation for item in (*preserved, *others)))
         self._query = query
-        self._plain = reader.plain_columns()
+        self._plain = analysis.plain_columns()
         # Whether the same rows give exactly the same results, in any order.
-        self._is_repeatable = reader.is_repeatable
+        self._is_repeatable = analysis.is_repeatable
         self._has_table = True
         self._origins = dict(zip(preserved, numbered("origin", len(preserved)), strict=True))
         self._conditions = {item: _condition(link) for item, link in others.items() if link}
@@ -58,7 +57,7 @@ class Joined(Relation):
     def everything(self) -> str:
         return self._over({})
 
-    def _over(self, sources: Mapping[Item, str]) -> str:
+    def _over(self, sources: Mapping[RelationUse, str]) -> str:
         """Return the joining query, as the `FROM` of another one.
 
         sources: the rows to use for some items, instead of all.
@@ -86,7 +85,9 @@ class Joined(Relation):
             may_repeat=not affected.keys().isdisjoint(self._others),
         )
 
-    def _turns(self, affected: Mapping[Item, str]) -> Iterator[tuple[Item, str, dict[Item, str]]]:
+    def _turns(
+        self, affected: Mapping[RelationUse, str]
+    ) -> Iterator[tuple[RelationUse, str, dict[RelationUse, str]]]:
         """Yield each preserved item with its affected rows, and the unaffected ones of the items
         before it. So a result with several affected rows belongs to the first of them."""
         items = [item for item in self._preserved if item in affected]
@@ -142,11 +143,11 @@ class Joined(Relation):
 
     # ---- which rows a change concerns
 
-    def _affected(self, changed: Collection[Relation]) -> dict[Item, str] | None:
+    def _affected(self, changed: Collection[Relation]) -> dict[RelationUse, str] | None:
         """Return tables like deltas, with the rows that count as changed; None: all do. Those that
         are only linked to a change have the weight 0."""
-        affected: dict[Item, str] = {}
-        linked: dict[Item, list[str]] = {}
+        affected: dict[RelationUse, str] = {}
+        linked: dict[RelationUse, list[str]] = {}
         for number, item in enumerate((*self._others, *self._preserved)):
             relation = item.relation
             delta = item.relation.delta
@@ -165,7 +166,7 @@ class Joined(Relation):
                 linked.setdefault(link.target, []).append(self._linked(item, link, affected[item]))
         return affected
 
-    def _linked(self, item: Item, link: Link, rows: str) -> str:
+    def _linked(self, item: RelationUse, link: JoinLink, rows: str) -> str:
         """Return a query for the rows that these rows of an item are linked to."""
         item_columns, condition = self._conditions[item]
         keys = f"SELECT {item_columns} FROM ({renamed(rows, item.columns)}) AS {quoted(item.alias)}"
@@ -191,7 +192,7 @@ def _before(relation: Relation) -> str:
     return f"(FROM {_without(relation, relation.delta)} UNION ALL {removed})"
 
 
-def _condition(link: Link) -> tuple[str, str]:
+def _condition(link: JoinLink) -> tuple[str, str]:
     """Return what to select from the rows of a link's item, and how its target matches that."""
     item_keys = ", ".join(
         f'{text_of(expression)} AS "#key{at}"' for at, (expression, _) in enumerate(link.equal)

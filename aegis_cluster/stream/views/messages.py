@@ -32,7 +32,7 @@ from aegis_cluster.schemas.payloads import Payloads
 from aegis_cluster.stream.other_sources import StoredMessage
 from aegis_cluster.stream.views import event_columns, syntax
 from aegis_cluster.stream.views.input_log import Page
-from aegis_cluster.stream.views.values import Incoming
+from aegis_cluster.stream.views.values import InputColumn
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.payload import RESERVED_HEADERS, TYPES_HEADER
 
@@ -112,7 +112,7 @@ class TopicInput:
         # The client of the schema registry.
         self._registry = registry
         types = types_by_topic(dict(view.types), view.topics)[info.name]
-        records = Records(_Described(info, registry), info.name)
+        records = Records(_TopicMetadata(info, registry), info.name)
         self._table = TopicTable(records, WantedColumns(view.names, view.has_star, types))
         # Counts the values that could not be converted, and have become null.
         self._losses = NulledValues()
@@ -168,9 +168,9 @@ class TopicInput:
         ]
         self._schema = pa.schema(fields)
         types = syntax.parser().from_arrow(self._schema.empty_table()).types
-        self.columns = tuple(map(Incoming, self._schema.names, map(str, types)))
+        self.columns = tuple(map(InputColumn, self._schema.names, map(str, types)))
 
-    def arrays(self, messages: Any) -> dict[Incoming, Any]:
+    def arrays(self, messages: Any) -> dict[InputColumn, Any]:
         """Return its columns. Raises `Mismatch`."""
         part = _part_of(messages, with_headers="headers" in self._schema.names)
         schema = pa.schema(field for field in self._schema if field.name not in self._event_columns)
@@ -202,11 +202,11 @@ class SharedTopic(NamedTuple):
     """A topic for all views of a task; see `inputs.Input`."""
 
     readers: Sequence[TopicInput]
-    columns: tuple[Incoming, ...]
+    columns: tuple[InputColumn, ...]
 
     def converted(self, messages: Any) -> tuple[Any, str]:
         messages = self.readers[0].rows_among(messages) if self.readers else messages
-        arrays: dict[Incoming, Any] = {}
+        arrays: dict[InputColumn, Any] = {}
         for reader in self.readers if len(messages) else ():
             arrays |= reader.arrays(messages)
         nothing = pa.nulls(len(messages))
@@ -216,7 +216,7 @@ class SharedTopic(NamedTuple):
         return pa.table(columns, [*map(str, range(len(columns)))]), "FROM changes"
 
 
-class _Described:
+class _TopicMetadata:
     """A topic without offsets, since a view has its records; see `query.source.OfTopics`."""
 
     def __init__(self, info: TopicInfo, registry: Payloads) -> None:

@@ -26,22 +26,22 @@ from aegis_cluster.stream.views.failures import OF_THE_MACHINE, QueryFailed, Vie
 from aegis_cluster.stream.views.relations import Relation, Tables, in_order
 from aegis_cluster.stream.views.scopes import NamedRelation
 from aegis_cluster.stream.views.sources import ClockRow, SourceRows
-from aegis_cluster.stream.views.values import Outgoing
+from aegis_cluster.stream.views.values import OutputColumn
 from aegis_cluster.wire.view_topics import ANY_DECIMAL, header_of
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.tables.specs import View
     from aegis_cluster.stream.views.sources import SharedTable
-    from aegis_cluster.stream.views.values import Incoming
+    from aegis_cluster.stream.views.values import InputColumn
 
-    Columns = tuple[SharedTable, Sequence[Incoming]]
+    Columns = tuple[SharedTable, Sequence[InputColumn]]
 
 LOG = logging.getLogger(__name__)
 _MODULUS: Final = 2**64
 _A_FAILING_VALUE: Final = "a value that fails"
 
 
-class Result(NamedTuple):
+class ResultRow(NamedTuple):
     """A row of a view.
 
     weight: -1 if it is removed, 1 if it is added.
@@ -53,7 +53,7 @@ class Result(NamedTuple):
     texts: bytes
 
 
-Page = list[Result]
+Page = list[ResultRow]
 
 
 class PlanState(msgspec.Struct):
@@ -170,11 +170,10 @@ class QueryPlan:
         types = self.tables.types(f"SELECT {', '.join(columns)} FROM {self._result.name}")
         spelled = {name.lower(): name for name in self.view.key}
         names = [spelled.get(name.lower(), name) for name in source.columns]
-        # `Incoming` and `Outgoing` describe the columns of inputs and of results.
-        self.results = [*map(Outgoing.of, names, types)]
+        self.results = [*map(OutputColumn.of, names, types)]
         kinds = [*map(str, types)]
         for number, parse in self.view.parsers or ():
-            self.results[number] = Outgoing(names[number], "numeric", parse)
+            self.results[number] = OutputColumn(names[number], "numeric", parse)
             # `ANY_DECIMAL` marks decimals without a fixed scale.
             kinds[number] = ANY_DECIMAL if kinds[number] == "VARCHAR" else kinds[number]
         # The header is the record that lists the columns in the view's topic.
@@ -285,7 +284,7 @@ class QueryPlan:
     def changes(self) -> Iterator[Page]:
         """Yield the last delta, in the order of its keys, and with the removed rows first."""
         names = [result.name for result in self.results]
-        selected = ", ".join(map(Outgoing.selected, self.results, self._result.columns))
+        selected = ", ".join(map(OutputColumn.selected, self.results, self._result.columns))
         query = f"SELECT w, encode({self._texts}), {selected} FROM {self._result.delta}"
         if self.previous is not None:
             key = [f"c{names.index(name)}" for name in self.view.key]
@@ -294,9 +293,9 @@ class QueryPlan:
         with explained():
             for batch in self.tables.connection.sql(query).to_arrow_reader(STREAM_PAGE_ROWS):
                 weights, values, *arrays = batch.columns
-                rows = zip(*map(Outgoing.values, self.results, arrays), strict=True)
+                rows = zip(*map(OutputColumn.values, self.results, arrays), strict=True)
                 named = (dict(zip(names, row, strict=True)) for row in rows)
-                yield [*map(Result, weights.to_pylist(), named, values.to_pylist())]
+                yield [*map(ResultRow, weights.to_pylist(), named, values.to_pylist())]
 
 
 def _digest(data: bytes) -> int:

@@ -232,7 +232,7 @@ class Relation(ABC):
         self.size = self.tables.run(f"CREATE OR REPLACE TABLE {self.name} AS {query}")
 
 
-class Whole(Relation):
+class RecomputedQuery(Relation):
     """Any query, which is computed again after each change."""
 
     def __init__(

@@ -24,7 +24,7 @@ from aegis_cluster.wire.view_topics import HEADER
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.topology import Node
-    from aegis_cluster.stream.views.query_plan import Page, Result
+    from aegis_cluster.stream.views.query_plan import Page, ResultRow
     from aegis_cluster.stream.views.workspace import ScratchStore
 
     Pages = Callable[[], Iterator[Page]]
@@ -121,7 +121,7 @@ class ResultStep(QueriedStep):
             key = f"{digest}-{self._copies(digest) + is_added}"
             await self._put(key, result if is_added else None)
 
-    def _check_changes(self, results: Iterator[Result]) -> None:
+    def _check_changes(self, results: Iterator[ResultRow]) -> None:
         """Read a delta to its end, and raise `ViewError` if it would leave a key with two rows."""
         if not self._key:
             deque(results, maxlen=0)
@@ -130,18 +130,20 @@ class ResultStep(QueriedStep):
             if added > 0 and added + self._has(key) > 1:
                 raise self._twice(key)
 
-    async def _change_by_key(self, results: Iterator[Result]) -> None:
+    async def _change_by_key(self, results: Iterator[ResultRow]) -> None:
         for key, same in self._by_key(results):
             is_gone = sum(result.weight for result in same) + self._has(key) <= 0
             await self._put(key, None if is_gone else max(same, key=lambda result: result.weight))
 
-    def _by_key(self, results: Iterator[Result]) -> Iterator[tuple[Any, list[Result]]]:
+    def _by_key(self, results: Iterator[ResultRow]) -> Iterator[tuple[Any, list[ResultRow]]]:
         keyed = ((self._key_of(result), result) for result in results)
         for _, run in groupby(keyed, lambda pair: key_bytes(pair[0])):
             keys, same = zip(*run, strict=True)
             yield keys[0], [*same]
 
-    async def _put(self, key: Any, result: Result | None, *, is_unpublished: bool = False) -> None:
+    async def _put(
+        self, key: Any, result: ResultRow | None, *, is_unpublished: bool = False
+    ) -> None:
         name = key_bytes(key)
         data = None if result is None else pack_record(result.row)
         old = self._state.replace(self._rows + name, data)
@@ -166,7 +168,7 @@ class ResultStep(QueriedStep):
     def _has(self, key: Any) -> bool:
         return self._state.get(self._rows + key_bytes(key)) is not None
 
-    def _key_of(self, result: Result) -> Any:
+    def _key_of(self, result: ResultRow) -> Any:
         values = [result.row[name] for name in self._key]
         try:
             # `canonical` gives equal keys, such as 1 and 1.0, one form.
@@ -199,11 +201,11 @@ class ResultStep(QueriedStep):
         return present
 
 
-def _digest(result: Result) -> str:
+def _digest(result: ResultRow) -> str:
     return blake2b(pack_record(result.row), digest_size=16).hexdigest()
 
 
-def _numbered(result: Result, seen: ScratchStore) -> str:
+def _numbered(result: ResultRow, seen: ScratchStore) -> str:
     """Return the key of a row without one.
 
     seen: counts its duplicates so far.

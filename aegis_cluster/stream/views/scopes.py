@@ -32,7 +32,7 @@ class NamedRelation(NamedTuple):
     columns: Sequence[str]
 
 
-class Sources(Protocol):
+class RelationCompiler(Protocol):
     """The compiler, as the parts of a query use it."""
 
     tables: Tables
@@ -54,7 +54,7 @@ class Sources(Protocol):
 
 
 @dataclass(eq=False)
-class Item:
+class RelationUse:
     """One use of a relation in a query.
 
     is_nullable: whether an outer join may leave it out.
@@ -84,14 +84,14 @@ class Item:
         return any(name.lower() == column.lower() for column in self.columns)
 
 
-class Link(NamedTuple):
+class JoinLink(NamedTuple):
     """A row of an item matters only together with rows of `target` for which these expressions are
     equal: its own, and the target's.
 
     is_membership: they are the two sides of IN.
     """
 
-    target: Item
+    target: RelationUse
     equal: list[tuple[SyntaxTree, SyntaxTree]]
     is_membership: bool = False
 
@@ -105,9 +105,9 @@ class Scope:
 
     outer: Scope | None
     aliases: Collection[str]
-    items: list[Item] = field(default_factory=list)
+    items: list[RelationUse] = field(default_factory=list)
 
-    def owners(self, reference: SyntaxTree) -> list[Item]:
+    def owners(self, reference: SyntaxTree) -> list[RelationUse]:
         """Return the items that have a column; several for one of `USING`."""
         first, *rest = reference["column_names"]
         found = [item for item in self.items if item.alias.lower() == first.lower()]
@@ -117,7 +117,7 @@ class Scope:
             return found
         return self.outer.owners(reference)
 
-    def owners_in(self, expression: SyntaxTree) -> set[Item]:
+    def owners_in(self, expression: SyntaxTree) -> set[RelationUse]:
         columns = filter(syntax.is_column, syntax.expressions_in(expression))
         return {item for column in columns for item in self.owners(column)}
 
@@ -130,7 +130,7 @@ class Scope:
             for part in syntax.expressions_in(expression)
         )
 
-    def only_item(self, expression: SyntaxTree) -> Item | None:
+    def only_item(self, expression: SyntaxTree) -> RelationUse | None:
         """Return the one item from whose row an expression is computed."""
         owners = self.owners_in(expression)
         return owners.pop() if len(owners) == 1 and self.is_over_columns(expression) else None
@@ -158,7 +158,7 @@ class Scope:
         return json.dumps(syntax.replaced(syntax.named(expression, ""), qualified))
 
 
-class Reader:
+class SelectAnalysis:
     """Reads one `SELECT`, and changes it in place to name its items. Raises `Unsupported`.
 
     scope: that of the query itself.
@@ -166,13 +166,13 @@ class Reader:
     is_repeatable: whether the same rows give the same results to the bit, in any order.
     """
 
-    def __init__(self, query: SyntaxTree, sources: Sources) -> None:
+    def __init__(self, query: SyntaxTree, sources: RelationCompiler) -> None:
         self._query = query
         self._sources = sources
-        self._missing: list[Item] = []
+        self._missing: list[RelationUse] = []
         """The items that no result may have a row of; see `halves`."""
-        self._items: list[Item] = []
-        self._links: dict[Item, dict[Item, Link]] = {}
+        self._items: list[RelationUse] = []
+        self._links: dict[RelationUse, dict[RelationUse, JoinLink]] = {}
         self.is_repeatable = True
         self.scope, self.shown = self._from(query, None)
         for item in self.scope.items:
@@ -191,12 +191,12 @@ class Reader:
             query["where_clause"] = both
 
     @property
-    def preserved(self) -> list[Item]:
+    def preserved(self) -> list[RelationUse]:
         return [item for item in self.scope.items if not item.is_nullable]
 
-    def others(self) -> dict[Item, Link | None]:
+    def others(self) -> dict[RelationUse, JoinLink | None]:
         """Return the other items with the links that lead to preserved ones, the farthest first."""
-        reached: dict[Item, Link | None] = dict.fromkeys(self.preserved)
+        reached: dict[RelationUse, JoinLink | None] = dict.fromkeys(self.preserved)
         for target in (waiting := [*reached]):
             for item in self._items:
                 if item not in reached and target in self._links[item]:
@@ -218,9 +218,11 @@ class Reader:
 
     def _from(self, query: SyntaxTree, outer: Scope | None) -> tuple[Scope, list[SyntaxTree]]:
         scope = Scope(outer, {selected["alias"].lower() for selected in query["select_list"]})
-        conditions: list[tuple[SyntaxTree | None, list[Item], list[Item], set[Item]]] = []
+        conditions: list[
+            tuple[SyntaxTree | None, list[RelationUse], list[RelationUse], set[RelationUse]]
+        ] = []
 
-        def read(table: SyntaxTree) -> tuple[list[Item], list[SyntaxTree]]:
+        def read(table: SyntaxTree) -> tuple[list[RelationUse], list[SyntaxTree]]:
             if table["type"] == "EMPTY":
                 return [], []
             if table["type"] != "JOIN":
@@ -249,9 +251,9 @@ class Reader:
             self._link(condition, scope, sources, targets, nullable)
         return scope, shown
 
-    def _item(self, source: NamedRelation, table: SyntaxTree) -> Item:
+    def _item(self, source: NamedRelation, table: SyntaxTree) -> RelationUse:
         number = len(self._items)
-        item = Item(source.relation, source.columns, table["alias"] or f"#{number}", number)
+        item = RelationUse(source.relation, source.columns, table["alias"] or f"#{number}", number)
         self._items.append(item)
         self._links[item] = {}
         # Replace the node in place.
@@ -264,9 +266,9 @@ class Reader:
         self,
         condition: SyntaxTree | None,
         scope: Scope,
-        sources: Collection[Item],
-        targets: Collection[Item],
-        nullable: Collection[Item],
+        sources: Collection[RelationUse],
+        targets: Collection[RelationUse],
+        nullable: Collection[RelationUse],
     ) -> None:
         """Note the equalities of a condition that lead from one of these items to another."""
         for part in syntax.conjuncts(condition):
@@ -280,7 +282,7 @@ class Reader:
                 is_strict = _is_strict(side, source in nullable)
                 is_strict &= _is_strict(other, target in nullable)
                 if is_strict and source in sources and target in targets:
-                    link = self._links[source].setdefault(target, Link(target, []))
+                    link = self._links[source].setdefault(target, JoinLink(target, []))
                     link.equal.append((side, other))
                     # Ask both relations to keep their tables sorted by these columns.
                     source.relation.look_up_by(scope.stored_name(side))
@@ -314,7 +316,7 @@ class Reader:
             target = scope.only_item(expression["child"])
             if target is not None and not target.is_nullable:
                 equal = [(syntax.column(item.columns[0]), expression["child"])]
-                self._links[item][target] = Link(target, equal, is_membership=True)
+                self._links[item][target] = JoinLink(target, equal, is_membership=True)
 
 
 def halves(table: SyntaxTree) -> list[SyntaxTree]:
@@ -366,7 +368,7 @@ def _check_join(join: SyntaxTree) -> None:
         raise Unsupported("a join with a name")
 
 
-def _using(join: SyntaxTree, left: list[Item], right: list[Item]) -> list[SyntaxTree]:
+def _using(join: SyntaxTree, left: list[RelationUse], right: list[RelationUse]) -> list[SyntaxTree]:
     """Return the equalities that `USING` stands for, where one table of each side has the name."""
     equalities = []
     for name in join["using_columns"]:

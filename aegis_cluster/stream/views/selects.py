@@ -1,8 +1,9 @@
 """Turns one `SELECT` into relations: its joins first, then its aggregates, windows and limits.
 
-A relation is an incrementally maintained part of a query. `Totals` keeps running totals or distinct
-rows, `Groups` computes each changed group again, `Top` keeps the first rows, and `Whole` is
-computed again entirely. `halves` splits full joins into one-sided ones.
+A relation is an incrementally maintained part of a query. `RunningAggregates` keeps running totals
+or distinct rows, `RecomputedGroups` computes each changed group again, `TopRows` keeps the first
+rows, and `RecomputedQuery` is computed again entirely. `halves` splits full joins into one-sided
+ones.
 """
 
 from __future__ import annotations
@@ -13,12 +14,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.stream.views import syntax
 from aegis_cluster.stream.views.aggregates import aggregates
-from aegis_cluster.stream.views.groups import Groups, Totals, input_columns, input_name
-from aegis_cluster.stream.views.joins import Joined
-from aegis_cluster.stream.views.relations import Union, Whole
-from aegis_cluster.stream.views.scopes import NamedRelation, Reader, Sources, halves, has_sets
+from aegis_cluster.stream.views.groups import (
+    RecomputedGroups,
+    RunningAggregates,
+    input_columns,
+    input_name,
+)
+from aegis_cluster.stream.views.joins import JoinRelation
+from aegis_cluster.stream.views.relations import RecomputedQuery, Union
+from aegis_cluster.stream.views.scopes import (
+    NamedRelation,
+    RelationCompiler,
+    SelectAnalysis,
+    halves,
+    has_sets,
+)
 from aegis_cluster.stream.views.syntax import Unsupported
-from aegis_cluster.stream.views.top import Top, wanted_rows
+from aegis_cluster.stream.views.top import TopRows, wanted_rows
 
 if TYPE_CHECKING:
     from aegis_cluster.query.trees import SyntaxTree
@@ -52,13 +64,13 @@ class _Columns:
 class Select:
     """Compiles a query without WITH. Raises `Unsupported`, `duckdb.Error`."""
 
-    def __init__(self, query: SyntaxTree, compiler: Sources) -> None:
+    def __init__(self, query: SyntaxTree, compiler: RelationCompiler) -> None:
         self._query = query
         self._compiler = compiler
         self._tables = compiler.tables
-        # A `Reader` finds the query's tables (items), and the columns that `*` stands for
+        # A `SelectAnalysis` finds the query's tables (items), and the columns that `*` stands for
         # (`shown`).
-        names = Reader(deepcopy(query), compiler)
+        names = SelectAnalysis(deepcopy(query), compiler)
         self._scope = names.scope
         self._shown = names.shown
         self._selected = [
@@ -83,7 +95,7 @@ class Select:
         if not modifiers:
             return joined
         # `checked` creates a relation's tables, and lets DuckDB bind its statements.
-        return self._compiler.checked(Totals(self._tables, joined, range(joined.width)))
+        return self._compiler.checked(RunningAggregates(self._tables, joined, range(joined.width)))
 
     # ---- spelling the query out
 
@@ -172,14 +184,14 @@ class Select:
 
     def _one_join(self, query: SyntaxTree) -> Relation:
         width = len(query["select_list"])
-        reader = Reader(query, self._compiler)
+        reader = SelectAnalysis(query, self._compiler)
         reader.read_conditions()
         # A table is preserved if no outer join can leave it out.
         ids = [syntax.column(item.id_name) for item in reader.preserved]
         text = syntax.sql_of({**query, "select_list": [*query["select_list"], *ids]})
         if not reader.scope.items and not reader.others():
-            return self._compiler.checked(Whole(self._tables, text, ()))
-        return self._compiler.checked(Joined(self._tables, text, width, reader))
+            return self._compiler.checked(RecomputedQuery(self._tables, text, ()))
+        return self._compiler.checked(JoinRelation(self._tables, text, width, reader))
 
     def _from_below(self, expression: SyntaxTree) -> SyntaxTree:
         return syntax.column(input_name(self._below.add(expression)))
@@ -279,9 +291,9 @@ class Select:
             *order, limit = clauses["modifiers"]
             wanted = wanted_rows(limit, self._tables.types(f"FROM {source.name}"))
             if wanted is not None:
-                source = self._compiler.checked(Top(source, next(iter(order), None), wanted))
+                source = self._compiler.checked(TopRows(source, next(iter(order), None), wanted))
                 names = []
-        return self._compiler.checked(Groups(source, keys, selected, clauses, names))
+        return self._compiler.checked(RecomputedGroups(source, keys, selected, clauses, names))
 
 
 def _has_unnest(expressions: Sequence[SyntaxTree]) -> bool:

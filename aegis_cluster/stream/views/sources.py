@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from duckdb import Statement
 
     from aegis_cluster.stream.views.inputs import Input
-    from aegis_cluster.stream.views.values import Incoming
+    from aegis_cluster.stream.views.values import InputColumn
 
 _OWN_COLUMNS: Final = "misfits VARCHAR, sequence BIGINT, part UBIGINT, number BIGINT, name VARCHAR"
 """The last three identify a row: its table or partition, its key as a number or hash, or text."""
@@ -236,7 +236,7 @@ class SharedTable(Relation):
         query = f"SELECT sequence FROM {self.rows()} WHERE sequence >= {start} AND sequence < {end}"
         return self.tables.connection.sql(query).to_arrow_table()["sequence"].combine_chunks()
 
-    def misfit(self, columns: Sequence[Incoming]) -> tuple[int, Incoming, str] | None:
+    def misfit(self, columns: Sequence[InputColumn]) -> tuple[int, InputColumn, str] | None:
         """Return the sequence number, the column and the text of a value that does not fit."""
         for column in columns if self.misfit_rows else ():
             text = f"json_extract_string(misfits, {self.input.columns.index(column)})"
@@ -254,7 +254,7 @@ class SourceRows(Relation):
     version: that of the table which the view has followed.
     """
 
-    def __init__(self, tables: Tables, table: SharedTable, wanted: Sequence[Incoming]) -> None:
+    def __init__(self, tables: Tables, table: SharedTable, wanted: Sequence[InputColumn]) -> None:
         super().__init__(tables, len(wanted), ())
         self.table = table
         self.wanted = wanted

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.errors import ProcessingFailed, UnsupportedPayload
 from aegis_cluster.stream.views.checks import ADVICE
-from aegis_cluster.stream.views.culprits import culprits
+from aegis_cluster.stream.views.failing_rows import failing_rows
 from aegis_cluster.stream.views.failures import QueryFailed, ViewError
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.messages import TopicInput
@@ -224,7 +224,7 @@ class ViewStep(ResultStep):
                 rows = last.rows
             else:
                 # Search for the rows at which the query fails. A side is the index of an input.
-                rows = await self._views.in_thread(culprits, self.plan)
+                rows = await self._views.in_thread(failing_rows, self.plan)
         places = " with ".join(self._row_name(side, number) for side, number in rows.items())
         advice = "Correct the row or the query"
         if self.plan is None:

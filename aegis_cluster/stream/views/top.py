@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from aegis_cluster.query.trees import SyntaxTree
 
 SPARE_ROWS: Final = 100
-"""A `Top` stores twice as many rows as are wanted, and this many."""
+"""A `TopRows` stores twice as many rows as are wanted, and this many."""
 
 
-class Top(Relation):
+class TopRows(Relation):
     """At least the first rows of its input, if that has so many.
 
     order: an ORDER BY over `input_columns`, or None.
@@ -93,7 +93,7 @@ class Top(Relation):
 
 
 def wanted_rows(limit: SyntaxTree, types: Sequence[object]) -> int | None:
-    """Return how many rows a LIMIT looks at; None if a `Top` cannot keep them.
+    """Return how many rows a LIMIT looks at; None if a `TopRows` cannot keep them.
 
     types: those of the input's columns.
     """

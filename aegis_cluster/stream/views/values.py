@@ -52,7 +52,7 @@ def literal(text: str) -> str:
 # ---- into DuckDB
 
 
-class Incoming(NamedTuple):
+class InputColumn(NamedTuple):
     """A column of a captured table.
 
     kind: DuckDB's type.
@@ -68,7 +68,7 @@ class Incoming(NamedTuple):
     is_verbatim: bool = False
 
     @classmethod
-    def of(cls, connector: str, column: Column) -> Incoming:
+    def of(cls, connector: str, column: Column) -> InputColumn:
         # `widest` is the PostgreSQL type that holds all values of a column.
         general = widest(Field(column, connector)).removesuffix("[]")
         kind = _OWN[connector].get(column.base) or _DUCKDB.get(general, "VARCHAR")
@@ -122,7 +122,7 @@ class Incoming(NamedTuple):
 
     def _fits(self, text: str, value: str) -> str:
         if self.kind.endswith("[]"):
-            fits = Incoming._fits(self._item, "item", self._item.value("item"))
+            fits = InputColumn._fits(self._item, "item", self._item.value("item"))
             each = f"list_transform({_items(text)}, lambda item: item IS NULL OR {fits})"
             is_flat = f"coalesce(TRY(json_type({text}, '$[0]')) <> 'ARRAY', true)"
             return f"(prefix({text}, '[') AND {is_flat} AND coalesce(list_bool_and({each}), true))"
@@ -131,7 +131,7 @@ class Incoming(NamedTuple):
         return f"json_valid({text})" if self.kind == "JSON" else f"({value} IS NOT NULL)"
 
     @property
-    def _item(self) -> Incoming:
+    def _item(self) -> InputColumn:
         return self._replace(kind=self.kind.removesuffix("[]"))
 
     def complaint(self, text: str) -> str:
@@ -191,7 +191,7 @@ _NOT_BY_ARROW: Final = re.compile(r"\b(INTERVAL|JSON)\b")
 """Within a document, Arrow has a class of its own for an interval, and text for JSON."""
 
 
-class Outgoing(NamedTuple):
+class OutputColumn(NamedTuple):
     """A column of a view.
 
     declared: its type in PostgreSQL.
@@ -205,7 +205,7 @@ class Outgoing(NamedTuple):
     form: str = "{}"
 
     @classmethod
-    def of(cls, name: str, kind: Any) -> Outgoing:
+    def of(cls, name: str, kind: Any) -> OutputColumn:
         if str(kind) == "JSON":
             # `exact_document` parses JSON without rounding its numbers.
             return cls(name, "jsonb", exact_document, "{}::VARCHAR")

@@ -12,10 +12,10 @@ from aegis_cluster.stream.views import changes, input_log
 from aegis_cluster.stream.views.database import ViewDatabase
 from aegis_cluster.stream.views.input_log import InputLog, LogPosition
 from aegis_cluster.stream.views.inputs import TableInput
-from aegis_cluster.stream.views.values import Incoming
+from aegis_cluster.stream.views.values import InputColumn
 from tests.planted import assert_found, fails, replacing
 
-TABLE = TableInput((Incoming("n", "BIGINT"),))
+TABLE = TableInput((InputColumn("n", "BIGINT"),))
 KEYS = [*range(6), "1", 'a,":', -1, 2**70]
 
 

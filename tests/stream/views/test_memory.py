@@ -10,7 +10,7 @@ from aegis_cluster.limits import MIB
 from aegis_cluster.stream.views import relations
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.statements import view_of
-from aegis_cluster.stream.views.values import Incoming
+from aegis_cluster.stream.views.values import InputColumn
 from tests.stream.views.feeding import FedView
 
 GROUP_ROWS = 2_048
@@ -30,7 +30,7 @@ def counts(fed):
 def test_a_table_with_deletions_all_over_it_is_sorted_again(tmp_path, monkeypatch):
     # Each group with a deletion holds the same memory, so small groups stand for a large table.
     monkeypatch.setattr("aegis_cluster.stream.views.database.GROUP_ROWS", GROUP_ROWS)
-    table = TableInput((Incoming("x", "INTEGER"),))
+    table = TableInput((InputColumn("x", "INTEGER"),))
     view = view_of("v", QUERY, {})
     with closing(FedView(view, [table, table], tmp_path / "v.duckdb", 64 * MIB)) as fed:
         for first in range(0, ROWS, ROWS // 4):

@@ -13,13 +13,13 @@ import pytest
 
 from aegis_cluster.stream.views import groups, joins, relations, scopes, top
 from aegis_cluster.stream.views.changes import as_table, change_of
-from aegis_cluster.stream.views.culprits import culprits
 from aegis_cluster.stream.views.database import ViewDatabase
+from aegis_cluster.stream.views.failing_rows import failing_rows
 from aegis_cluster.stream.views.failures import ViewError
 from aegis_cluster.stream.views.input_log import numbered
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.statements import view_of
-from aegis_cluster.stream.views.values import Incoming
+from aegis_cluster.stream.views.values import InputColumn
 from tests.planted import assert_found, fails, replacing
 from tests.stream.views.feeding import FedView
 from tests.stream.views.queries import TABLES, Queries, some_changes
@@ -34,7 +34,8 @@ def follow(query, seed=0, commits=12, path=None, script=None):
     rng, view = Random(seed), view_of("v", query, {})
     names = [source.table for source in view.sources]
     tables = (
-        TableInput(tuple(Incoming(column, "INTEGER") for column in TABLES[name])) for name in names
+        TableInput(tuple(InputColumn(column, "INTEGER") for column in TABLES[name]))
+        for name in names
     )
     inputs = [table.needed_by(view) for table in tables]
     shown = Counter()
@@ -89,7 +90,7 @@ def test_a_generated_query(seed, tmp_path):
 
 def test_results_that_differ_in_few_bytes_have_different_checksums():
     """DuckDB's `hash` has only 256 values for texts that differ in every eighth byte."""
-    table = TableInput((Incoming("text", "VARCHAR"),))
+    table = TableInput((InputColumn("text", "VARCHAR"),))
     checksums = set()
     with closing(FedView(view_of("v", "SELECT text FROM shop.a", {}), [table])) as fed:
         for digits in product("0123", repeat=3):
@@ -105,7 +106,7 @@ def test_partitions_with_similar_names_keep_their_own_rows():
     ]
     rows = [change_of(name, {"id": 1}, {"id": 1}, ()) for name in names]
     with closing(ViewDatabase()) as database:
-        table = database.table("t", TableInput((Incoming("id", "INTEGER"),)))
+        table = database.table("t", TableInput((InputColumn("id", "INTEGER"),)))
         table.stage(numbered(as_table(rows), 0))
         table.apply(len(rows))
         assert table.size == len(rows)
@@ -185,7 +186,7 @@ def test_each_way_to_read_the_clock_gives_the_time_of_the_refresh():
     }
     query = f"SELECT {', '.join(f'{column}::VARCHAR' for column in wanted)} FROM shop.a"
     view = view_of("v", query, {}, refresh_ms=1)
-    with closing(FedView(view, [TableInput((Incoming("id", "INTEGER"),))])) as fed:
+    with closing(FedView(view, [TableInput((InputColumn("id", "INTEGER"),))])) as fed:
         fed.add(0, [(1, {"id": 1})])
         fed.plan.set_time(1_772_600_767_000)
         ((_, row, _),) = fed.refresh()[1]
@@ -204,7 +205,7 @@ def test_each_way_to_read_the_clock_gives_the_time_of_the_refresh():
     ],
 )
 def test_a_value_that_does_not_fit_its_type_fails_with_its_row(kind, good, bad, text):
-    table = TableInput((Incoming("price", kind),))
+    table = TableInput((InputColumn("price", kind),))
     with closing(FedView(view_of("v", "FROM shop.a", {}), [table])) as fed:
         fed.add(0, [(n, {"price": bad if n == 41 else good}) for n in range(100)])
         with pytest.raises(ViewError) as caught:
@@ -218,13 +219,13 @@ def test_a_value_that_does_not_fit_its_type_fails_with_its_row(kind, good, bad, 
 @pytest.mark.parametrize("bad", [0, 41, 99])
 def test_the_rows_at_which_a_query_fails_are_found(bad):
     query = "SELECT sum(a.t::INTEGER) FROM shop.a JOIN shop.b USING (k)"
-    table = TableInput((Incoming("k", "INTEGER"), Incoming("t", "VARCHAR")))
+    table = TableInput((InputColumn("k", "INTEGER"), InputColumn("t", "VARCHAR")))
     with closing(FedView(view_of("v", query, {}), [table, table])) as fed:
         fed.add(0, [(n, {"k": n % 7, "t": "" if n == bad else "1"}) for n in range(100)])
         fed.add(1, [(n, {"k": n, "t": "x"}) for n in range(7)])
         with pytest.raises(ViewError, match="Could not convert string ''"):
             fed.refresh()
-        assert culprits(fed.plan) == {0: bad, 1: bad % 7}
+        assert failing_rows(fed.plan) == {0: bad, 1: bad % 7}
 
 
 @pytest.mark.parametrize("query", [f"({FIRST}) UNION ALL ({SELF}) UNION {LEFT}", SUMS, *RECOMPUTED])
@@ -240,10 +241,16 @@ def test_the_first_rows_are_found_again_when_the_stored_ones_have_gone(monkeypat
 
 
 MISTAKES = {
-    "a null does not count for IN": (NOT_IN, joins.Joined, "_linked", " IS NOT FALSE", ""),
-    "a result of two changed rows comes twice": (SELF, joins.Joined, "_over", "ANTI", "SEMI"),
+    "a null does not count for IN": (NOT_IN, joins.JoinRelation, "_linked", " IS NOT FALSE", ""),
+    "a result of two changed rows comes twice": (SELF, joins.JoinRelation, "_over", "ANTI", "SEMI"),
     "the old rows are the new ones": (LEFT, joins, "_before", "w < 0", "w > 0"),
-    "a row behind the stored ones counts": (FIRST, top.Top, "_known", "QUALIFY", "QUALIFY true OR"),
+    "a row behind the stored ones counts": (
+        FIRST,
+        top.TopRows,
+        "_known",
+        "QUALIFY",
+        "QUALIFY true OR",
+    ),
     "null is no group": (SUMS, groups, "_in_groups", "IS NOT DISTINCT FROM", "="),
 }
 

@@ -1,6 +1,6 @@
 """Turns the source's answer into the rows of a view, and into their texts for its topic.
 
-The answer is the result of the view's query in its source database. A `Result` has a weight of 1
+The answer is the result of the view's query in its source database. A `ResultRow` has a weight of 1
 for an added row and -1 for a removed one, and a page is a batch of them.
 """
 
@@ -19,7 +19,7 @@ import msgspec
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.schemas import times
 from aegis_cluster.stream.sinks.table_sink import as_json
-from aegis_cluster.stream.views.query_plan import Page, Result
+from aegis_cluster.stream.views.query_plan import Page, ResultRow
 from aegis_cluster.wire.view_topics import header_of
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class AnswerRows:
         """Return a delta, in which the rows of each key are together, the removed ones first."""
         results = [self._result(row, -1) for row in (earlier.counts - self.counts).elements()]
         results += (self._result(row, 1) for row in (self.counts - earlier.counts).elements())
-        by_key: dict[object, list[Result]] = {}
+        by_key: dict[object, list[ResultRow]] = {}
         for result in results if key else ():
             values = (result.row[name] for name in key)
             by_key.setdefault(tuple(map(_hashable, values)), []).append(result)
@@ -113,16 +113,16 @@ class AnswerRows:
             *_pages(iter(results) if not key else (r for same in by_key.values() for r in same))
         ]
 
-    def _result(self, row: Sequence[Any], weight: int) -> Result:
+    def _result(self, row: Sequence[Any], weight: int) -> ResultRow:
         values = values_of(self._columns, row)
         texts = msgspec.json.encode([*map(text_for, values, self._kinds)])
-        return Result(weight, dict(zip(self._names, values, strict=True)), texts)
+        return ResultRow(weight, dict(zip(self._names, values, strict=True)), texts)
 
 
 def _hashable(value: Any) -> object:
     return repr(value) if isinstance(value, list | dict) or value != value else value
 
 
-def _pages(results: Iterable[Result]) -> Iterator[Page]:
+def _pages(results: Iterable[ResultRow]) -> Iterator[Page]:
     while page := [*islice(results, STREAM_PAGE_ROWS)]:
         yield page

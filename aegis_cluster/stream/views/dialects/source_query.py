@@ -20,7 +20,7 @@ from aegis_cluster.stream.views.dialects.session import CapturedInput, ResultCol
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.statements import view_of
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
-from aegis_cluster.stream.views.values import Incoming
+from aegis_cluster.stream.views.values import InputColumn
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
@@ -170,12 +170,11 @@ def _translated(
 
 
 def _input(connector: str, table: CatalogTable, kinds: Mapping[str, str]) -> TableInput:
-    # `Incoming` is an input column with its DuckDB type.
     columns = tuple(
-        Incoming(column.name, kinds[column.name])
+        InputColumn(column.name, kinds[column.name])
         if kinds[column.name]
-        else Incoming.of(connector, column)
+        else InputColumn.of(connector, column)
         for column in table.columns
         if column.name in kinds
     )
-    return TableInput(columns or (Incoming("", "BIGINT"),))
+    return TableInput(columns or (InputColumn("", "BIGINT"),))

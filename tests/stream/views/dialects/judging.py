@@ -22,7 +22,7 @@ from aegis_cluster.stream.views.dialects.session import CapturedInput
 from aegis_cluster.stream.views.dialects.source_query import session_at
 from aegis_cluster.stream.views.failures import ViewError
 from aegis_cluster.stream.views.syntax import Unsupported
-from aegis_cluster.stream.views.values import Incoming, Outgoing
+from aegis_cluster.stream.views.values import InputColumn, OutputColumn
 from tests.needs import needs_mariadb, needs_mysql, needs_postgres
 from tests.stream.views.feeding import FedView
 
@@ -99,7 +99,9 @@ class Expressions:
     def _load(self, name, kind):
         """Return the name of a stored column, as a worker would have it."""
         column = self._table.column(name)
-        incoming = Incoming(name, kind) if kind else Incoming.of(self._session.connector, column)
+        incoming = (
+            InputColumn(name, kind) if kind else InputColumn.of(self._session.connector, column)
+        )
         if incoming not in self._loaded:
             stored = self._loaded[incoming] = f"s{len(self._loaded)}"
             texts = [text_for(row[name], incoming.kind) for row in self._rows.values()]
@@ -145,9 +147,9 @@ class Expressions:
             r'SELECT .*? AS "id", (.*) AS "x" FROM e AS t0', translation.query, re.S
         )[1]
         rows = f"FROM (SELECT {columns} FROM stored) AS t0"
-        outgoing = Outgoing.of("x", self._duckdb.sql(f"SELECT {sql} {rows}").types[0])
+        outgoing = OutputColumn.of("x", self._duckdb.sql(f"SELECT {sql} {rows}").types[0])
         if 1 in translation.parsers:
-            outgoing = Outgoing("x", "", translation.parsers[1])
+            outgoing = OutputColumn("x", "", translation.parsers[1])
         tried = f"SELECT t0.id, TRY([{outgoing.selected(f'({sql})')}]) {rows}"
         numbers, values = self._duckdb.sql(tried).to_arrow_table().to_pydict().values()
         parse = outgoing.parse or (lambda value: value)

@@ -10,11 +10,11 @@ from random import Random
 
 import pytest
 
-from aegis_cluster.stream.views.dialects.mysql.meanings import MySQLMeanings
+from aegis_cluster.stream.views.dialects.mysql.rules import MySQLRules
 from aegis_cluster.stream.views.dialects.postgres import calls, moments
 from aegis_cluster.stream.views.dialects.postgres.rules import RULES
 from aegis_cluster.stream.views.dialects.source_query import session_at
-from aegis_cluster.stream.views.dialects.sqlite.meanings import SQLiteMeanings
+from aegis_cluster.stream.views.dialects.sqlite.rules import SQLiteRules
 from aegis_cluster.stream.views.syntax import Unsupported
 from chaos.cdc.databases import run
 from tests.needs import needs_postgres
@@ -144,12 +144,12 @@ def test_each_form(new_database, kind):
 
 
 @pytest.mark.parametrize(
-    ("meanings", "dialect"),
-    [(MySQLMeanings(None), values.MYSQL), (SQLiteMeanings(), values.SQLITE)],
+    ("rules", "dialect"),
+    [(MySQLRules(None), values.MYSQL), (SQLiteRules(), values.SQLITE)],
 )
-def test_the_forms_have_each_function(meanings, dialect):
+def test_the_forms_have_each_function(rules, dialect):
     written = str([dialect.forms, dialect.aggregates]).lower()
-    names = {*meanings.functions, *meanings.aggregates} - {"like"}
+    names = {*rules.functions, *rules.aggregates} - {"like"}
     assert {name for name in names if not re.search(rf"\b{name}\(", written)} == set()
 
 

@@ -21,7 +21,7 @@ from aegis_cluster.stream import MaterializedView, StreamProcessor, TableSink
 from aegis_cluster.stream.runtime import view_verification as first_load
 from aegis_cluster.stream.views.dialects import recomputation, step
 from aegis_cluster.stream.views.dialects.source_query import session_at
-from aegis_cluster.stream.views.dialects.sqlite import meanings
+from aegis_cluster.stream.views.dialects.sqlite import rules
 from aegis_cluster.stream.views.dialects.terms import Term
 from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVerification
 from chaos.cdc.databases import connect, run
@@ -374,7 +374,7 @@ def test_ties_raise_no_alarm_but_a_changed_table_does(shop, tmp_path):
 
 def test_a_wrong_translation_is_found_at_the_first_load(shop, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(first_load, "LOOK_S", 0.05)
-    monkeypatch.setattr(meanings, "_negated", lambda term: Term(term.sql, term.type))
+    monkeypatch.setattr(rules, "_negated", lambda term: Term(term.sql, term.type))
     caplog.set_level(logging.INFO)
     queries = {
         "right": "SELECT sum(total) AS n FROM orders",

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from aegis_cluster.stream.views.dialects.parsed.meanings import Over, constant_of, expect
+from aegis_cluster.stream.views.dialects.parsed.rules import Over, constant_of, expect
 from aegis_cluster.stream.views.dialects.terms import Term, as_decimal
 from aegis_cluster.stream.views.syntax import Unsupported
 

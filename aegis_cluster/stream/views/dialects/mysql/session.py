@@ -28,7 +28,7 @@ from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import MYSQL, Catalog, CatalogTable
 from aegis_cluster.stream.views.definitions import ViewDefinition, with_views
-from aegis_cluster.stream.views.dialects.mysql.meanings import MySQLMeanings
+from aegis_cluster.stream.views.dialects.mysql.rules import MySQLRules
 from aegis_cluster.stream.views.dialects.parsed.queries import ParsedTranslation
 from aegis_cluster.stream.views.dialects.parsed.trees import key_names, parsed
 from aegis_cluster.stream.views.dialects.session import (
@@ -65,7 +65,7 @@ _DECLARED: Final = {
     **dict.fromkeys(("text", "blob", "null"), ("",)),
     "float": ("double precision",), "date": ("date",), "datetime": ("timestamp without time zone",),
 }  # fmt: skip
-"""The names that the server may give to a result of each type of `meanings`."""
+"""The names that the server may give to a result of each type of `rules`."""
 _HARMLESS_MODES: Final = frozenset({
     "", "ONLY_FULL_GROUP_BY", "STRICT_TRANS_TABLES", "STRICT_ALL_TABLES", "NO_ZERO_IN_DATE",
     "NO_ZERO_DATE", "ERROR_FOR_DIVISION_BY_ZERO", "NO_AUTO_CREATE_USER", "NO_ENGINE_SUBSTITUTION",
@@ -112,8 +112,7 @@ class MySQLSession(SourceSession):
         self._ask = partial(mysql.fetch_rows, self._connection)
         self._ask("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         self._ask("SET SESSION sql_select_limit = 18446744073709551615")
-        # The rules that translate MySQL's types and functions to DuckDB's SQL.
-        self._meanings = MySQLMeanings(self._ask)
+        self._rules = MySQLRules(self._ask)
         self._is_mariadb = mysql.is_mariadb(self._connection)
         self.title = "MariaDB" if self._is_mariadb else "MySQL"
 
@@ -230,7 +229,7 @@ class MySQLSession(SourceSession):
             if (lexeme.word == "!" and after.word != "=") or "\\" in lexeme.text or "/*!" in whole:
                 raise Unsupported("a backslash, ! or a conditional comment")
         columns = self._described(query).columns
-        translation = ParsedTranslation(self._meanings, inputs, self._address.database)
+        translation = ParsedTranslation(self._rules, inputs, self._address.database)
         select = translation.select(whole)
         # A term is a translated expression with its source type.
         if len(select.terms) != len(columns):

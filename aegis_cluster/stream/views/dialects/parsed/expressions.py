@@ -1,7 +1,6 @@
 """Translates sqlglot's expressions. A kind of node that has no entry here is not allowed.
 
-A `Term` is an expression in DuckDB's SQL with its source type. `Meanings` has the translation rules
-of the source's dialect.
+A `Term` is an expression in DuckDB's SQL with its source type.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from typing import Any, Final
 
 from sqlglot import exp
 
-from aegis_cluster.stream.views.dialects.parsed.meanings import NULL, Meanings, as_template
+from aegis_cluster.stream.views.dialects.parsed.rules import NULL, DialectRules, as_template
 from aegis_cluster.stream.views.dialects.parsed.trees import PREFIX, require_only, words_for
 from aegis_cluster.stream.views.dialects.terms import Term, text_literal
 from aegis_cluster.stream.views.syntax import Unsupported
@@ -32,13 +31,13 @@ CAST: Final = "cast_to"
 class ParsedExpressions(ABC):
     """The expressions of one level of a query. Its methods raise `Unsupported`."""
 
-    def __init__(self, meanings: Meanings) -> None:
-        self._meanings = meanings
+    def __init__(self, rules: DialectRules) -> None:
+        self._rules = rules
         self._readers: dict[str, Callable[[Any], Term]] = {
             **dict.fromkeys(_COMPARISONS, self._comparison),
-            **dict.fromkeys(meanings.operators, self._operator),
+            **dict.fromkeys(rules.operators, self._operator),
             "paren": lambda node: self.term(node.this), "null": lambda _: NULL,
-            "literal": self._literal, "boolean": lambda node: meanings.number(str(int(node.this))),
+            "literal": self._literal, "boolean": lambda node: rules.number(str(int(node.this))),
             "and": self._logic, "or": self._logic, "not": self._not, "is": self._is,
             "between": self._between, "in": self._in, "like": self._like, "case": self._case,
             "anonymous": self._function, "interval": self._interval,
@@ -72,12 +71,12 @@ class ParsedExpressions(ABC):
         term = self.term(node)
         if term.is_null:
             return "CAST(NULL AS BOOLEAN)"
-        return term.sql if term.type == "bool" else self._meanings.truth(term)
+        return term.sql if term.type == "bool" else self._rules.truth(term)
 
     def _literal(self, node: Any) -> Term:
         if node.is_string:
             return Term(f"{text_literal(node.this)}::VARCHAR", "text", constant=node.this)
-        return self._meanings.number(node.this)
+        return self._rules.number(node.this)
 
     def _interval(self, node: Any) -> Term:
         require_only(node, "this", "unit")
@@ -95,19 +94,19 @@ class ParsedExpressions(ABC):
             is_mixed = isinstance(operand, exp.Binary) and operand.key != node.key
             if is_mixed and node.key in _LOOSELY_BOUND:
                 raise Unsupported(f"{words_for(node)} beside another operator, without parentheses")
-        return self._meanings.operators[node.key](*map(self.value, operands))
+        return self._rules.operators[node.key](*map(self.value, operands))
 
     def _function(self, node: Any) -> Term:
         # `PREFIX` was put before function names, so that sqlglot does not rewrite the calls.
         name = node.name.lower().removeprefix(PREFIX)
-        if name in self._meanings.aggregates or name == "count":
+        if name in self._rules.aggregates or name == "count":
             return self._aggregate(node)
         if name in CHOICES:
             return self._choice(name, node.expressions)
         if name == CAST:
             value, words = node.expressions
-            return self._meanings.cast(self.value(value), words.name.split())
-        if (function := self._meanings.functions.get(name)) is None:
+            return self._rules.cast(self.value(value), words.name.split())
+        if (function := self._rules.functions.get(name)) is None:
             raise Unsupported(words_for(node))
         arguments = [*map(self.value, node.expressions)]
         try:
@@ -122,7 +121,7 @@ class ParsedExpressions(ABC):
         if left.is_null or right.is_null:
             return f"({left.sql} {operator} {right.sql})"
         is_ordered = operator in ("<", "<=", ">", ">=")
-        first, second = self._meanings.compared(left, right, is_ordered=is_ordered)
+        first, second = self._rules.compared(left, right, is_ordered=is_ordered)
         return f"({first} {operator} {second})"
 
     def _comparison(self, node: Any) -> Term:
@@ -176,7 +175,7 @@ class ParsedExpressions(ABC):
 
     def _like(self, node: Any) -> Term:
         require_only(node, "this", "expression", "negate")
-        test = self._meanings.functions["like"](self.value(node.expression), self.value(node.this))
+        test = self._rules.functions["like"](self.value(node.expression), self.value(node.this))
         return _negated_if(node, test.sql)
 
     # ---- choices
@@ -194,20 +193,20 @@ class ParsedExpressions(ABC):
         last = self.value(node.args["default"]) if node.args.get("default") else NULL
         template = "".join(f" WHEN {as_template(test)} THEN {{}}" for test in tests)
         # `chosen` gives the alternatives one type, and puts them into the template.
-        return self._meanings.chosen([*results, last], f"CASE{template} ELSE {{}} END")
+        return self._rules.chosen([*results, last], f"CASE{template} ELSE {{}} END")
 
     def _choice(self, name: str, arguments: list[Any]) -> Term:
         if name in ("if", "iif") and len(arguments) == 3:
             test = as_template(self.condition(arguments[0]))
             terms = [*map(self.value, arguments[1:])]
-            return self._meanings.chosen(terms, f"CASE WHEN {test} THEN {{}} ELSE {{}} END")
+            return self._rules.chosen(terms, f"CASE WHEN {test} THEN {{}} ELSE {{}} END")
         terms = [*map(self.value, arguments)]
         if name == "nullif":
             test = as_template(self._compared(terms[0], "=", terms[1]))
-            return self._meanings.chosen(terms[:1], f"CASE WHEN {test} THEN NULL ELSE {{}} END")
+            return self._rules.chosen(terms[:1], f"CASE WHEN {test} THEN NULL ELSE {{}} END")
         if name in ("if", "iif"):
             raise Unsupported(f"{name}() with {len(arguments)} arguments")
-        return self._meanings.chosen(terms, f"coalesce({', '.join(['{}'] * len(terms))})")
+        return self._rules.chosen(terms, f"coalesce({', '.join(['{}'] * len(terms))})")
 
 
 def _negated_if(node: Any, condition: str) -> Term:

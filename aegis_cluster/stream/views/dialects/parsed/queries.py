@@ -1,7 +1,6 @@
 """Translates the clauses of sqlglot's tree, and finds the column that each name means.
 
 A `Term` is an expression in DuckDB's SQL with its source type. Of a `model`, only the type counts.
-`Meanings` has the translation rules of the source's dialect.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from aegis_cluster.stream.views.lexemes import lexemes_in
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.views.dialects.parsed.meanings import Meanings
+    from aegis_cluster.stream.views.dialects.parsed.rules import DialectRules
     from aegis_cluster.stream.views.dialects.session import CapturedInput
 
 _CLAUSES: Final = (
@@ -77,18 +76,18 @@ class ParsedTranslation:
     kinds: by table, the columns that are read, each with its DuckDB type; empty for the usual one.
     """
 
-    def __init__(self, meanings: Meanings, inputs: Sequence[CapturedInput], database: str) -> None:
-        self.meanings = meanings
+    def __init__(self, rules: DialectRules, inputs: Sequence[CapturedInput], database: str) -> None:
+        self.rules = rules
         self.kinds: dict[str, dict[str, str]] = {}
         self._inputs = inputs
         self._database = database
         self._numbers = count()
 
     def select(self, query: str) -> ParsedSelect:
-        meanings = self.meanings
-        names = {*meanings.functions, *meanings.aggregates, *CHOICES, *_RANKS, "count", CAST}
-        text = _with_casts_as_calls(query, meanings.connector)
-        tree = parsed(text, meanings.connector, names - {"like"})
+        rules = self.rules
+        names = {*rules.functions, *rules.aggregates, *CHOICES, *_RANKS, "count", CAST}
+        text = _with_casts_as_calls(query, rules.connector)
+        tree = parsed(text, rules.connector, names - {"like"})
         return ParsedQuery(self, None).select(tree)
 
     def new_alias(self) -> str:
@@ -102,7 +101,7 @@ class ParsedTranslation:
         alias = self.new_alias()
 
         def read(column: Any) -> Term:
-            term, kind = self.meanings.column(f"{alias}.{quoted(column.name)}", table, column)
+            term, kind = self.rules.column(f"{alias}.{quoted(column.name)}", table, column)
             self.kinds.setdefault(table.full_name, {})[column.name] = kind
             return term
 
@@ -115,7 +114,7 @@ class ParsedQuery(ParsedExpressions):
     """One level of a query."""
 
     def __init__(self, translation: ParsedTranslation, outer: ParsedQuery | None) -> None:
-        super().__init__(translation.meanings)
+        super().__init__(translation.rules)
         self._translation = translation
         self.outer = outer
         self.named: dict[str, ParsedSelect] = {**outer.named} if outer else {}
@@ -230,7 +229,7 @@ class ParsedQuery(ParsedExpressions):
         terms = [term.computed(f"{alias}.c{at}") for at, term in enumerate(select.terms)]
         # `passed_on` gives a subquery's result as the outer query sees it.
         columns = [
-            (column or f"#{at}", partial(self._meanings.passed_on, term))
+            (column or f"#{at}", partial(self._rules.passed_on, term))
             for at, (column, term) in enumerate(zip(select.names, terms, strict=True))
         ]
         return f"({select.sql()}) AS {alias}", _FromItem(name.lower() or f"#{alias}", columns)
@@ -311,7 +310,7 @@ class ParsedQuery(ParsedExpressions):
     def _is_aggregate(self, node: Any) -> bool:
         # `PREFIX` was put before function names, so that sqlglot does not rewrite the calls.
         name = node.name.lower().removeprefix(PREFIX) if isinstance(node, exp.Anonymous) else ""
-        return name in (*self._meanings.aggregates, "count")
+        return name in (*self._rules.aggregates, "count")
 
     def _has_aggregate(self, select: Any) -> bool:
         for node in filter(self._is_aggregate, select.find_all(exp.Anonymous)):
@@ -342,7 +341,7 @@ class ParsedQuery(ParsedExpressions):
                 term = self.value(results[int(node.name) - 1] if is_number else node)
             if term.is_null or term.constant is not None:
                 raise Unsupported("GROUP BY a constant")
-            self._grouping.append(key := self._meanings.equality_key(term))
+            self._grouping.append(key := self._rules.equality_key(term))
             keys[term.sql] = term if key == term.sql else _only_spelling(term)
         self._keys = keys
 
@@ -401,15 +400,15 @@ class ParsedQuery(ParsedExpressions):
             return Term(over("count", "*"), "int")
         value = self.value(arguments[0])
         if name != "count":
-            return self._meanings.aggregates[name](value, over)
+            return self._rules.aggregates[name](value, over)
         return Term(
-            over("count", self._meanings.equality_key(value) if is_distinct else value.sql), "int"
+            over("count", self._rules.equality_key(value) if is_distinct else value.sql), "int"
         )
 
     def _window(self, node: Any) -> Term:
         require_only(node, "this", "partition_by", "order", "over")
         parts = node.args.get("partition_by") or ()
-        keys = ", ".join(self._meanings.equality_key(self.value(part)) for part in parts)
+        keys = ", ".join(self._rules.equality_key(self.value(part)) for part in parts)
         order = self._order(node, self.value)
         ending = f" OVER ({f'PARTITION BY {keys}' * bool(keys)}{order})"
         name = node.this.name.lower().removeprefix(PREFIX)
@@ -417,18 +416,16 @@ class ParsedQuery(ParsedExpressions):
             return self._totalled(node.this, ending)
         if not order:
             raise Unsupported(f"{name}() without ORDER BY")
-        return Term(f"{name}(){ending}", self._meanings.rank_type)
+        return Term(f"{name}(){ending}", self._rules.rank_type)
 
     # ---- DISTINCT, UNION, ORDER BY and LIMIT
 
     def _union(self, node: Any) -> ParsedSelect:
         require_only(node, "this", "expression", "distinct", "with_", "order", "limit", "offset")
         sides = [self._below(side) for side in (node.this, node.expression)]
-        rows = [
-            [self._meanings.passed_on(t, is_combined=True) for t in side.terms] for side in sides
-        ]
+        rows = [[self._rules.passed_on(t, is_combined=True) for t in side.terms] for side in sides]
         # `aligned` converts the values of a column to one type.
-        models, columns = zip(*map(self._meanings.aligned, zip(*rows, strict=True)), strict=True)
+        models, columns = zip(*map(self._rules.aligned, zip(*rows, strict=True)), strict=True)
         parts = (
             side.sql([f"{column[number]} AS c{at}" for at, column in enumerate(columns)])
             for number, side in enumerate(sides)
@@ -447,7 +444,7 @@ class ParsedQuery(ParsedExpressions):
         terms = [read() for _, read in item.columns]
         rest = f" FROM {sql}"
         if is_distinct:
-            keys = [*map(self._meanings.equality_key, terms)]
+            keys = [*map(self._rules.equality_key, terms)]
             terms = [
                 t if t.sql == k else _only_spelling(t) for t, k in zip(terms, keys, strict=True)
             ]
@@ -497,9 +494,7 @@ class ParsedQuery(ParsedExpressions):
             require_only(part, "this", "desc", "nulls_first")
             direction = "DESC" if part.args.get("desc") else "ASC"
             nulls = "FIRST" if part.args.get("nulls_first") else "LAST"
-            parts.append(
-                f"{self._meanings.order_key(translate(part.this))} {direction} NULLS {nulls}"
-            )
+            parts.append(f"{self._rules.order_key(translate(part.this))} {direction} NULLS {nulls}")
         return f" ORDER BY {', '.join(parts)}" * bool(parts)
 
     # ---- subqueries
@@ -508,11 +503,11 @@ class ParsedQuery(ParsedExpressions):
         select = self._below(node)
         if len(select.terms) != 1:
             raise Unsupported("a subquery with several columns")
-        return select, self._meanings.passed_on(select.terms[0])
+        return select, self._rules.passed_on(select.terms[0])
 
     def _scalar(self, node: Any) -> Term:
         select, result = self._only_result(node)
-        model, _ = self._meanings.aligned([result])  # it is no column any more
+        model, _ = self._rules.aligned([result])  # it is no column any more
         return model.computed(f"({select.sql()})")
 
     def _exists(self, node: Any) -> Term:
@@ -523,7 +518,7 @@ class ParsedQuery(ParsedExpressions):
 
     def _in_subquery(self, value: Term, query: Any) -> str:
         select, result = self._only_result(query)
-        left, right = self._meanings.compared(value, result, is_ordered=False)
+        left, right = self._rules.compared(value, result, is_ordered=False)
         return f"({left} IN ({select.sql([right])}))"
 
 

@@ -30,7 +30,7 @@ from aegis_cluster.stream.views.dialects.session import (
     Translation,
     ViewOutline,
 )
-from aegis_cluster.stream.views.dialects.sqlite.meanings import SQLiteMeanings, whole_if_possible
+from aegis_cluster.stream.views.dialects.sqlite.rules import SQLiteRules, whole_if_possible
 from aegis_cluster.stream.views.files import definitions_in
 from aegis_cluster.stream.views.lexemes import lexemes_in
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
@@ -131,9 +131,7 @@ class SQLiteSession(SourceSession):
         if self._connection.execute("PRAGMA encoding").fetchone() != ("UTF-8",):
             raise Unsupported("the encoding UTF-16")
         columns = self._described(query)
-        # `SQLiteMeanings` has the rules that translate SQLite's types and functions to DuckDB's
-        # SQL.
-        translation = ParsedTranslation(SQLiteMeanings(), inputs, "main")
+        translation = ParsedTranslation(SQLiteRules(), inputs, "main")
         select = translation.select(with_views(query, self._views(), SQLITE))
         # A term is a translated expression, and the feed is the database's CDC topic.
         if len(select.terms) != len(columns):

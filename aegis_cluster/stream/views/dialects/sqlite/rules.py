@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.schemas.catalog import SQLITE
-from aegis_cluster.stream.views.dialects.parsed.meanings import Meanings, Over, constant_of, expect
+from aegis_cluster.stream.views.dialects.parsed.rules import DialectRules, Over, constant_of, expect
 from aegis_cluster.stream.views.dialects.terms import Term, text_literal
 from aegis_cluster.stream.views.syntax import Unsupported
 
@@ -141,7 +141,7 @@ def _mean(value: Term, over: Over) -> Term:
     return Term(over("avg", sql), "float")
 
 
-class SQLiteMeanings(Meanings):
+class SQLiteRules(DialectRules):
     """The translation rules of SQLite. A text has a `collation` unless that is BINARY."""
 
     connector = SQLITE

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.views.query_plan import QueryPlan
 
 
-def culprits(plan: QueryPlan) -> dict[int, int]:
+def failing_rows(plan: QueryPlan) -> dict[int, int]:
     """Return, by input, the sequence number of a row that is enough for the failure.
 
     It halves the rows of one table after the other, which takes about twice as long as the query.

@@ -20,7 +20,7 @@ Over = Callable[[str, str], str]
 """Gets the name of DuckDB's aggregate and its argument, and returns SQL for its call."""
 
 
-class Meanings(ABC):
+class DialectRules(ABC):
     """The allow-list of a dialect. Its methods raise `Unsupported`.
 
     All dialects have the types `null`, `bool` for a condition, `int` and `text`.

@@ -22,7 +22,7 @@ from aegis_cluster.schemas.catalog import MYSQL
 from aegis_cluster.stream.views.dialects.mysql import numbers
 from aegis_cluster.stream.views.dialects.mysql.collations import CollationKeys
 from aegis_cluster.stream.views.dialects.mysql.numbers import EXACT, INTEGERS, NUMBERS
-from aegis_cluster.stream.views.dialects.parsed.meanings import Meanings, Over, constant_of, expect
+from aegis_cluster.stream.views.dialects.parsed.rules import DialectRules, Over, constant_of, expect
 from aegis_cluster.stream.views.dialects.terms import (
     DIGITS_MAX,
     Term,
@@ -128,7 +128,7 @@ def _concatenated(*terms: Term) -> Term:
     return Term(f"({' || '.join(parts)})", "text", collation=_collation_of(terms))
 
 
-class MySQLMeanings(Meanings):
+class MySQLRules(DialectRules):
     """The translation rules of MySQL and MariaDB.
 
     ask: runs a query on the server.
