@@ -28,38 +28,67 @@ the same log entry, and the feed's leader refuses a position that it already has
 
 from __future__ import annotations
 
-from aegis_cluster.cdc.connector import ConnectorState
-from aegis_cluster.cdc.debezium.publisher import DebeziumConfig, DebeziumPublisher
-from aegis_cluster.cdc.engine import CDCEngine
-from aegis_cluster.cdc.events import (
-    ChangeEvent,
-    ChangeSource,
-    Delete,
-    Insert,
-    Operation,
-    Position,
-    Truncate,
-    Update,
-)
-from aegis_cluster.cdc.mirror.mirror import Mirror, PostgresTarget, SQLiteTarget
-from aegis_cluster.cdc.mysql.retention import MySQLLag
-from aegis_cluster.cdc.mysql.source import MySQLSource
-from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
-from aegis_cluster.cdc.postgres import PostgresLag, PostgresSource
-from aegis_cluster.cdc.progress import SnapshotProgress
-from aegis_cluster.cdc.selection import CDCConfig
-from aegis_cluster.cdc.sqlite.removal import release_column
-from aegis_cluster.cdc.sqlite.source import SQLiteSource
-from aegis_cluster.cdc.subscription import ChangeSubscription, ChangeTransaction
-from aegis_cluster.cdc.values import UNCHANGED
-from aegis_cluster.cdc.verify.config import VerifyConfig
-from aegis_cluster.cdc.verify.report import (
-    Difference,
-    TableComparison,
-    VerifyProgress,
-    VerifyReport,
-)
+from typing import TYPE_CHECKING
+
+from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.errors import SourceError, SourceUnavailable
+
+if TYPE_CHECKING:
+    from aegis_cluster.cdc.connector import ConnectorState
+    from aegis_cluster.cdc.debezium.publisher import DebeziumConfig, DebeziumPublisher
+    from aegis_cluster.cdc.engine import CDCEngine
+    from aegis_cluster.cdc.events import (
+        ChangeEvent,
+        ChangeSource,
+        Delete,
+        Insert,
+        Operation,
+        Position,
+        Truncate,
+        Update,
+    )
+    from aegis_cluster.cdc.mirror.mirror import Mirror, PostgresTarget, SQLiteTarget
+    from aegis_cluster.cdc.mysql.retention import MySQLLag
+    from aegis_cluster.cdc.mysql.source import MySQLSource
+    from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
+    from aegis_cluster.cdc.postgres import PostgresLag, PostgresSource
+    from aegis_cluster.cdc.progress import SnapshotProgress
+    from aegis_cluster.cdc.selection import CDCConfig
+    from aegis_cluster.cdc.sqlite.removal import release_column
+    from aegis_cluster.cdc.sqlite.source import SQLiteSource
+    from aegis_cluster.cdc.subscription import ChangeSubscription, ChangeTransaction
+    from aegis_cluster.cdc.values import UNCHANGED
+    from aegis_cluster.cdc.verify.config import VerifyConfig
+    from aegis_cluster.cdc.verify.report import (
+        Difference,
+        TableComparison,
+        VerifyProgress,
+        VerifyReport,
+    )
+else:
+    # On first use, so that a processor that only reads a feed does not load the connectors.
+    _, __getattr__ = lazy_imports(
+        __name__,
+        {
+            "connector": "ConnectorState",
+            "debezium.publisher": "DebeziumConfig DebeziumPublisher",
+            "engine": "CDCEngine",
+            "events": "ChangeEvent ChangeSource Delete Insert Operation Position Truncate Update",
+            "mirror.mirror": "Mirror PostgresTarget SQLiteTarget",
+            "mysql.retention": "MySQLLag",
+            "mysql.source": "MySQLSource",
+            "outbox": "OutboxConfig OutboxRouter",
+            "postgres": "PostgresLag PostgresSource",
+            "progress": "SnapshotProgress",
+            "selection": "CDCConfig",
+            "sqlite.removal": "release_column",
+            "sqlite.source": "SQLiteSource",
+            "subscription": "ChangeSubscription ChangeTransaction",
+            "values": "UNCHANGED",
+            "verify.config": "VerifyConfig",
+            "verify.report": "Difference TableComparison VerifyProgress VerifyReport",
+        },
+    )
 
 __all__ = [
     "UNCHANGED",
