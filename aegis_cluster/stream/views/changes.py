@@ -57,10 +57,8 @@ def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
         keys = [key for key, value in zip(keys, values, strict=True) if type(value) is RawEnvelope]
         pairs = zip(records.offsets, values, strict=True)
         failures = [(offset, value) for offset, value in pairs if isinstance(value, Exception)]
-    schemas = _texts([change.source.schema or None for change in envelopes])
-    tables = _texts([change.source.table for change in envelopes])
     columns = {
-        "part": pc.binary_join_element_wise(schemas, tables, ".", null_handling="skip"),
+        "part": _table_names(envelopes),
         "key": pa.array(keys, pa.string()),
         "row": _documents([change.after for change in envelopes]),
         "types": _documents([change.types.after for change in envelopes]),
@@ -72,14 +70,29 @@ def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
     return changes, failures
 
 
+def _table_names(envelopes: Sequence[RawEnvelope]) -> Any:
+    schemas = [change.source.schema or None for change in envelopes]
+    tables = [change.source.table for change in envelopes]
+    if _are_equal(schemas) and _are_equal(tables):
+        return pa.repeat(".".join(filter(None, (schemas[0], tables[0]))), len(tables))
+    return pc.binary_join_element_wise(_texts(schemas), _texts(tables), ".", null_handling="skip")
+
+
+def _are_equal(items: Sequence[Any]) -> bool:
+    """Whether there are several items, all equal, as for most fields of most batches."""
+    return len(items) > 1 and items[0] == items[-1] and items.count(items[0]) == len(items)
+
+
 def _texts(items: Sequence[str | None]) -> Any:
-    if items and items.count(items[0]) == len(items):  # as most fields are, in most batches
+    if _are_equal(items):
         return pa.repeat(pa.scalar(items[0], pa.string()), len(items))
     return pa.array(items, pa.string())
 
 
 def _documents(items: Sequence[msgspec.Raw]) -> Any:
     """Return JSON as texts. Splitting at a byte that no JSON has saves an object for each."""
+    if _are_equal(items):
+        return pa.repeat(_documents(items[:1])[0], len(items))
     joined = pa.array([b"\0".join(items)] if items else [], pa.string())
     texts = pc.split_pattern(joined, "\0").flatten()
     return pc.if_else(pc.equal(texts, "null"), _NO_TEXT, texts)

@@ -220,13 +220,17 @@ class Relation(ABC):
 
     def sort(self) -> None:
         """Sort its table again. This takes checkpoints."""
-        rows = f"FROM {self.name}"
         # DuckDB cannot spill its marks of deleted rows, yet a sort counts on their memory.
         # A plain copy needs little, and frees them.
-        for query in dict.fromkeys([rows, self._sorted(rows)]):
-            self._replace(query)
+        if self.tables.run(f"SELECT coalesce(max(rowid) >= count(*), true) FROM {self.name}"):
+            self._replace(f"FROM {self.name}")
             self.tables.run("CHECKPOINT")
+        self._sort_rows()
+        self.tables.run("CHECKPOINT")
         self._unsorted = 0
+
+    def _sort_rows(self) -> None:
+        self._replace(self._sorted(f"FROM {self.name}"))
 
     def _replace(self, query: str) -> None:
         self.size = self.tables.run(f"CREATE OR REPLACE TABLE {self.name} AS {query}")

@@ -7,6 +7,7 @@ its delta. They are written to the table when it is next read, which is often af
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from itertools import pairwise
 from math import isqrt
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 _OWN_COLUMNS: Final = "misfits VARCHAR, sequence BIGINT, part UBIGINT, number BIGINT, name VARCHAR"
 """The last three identify a row: its table or partition, its key as a number or hash, or text."""
+_SAMPLES_PER_RANGE: Final = 100
 _NO_CHANGES: Final = pa.table({"sequence": pa.array([], pa.int64())})
 _SAME_ROW: Final = (
     "own.number = other.number AND own.part = other.part"
@@ -202,14 +204,25 @@ class SharedTable(Relation):
             order = f" ORDER BY {self.sorted_by or 'number'}" * (self._added > GROUP_ROWS)
             self.tables.run(f"INSERT INTO {self.name} {rows}{order}")
 
-    def _sorted(self, query: str) -> str:
+    def _sort_rows(self) -> None:
         """Rows are looked up both by their keys and by a column. So each range of keys is sorted by
-        that column, and either lookup reads about the square root of all row groups."""
-        if not self.sorted_by:
-            return f"FROM ({query}) ORDER BY number"
-        span = f"SELECT coalesce(max(number)::HUGEINT - min(number), 0) FROM {self.name}"
-        width = self.tables.run(span) // (isqrt(self.size // GROUP_ROWS) or 1)
-        return f"FROM ({query}) ORDER BY number >> {min(width.bit_length(), 62)}, {self.sorted_by}"
+        that column, and either lookup reads about the square root of all row groups. Sorting one
+        range at a time also takes little memory."""
+        copy = f"{self.name}_sorted"
+        self.tables.run(f"CREATE OR REPLACE TABLE {copy} AS FROM {self.name} LIMIT 0")
+        for low, high in self._key_ranges():
+            rows = f"FROM {self.name} WHERE number BETWEEN {low} AND {high}"
+            self.tables.run(f"INSERT INTO {copy} {rows} ORDER BY {self.sorted_by or 'number'}")
+        self.tables.run(f"DROP TABLE {self.name}; ALTER TABLE {copy} RENAME TO {self.name}")
+
+    def _key_ranges(self) -> list[tuple[int, int]]:
+        """Return the first and the last `number` of ranges that have about equally many rows."""
+        ranges = isqrt(self.size // GROUP_ROWS) or 1
+        step = self.size // (ranges * _SAMPLES_PER_RANGE) + 1
+        query = f"SELECT number FROM {self.name} WHERE rowid % {step} = 0 ORDER BY number"
+        sample = [number for (number,) in self.tables.ask(query)]
+        starts = {-(2**63), *sample[_SAMPLES_PER_RANGE::_SAMPLES_PER_RANGE], 2**63}
+        return [(start, end - 1) for start, end in pairwise(sorted(starts))]
 
     # ---- single rows
 

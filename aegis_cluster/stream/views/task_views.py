@@ -60,6 +60,8 @@ PARTIAL_ROWS_MAX: Final = 200
 SAVE_EVERY_MS: Final = 10_000
 WORK_PER_SAVE: Final = 10
 """After a slow save, the next one waits for this many times as long."""
+_RELEASE_AFTER_ROWS: Final = 10_000
+"""After staging so many changes, Arrow returns its free memory, before DuckDB needs the most."""
 _LOGGED_ROWS: Final = 1_000_000
 """A long load says how far it is after so many changes."""
 
@@ -251,6 +253,8 @@ class TaskViews:
             and table.staged_rows >= STAGED_ROWS_MAX
         ):
             LOG.info("The views have loaded %s rows of %s.", f"{table.size:,}", given.node.name)
+        if table.staged_rows >= _RELEASE_AFTER_ROWS:
+            pa.default_memory_pool().release_unused()
         await self.in_thread(table.apply, end)
 
     async def _stage(self, given: LoggedStep, pages: Sequence[Page]) -> None:

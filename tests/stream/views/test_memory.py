@@ -26,6 +26,20 @@ def counts(fed):
     return [result.row["pairs"] for result in fed.refresh()[1] if result.weight > 0]
 
 
+def test_a_sort_in_several_ranges_keeps_each_row(tmp_path, monkeypatch):
+    monkeypatch.setattr("aegis_cluster.stream.views.sources.GROUP_ROWS", 10)
+    monkeypatch.setattr(relations, "UNSORTED_ROWS", 0)
+    keys = [-(2**63), 2**63 - 1, *range(-300, 300), *map(key_of, range(398))]
+    table = TableInput((InputColumn("x", "INTEGER"),))
+    with closing(FedView(view_of("v", QUERY, {}), [table, table], tmp_path / "v.duckdb")) as fed:
+        fed.add(0, [(key, {"x": 1}) for key in keys])
+        assert counts(fed) == [0]
+        assert fed.database.needs_sorting
+        fed.save()
+        fed.add(1, [(0, {"x": 1})])
+        assert counts(fed) == [1_000]
+
+
 @pytest.mark.release
 def test_a_table_with_deletions_all_over_it_is_sorted_again(tmp_path, monkeypatch):
     # Each group with a deletion holds the same memory, so small groups stand for a large table.
