@@ -156,8 +156,7 @@ def beat(
     elif known.topics != beat.topics:
         decision.add(PutMember(beat.group, replace(known, topics=beat.topics)))
     if _is_outdated(decision.group, topics, changed=known.topics != beat.topics):
-        new = _names_of(beat.topics) - _names_of(known.topics)
-        _retarget(decision, topics, newly_subscribed=new)
+        _retarget(decision, topics)
     _move_on(decision, seen)
     return decision
 
@@ -286,9 +285,7 @@ def _is_outdated(group: StoredGroup, topics: Topics, *, changed: bool = False) -
     )
 
 
-def _retarget(
-    decision: GroupDecision, topics: Topics, newly_subscribed: frozenset[str] = frozenset()
-) -> None:
+def _retarget(decision: GroupDecision, topics: Topics) -> None:
     """Compute a new assignment."""
     group = decision.group
     followed = _followed(group, topics)
@@ -298,7 +295,7 @@ def _retarget(
     _take_back(decision, recreated)
     # A member that names a topic has seen it, even if this node learns of the topic later.
     named = _names_of(topic for member in group.members.values() for topic in member.topics)
-    seen = newly_subscribed | (named - recreated)
+    seen = named - recreated
     # The partitions from this count on are new to the group, and are read from their start.
     first_seen = {
         name: topic.partitions if group.epoch == 0 or name in seen else 0

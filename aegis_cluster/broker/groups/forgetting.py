@@ -4,8 +4,8 @@ The idea: a coordinator goes through its groups, a few at a time, when it begins
 was deleted. A group is also checked an hour after a change, for what late commits and members that
 leave have left behind.
 
-The rule it protects: a member that waits for a topic by name reads it from its beginning when it is
-created again, so the group remembers such a topic.
+The rule it protects: a group reads a recreated topic from its beginning. So it remembers the names
+that its members wait for, and while it has no members, those that they may return to.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ WORK_PER_TICK: Final = 2_000
 WORK_OF_GROUP: Final = 20
 NAMED_MAX: Final = 10_000
 """The logs, and the topics, in one command."""
+REMEMBERED_MAX: Final = 100
+"""The deleted topics whose names a group without members keeps."""
 
 
 class DeletedTopicCleaner:
@@ -94,6 +96,9 @@ def to_forget(
             topics.difference_update(member.topics, (partition.topic for partition in member.held))
     if group.members:
         topics -= group.partitions.keys()  # their assignment has yet to change
+    else:
+        oldest_first = sorted(topics, key=lambda name: group.logs[name])
+        topics = set(oldest_first[:-REMEMBERED_MAX])
     gone = sorted(filter(is_gone, logs))
     if not (gone or topics):
         return None

@@ -39,7 +39,9 @@ def remembered(world):
 
 
 @pytest.mark.parametrize("finalized", [versions.FORGOTTEN_TOPICS.since - 1, versions.NEWEST])
-def test_every_replica_forgets_a_deleted_topic_once_the_cluster_is_finalized(finalized):
+def test_every_replica_forgets_a_deleted_topic_once_the_cluster_is_finalized(
+    finalized, monkeypatch
+):
     async def main():
         async with StreamingEngine.connect(world.bootstrap) as engine:
             for topic in both:
@@ -53,6 +55,10 @@ def test_every_replica_forgets_a_deleted_topic_once_the_cluster_is_finalized(fin
             if finalized < versions.NEWEST:
                 assert remembered(world) == [(both, both)] * 3
                 await engine.cluster.finalize("", engine.deadline(10))
+                await asyncio.sleep(2)
+            assert remembered(world) == [({"stays"}, both)] * 3
+            monkeypatch.setattr(forgetting, "EVERY_MS", 500)
+            async with engine.subscribe("stays", group="g"):
                 await asyncio.sleep(2)
             assert remembered(world) == [({"stays"}, {"stays"})] * 3
 
@@ -76,8 +82,30 @@ def test_a_member_that_waits_for_a_topic_reads_it_from_its_beginning(monkeypatch
                 assert tables(world)[0].get("g").is_later(TopicPartition("t", 0))
                 await engine.delete_topic("t")
                 await asyncio.sleep(1)
-            await asyncio.sleep(2)
+            async with engine.subscribe("other.*", group="g"):
+                await asyncio.sleep(2)
             assert remembered(world) == [(set(), set())]
+
+    with simulated(1, nodes=1) as world:
+        world.run(main())
+
+
+def test_a_stopped_group_reads_its_newest_recreated_topics_from_their_beginning(monkeypatch):
+    monkeypatch.setattr(forgetting, "REMEMBERED_MAX", 1)
+
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            for topic in ("old", "new"):
+                await engine.create_topic(topic)
+                async with engine.subscribe(topic, group="g"):
+                    pass
+                await engine.delete_topic(topic)
+            await asyncio.sleep(2)
+            assert remembered(world) == [(set(), {"new"})]
+            await engine.create_topic("new")
+            await engine.publish("new", "first")
+            async with engine.subscribe("new", group="g") as messages:
+                assert [message.payload for message in await messages.poll()] == ["first"]
 
     with simulated(1, nodes=1) as world:
         world.run(main())
