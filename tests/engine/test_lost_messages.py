@@ -205,21 +205,37 @@ def test_settled_messages_among_lost_ones_do_not_count(world, run):
     run(work)
 
 
-def test_a_lost_parked_message_is_a_warning_until_it_is_replayed(run, caplog):
+@pytest.mark.parametrize("names_them", [False, True])
+def test_a_lost_parked_message_is_a_warning_and_stays_out_of_a_replay(run, caplog, names_them):
     async def work(engine):
-        await fill(engine, "odd")
+        await fill(engine, "odd", "kept")
         async with queue(engine) as jobs:
             await (await anext(jobs)).park()
-        await delete_records(engine)
+            await (await anext(jobs)).park()
+        await delete_records(engine, 1)
         assert await counts(engine) == (1, 0, 0)
         async with queue(engine) as jobs:
             assert await jobs.poll(timeout=3) == []
-            await jobs.replay_parked()
-            with pytest.raises(OffsetOutOfRange):
-                await jobs.poll()
+            assert "removed 1 of the parked messages" in caplog.text
+            assert await jobs.replay_parked(await jobs.parked() if names_them else None) == 1
+            assert [job.payload for job in await jobs.poll()] == ["kept"]
+            assert await jobs.dismiss_parked() == 1
 
     run(work)
-    assert "removed 1 of the parked messages" in caplog.text
+    assert "were not replayed" in caplog.text
+
+
+def test_retrying_a_task_from_its_dead_letter_warns_of_the_new_id(run, caplog):
+    async def work(engine):
+        await engine.create_topic("jobs")
+        task = await engine.enqueue("jobs", "odd")
+        async with queue(engine, dead_letter="dead") as jobs:
+            await (await anext(jobs)).nack(retry=False)
+        await delete_records(engine)
+        assert await task.retry()
+
+    run(work)
+    assert "runs under a new ID" in caplog.text
 
 
 def test_a_lost_message_without_tries_left_gets_a_letter_and_is_counted(run, monkeypatch):

@@ -232,3 +232,39 @@ def test_the_retries_of_many_tasks_wait_on_disk_and_hold_up_no_others(run, world
         assert sum((await queue.lag()).values()) == 0
 
     run(work)
+
+
+def test_a_purge_does_not_count_tasks_that_were_cancelled_before(run):
+    async def work(engine, queue):
+        await queue.create()
+        tasks = await engine.enqueue_many("jobs", range(3))
+        await tasks[1].cancel()
+        assert await queue.purge() == 2
+
+    run(work)
+
+
+def test_a_purge_warns_of_the_messages_behind_an_open_transaction(run, caplog):
+    async def work(engine, queue):
+        await queue.create()
+        await queue.purge()
+        assert "not purged" not in caplog.text
+        async with engine.producer(transactional_id="t") as producer, producer.transaction() as tx:
+            await (await tx.send("jobs", "open"))
+            await engine.publish("jobs", "behind")
+            assert await queue.purge() == 0
+        assert "not purged" in caplog.text
+
+    run(work)
+
+
+def test_leaving_a_dead_letter_topic_is_a_warning(run, caplog):
+    async def work(engine, queue):
+        await queue.create()
+        await queue.update(dead_letter="dead")
+        await queue.update(max_deliveries=1)
+        assert "no longer lists" not in caplog.text
+        await queue.update(dead_letter=None)
+        assert "no longer lists or replays dead letters in dead." in caplog.text
+
+    run(work)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.subscriptions.commands import OffsetRun
@@ -36,6 +36,18 @@ def waiting_runs(
             waiting.add(first, stop)
         runs += [OffsetRun(log, first, stop) for first, stop in waiting]
     return runs
+
+
+def count_waiting(
+    runs: Iterable[OffsetRun], starts: Mapping[LogId, int], cancelled: Mapping[LogId, Ranges]
+) -> int:
+    """Count the offsets of these runs that were neither removed by retention nor cancelled."""
+    count = 0
+    for log, first, end in runs:
+        start = max(first, starts.get(log, 0))
+        if start < end:
+            count += end - start - cancelled.get(log, Ranges()).count_in(start, end)
+    return count
 
 
 def prefetched_tasks(

@@ -71,7 +71,8 @@ class FailedMessageRequests:
             raise NotReady(f"This node does not know all partitions of {request.topic} (yet).")
         runs = purging.waiting_runs(live.state, live.dispatcher, ends)
         starts = {start.log: start.offset for start in request.starts}
-        count = sum(max(0, end - max(first, starts.get(log, 0))) for log, first, end in runs)
+        cancelled = {} if live.manager is None else live.manager.table.cancelled
+        count = purging.count_waiting(runs, starts, cancelled)
         commands: list[SubscriptionCommand] = [Settle(live.state.key, done=tuple(runs))]
         # Messages with long retry delays, which wait on disk.
         if spilled := sum(progress.spill_set.messages for progress in live.state.progress.values()):

@@ -331,5 +331,9 @@ async def _one_topic(
         finally:
             archive.stop_retries()  # the loop waits for its threads, also after Ctrl-C
     what, value = _described(backup)
+    note(
+        f"{name} has no offsets of groups and no states of tasks. A queue would run all its"
+        " messages, even finished and cancelled ones, so choose where its consumers start."
+    )
     line = f"Restored {source} from {what} as {name}: {pluralize(records, 'record')}."
     return value | {"topic": name, "records": records}, [line]

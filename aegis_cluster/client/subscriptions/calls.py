@@ -10,6 +10,7 @@ message has failed, and is set aside until it is replayed.
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import struct
@@ -59,6 +60,8 @@ ConsumerKey = tuple[str, str, str, str]
 PARKED_ROWS: Final = 1_000
 """The largest number of parked messages in one reply."""
 REPLAYED_ROWS: Final = 10_000
+
+logger = logging.getLogger(__name__)
 
 
 class SubscriptionCalls:
@@ -166,7 +169,16 @@ class SubscriptionCalls:
         """Change the named rules. The others are sent as they were, for nodes before 0.4."""
         rules = replace(before.rules, **{name: getattr(wanted, name) for name in names})
         request = OpenSubscription(*self.key, "update", "", rules, (), True, tuple(names))
-        return await self.ask(request, deadline)
+        opened = await self.ask(request, deadline)
+        if before.rules.dead_letter and before.rules.dead_letter != rules.dead_letter:
+            logger.warning(
+                "The queue %s of %s no longer lists or replays dead letters in %s. If any are left"
+                " there, make that its dead letter topic again, and replay them first.",
+                self.name,
+                self.topic,
+                before.rules.dead_letter,
+            )
+        return opened
 
     async def set_paused(self, deadline: float, *, is_paused: bool) -> None:
         """Pause or resume the subscription. Raises `SubscriptionNotFound`."""

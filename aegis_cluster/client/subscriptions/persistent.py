@@ -53,7 +53,7 @@ from aegis_cluster.client.subscriptions.failures import class_of, in_one_line, t
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.hooks import add_framework_hooks
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
-from aegis_cluster.client.subscriptions.parked import each_parked
+from aegis_cluster.client.subscriptions.parked import each_parked, replay_parked
 from aegis_cluster.client.subscriptions.purge import bound_tasks, purge
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.client.subscriptions.runner import Runner
@@ -748,10 +748,9 @@ class PersistentSubscription(Generic[ModelT]):
 
         messages: None: all. In ordered mode they come after the messages that were delivered since.
 
-        Raises `SubscriptionNotFound`.
+        Messages that retention has removed stay parked. Raises `SubscriptionNotFound`.
         """
-        rows = None if messages is None else [(message.log, message.offset) for message in messages]
-        return await self.calls.replay(rows, self._session.deadline(timeout))
+        return await replay_parked(self.calls, messages, self._session.deadline(timeout))
 
     @copies_args(messages=shallow_copy)
     async def dismiss_parked(

@@ -6,17 +6,18 @@ tasks, which means that it keeps their states. Opening with "look" checks that a
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
+from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.descriptions import listed
 from aegis_cluster.client.tasks import delayed
 from aegis_cluster.client.tasks.calls import TaskClient, has_tasks
 from aegis_cluster.client.tasks.cancelling import BulkCancellation
-from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.delayed import ListDelayed
 from aegis_cluster.wire.messages.subscription_admin import PurgeSubscription
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 
 AT_ONCE: Final = 500
+
+logger = logging.getLogger(__name__)
 
 
 async def bound_tasks(calls: SubscriptionCalls, deadline: float) -> TaskClient | None:
@@ -58,11 +61,23 @@ async def purge(
         queues = await listed(cluster, calls.topic, deadline_of())
         if len(queues) == 1:
             count += await _cancel_plain_messages(topic_calls, deadline_of)
-    bounds = await TopicScan(topic_calls, None, 0, deadline_of()).bounds()
-    ends = tuple(StartOffset(log, offsets.stop) for log, offsets in bounds.items())
-    starts = tuple(StartOffset(log, offsets.start) for log, offsets in bounds.items())
-    request = PurgeSubscription(*calls.key, ends, starts)
-    return count + (await calls.ask(request, deadline_of())).count
+    return count + await _purge_partitions(calls, deadline_of)
+
+
+async def _purge_partitions(calls: SubscriptionCalls, deadline_of: Callable[[], float]) -> int:
+    offsets = await list_offsets(calls.cluster, calls.topic, deadline_of())
+    partitions = calls.cluster.metadata.topic(calls.topic).partitions
+    by_log = {partitions[number].log_id: bounds for number, bounds in offsets.items()}
+    ends = tuple(StartOffset(log, bounds.last_stable_offset) for log, bounds in by_log.items())
+    starts = tuple(StartOffset(log, bounds.log_start) for log, bounds in by_log.items())
+    purged = await calls.ask(PurgeSubscription(*calls.key, ends, starts), deadline_of())
+    if any(bounds.last_stable_offset < bounds.high_watermark for bounds in offsets.values()):
+        logger.warning(
+            "A transaction is open in %s, so its messages and later ones were not purged. Purge"
+            " again when it has ended; `aegis txn list` shows it.",
+            calls.topic,
+        )
+    return purged.count
 
 
 async def _cancel_plain_messages(calls: TaskClient, deadline_of: Callable[[], float]) -> int:

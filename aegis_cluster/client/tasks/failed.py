@@ -6,6 +6,7 @@ task up, and `calls.holder` is the queue that keeps the states of the topic's ta
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 from aegis_cluster.client.subscriptions import letter_headers
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.replay import DeadLetter
     from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.client.tasks.status import TaskLookup
+
+logger = logging.getLogger(__name__)
 
 
 async def resolve(
@@ -58,6 +61,14 @@ async def resolve(
         SubscriptionCalls(calls.cluster, calls.topic, calls.holder), lambda: deadline
     )
     if await letters.resolve_newest(is_of_task, dismisses=dismisses):
+        if is_gone:
+            logger.warning(
+                "Retention had removed the message of the task %s, so it was published again."
+                " Unless it has a chosen ID, a unique name or a delay, it runs under a new ID,"
+                " which `aegis task list %s` shows.",
+                task_id,
+                calls.topic,
+            )
         return True
     if is_forgotten:
         return False

@@ -159,5 +159,7 @@ def test_the_command_names_what_it_cannot_restore(orders):
     assert "Did you mean 'orders'" in orders.restore(*there, "order", code=1)
     assert "schema registry" in orders.restore(*there, "orders", "--as", SCHEMAS_TOPIC, code=1)
     assert "exists already" in orders.restore(*there, "orders", code=1)
-    assert "as again: 1 record" in orders.restore(*there, "orders", "--as", "again", "--backup", 1)
+    output = orders.restore(*there, "orders", "--as", "again", "--backup", 1)
+    assert "as again: 1 record" in output
+    assert "even finished and cancelled ones" in output
     assert "exists already" in orders.restore(*there, "orders", "--as", "again", code=1)
