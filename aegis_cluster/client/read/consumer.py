@@ -29,7 +29,7 @@ from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.client.delivery import AsyncLoopIterator
-from aegis_cluster.client.message import Offset
+from aegis_cluster.client.message import Offset, now_ms
 from aegis_cluster.client.read import forgotten
 from aegis_cluster.client.read.bad_records import BadRecords, SendDeadLetter
 from aegis_cluster.client.read.buffer import MessageRun, ReadBuffer
@@ -113,6 +113,8 @@ class TopicConsumer:
         self.acks_by_asking = False
         self.is_start_chosen = False
         """Whether the program has named its `start`, and so knows what a new group skips."""
+        self._subscribed_ms: int | None = now_ms()
+        """When `subscribe` was called; None once the program has entered the block."""
         self.may_stay: Callable[[], bool] = lambda: True
         """Called before each heartbeat; if it returns False, the member leaves its group."""
         self._unacknowledged_since: float | None = None
@@ -150,6 +152,7 @@ class TopicConsumer:
         return self.topics.only
 
     async def enter(self) -> None:
+        self._subscribed_ms = None
         try:
             await self.start()
         except BaseException:
@@ -594,6 +597,7 @@ class TopicConsumer:
                     raise
 
     async def _follow(self) -> None:
+        started_ms = now_ms()
         cluster = self.session.cluster
         deadline = cluster.deadline(self.timeout)
         if len(self.topics.names) > 1:
@@ -618,6 +622,9 @@ class TopicConsumer:
         fetcher.on_crash = self.failure.report
         self.topics.watch(fetcher)
         self.has_runs = self.filter is None
+        skips_by_default = self.config.start == Offset.LATEST and not self.is_start_chosen
+        if skips_by_default and self._subscribed_ms is not None:
+            await self.topics.warn_of_missed(self._subscribed_ms, started_ms)
 
     def _progress(self) -> forgotten.Progress:
         """Return the count of waits and the positions, by which an unused subscriber is found."""

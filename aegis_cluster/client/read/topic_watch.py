@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
@@ -32,6 +33,8 @@ DISCOVER_S: Final = 1.0
 """Seconds between two searches for new topics, for a subscription to a pattern."""
 GROWTH_S: Final = 3.0
 """Seconds between two searches for new partitions, for any other subscription."""
+MISSED_S: Final = 2.0
+"""Seconds that the search for missed messages may delay a first read."""
 _WILDCARDS: Final = frozenset("*?[")
 
 log = logging.getLogger(__name__)
@@ -87,6 +90,27 @@ class TopicWatch:
             looking = self._tasks.start(self._discover(fetcher))
             if fetcher is not None:
                 report_failure_of(looking, fetcher.broke_down)
+
+    async def warn_of_missed(self, since_ms: int, until_ms: int) -> None:
+        """Warn of messages between the call of `subscribe` and the read that has started it."""
+        if until_ms - since_ms <= 1:  # the resolution of timestamps
+            return
+        cluster = self._session.cluster
+        deadline = cluster.deadline(MISSED_S)
+        with suppress(AegisError):
+            for topic in [*self.names, *self._matching()]:
+                first = await list_offsets(cluster, topic, deadline, time_ms=since_ms)
+                later = await list_offsets(cluster, topic, deadline, time_ms=until_ms)
+                if any(
+                    first[n].at_time not in (None, later[n].at_time) for n in first.keys() & later
+                ):
+                    log.warning(
+                        "The subscriber of %s starts only at its first read, and skips the messages"
+                        " since the call of subscribe(). Enter its `with` block before they are"
+                        ' published, or pass start="earliest".',
+                        topic,
+                    )
+                    return
 
     async def close(self) -> None:
         await self._tasks.close()
