@@ -64,7 +64,7 @@ async def _learn(engine: StreamingEngine, topic: TopicInput, most: int | None) -
         left = left if most is None else left[-most:]
         while left:
             batches, left = await read_some(engine, partition, left)
-            if batches:
+            if batches := [*filter(len, batches)]:
                 messages = of_records(number, batches)
                 await topic.prepare(messages)
                 await in_thread_to_end(partial(topic.learn, messages))

@@ -53,10 +53,17 @@ class RelationCompiler(Protocol):
         """Return None for a query that uses columns of an outer one."""
 
 
+def _label_of(table: SyntaxTree) -> str:
+    """Return what an entry of FROM reads. The compiler names a table `feed.table#suffix`."""
+    path = str(table.get("table_name", "")).partition("#")[0]
+    return path.rpartition(".")[2] or path.removesuffix(".") or "a subquery"
+
+
 @dataclass(eq=False)
 class RelationUse:
     """One use of a relation in a query.
 
+    label: its name in a plan. The alias may be one that a translation has made up.
     is_nullable: whether an outer join may leave it out.
     has_id: whether the query can read the ids of its rows.
     """
@@ -65,6 +72,7 @@ class RelationUse:
     columns: Sequence[str]
     alias: str
     number: int
+    label: str
     is_nullable: bool = False
     has_id: bool = False
 
@@ -75,10 +83,6 @@ class RelationUse:
     @property
     def id_name(self) -> str:
         return f"#id{self.number}"
-
-    @property
-    def label(self) -> str:
-        return "a subquery" if self.alias.startswith("#") else self.alias
 
     def has(self, name: str) -> bool:
         return any(name.lower() == column.lower() for column in self.columns)
@@ -253,7 +257,8 @@ class SelectAnalysis:
 
     def _item(self, source: NamedRelation, table: SyntaxTree) -> RelationUse:
         number = len(self._items)
-        item = RelationUse(source.relation, source.columns, table["alias"] or f"#{number}", number)
+        alias = table["alias"] or f"#{number}"
+        item = RelationUse(source.relation, source.columns, alias, number, _label_of(table))
         self._items.append(item)
         self._links[item] = {}
         # Replace the node in place.

@@ -142,6 +142,9 @@ INCREMENTAL = [
     "SELECT n, unnest([x, x]) FROM shop.a JOIN range(3) r(n) ON n = k",
 ]
 RECOMPUTED = {
+    "SELECT a.id FROM shop.a LEFT JOIN shop.b AS other ON a.id < other.id": (
+        "rereads all rows when b changes, which no equality ties to them"
+    ),
     BEHIND_A_NULL: "rereads all rows when c changes, which no equality ties to them",
     "SELECT k, max(x), sum(x / 4) FROM shop.a GROUP BY 1": (
         "recomputes each changed group for sum() of DOUBLE"
