@@ -19,7 +19,7 @@ from unittest import mock
 from aegis_cluster import AegisError, StreamingEngine
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.reader import Backup
-from aegis_cluster.backup.restore.directory import DATA_DIRECTORY, fill, reclaim
+from aegis_cluster.backup.restore.directory import DATA_DIRECTORY, reclaim, write_node_directories
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.staging import staged
 from aegis_cluster.backup.restore.topic import TopicRestore
@@ -161,7 +161,7 @@ def restore(saved: SavedCluster, disk: SimulatedDisk, nodes: int, shards: int = 
             NodeConfig(f"node-{n}", peer.base_port, data / f"node-{n}", peers, shards=shards)
             for n, peer in enumerate(peers, start=1)
         ]
-        fill(saved, disk, folder, configs, store=SMALL_STORE)
+        write_node_directories(saved, disk, folder, configs, store=SMALL_STORE)
         make_dir_durable(disk, f"{folder}/{NODES_DIRECTORY}")
     return disk.operations - first
 

@@ -47,13 +47,13 @@ from aegis_cluster.wire.descriptions import NodeInfo
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.reader import Backup
-    from aegis_cluster.backup.restore.logs import Progress, Summary
+    from aegis_cluster.backup.restore.logs import Progress, RestoreSummary
     from aegis_cluster.storage.files.disk import Disk
 
 DATA_DIRECTORY: Final = "data"
 
 
-class Restored(NamedTuple):
+class RestoredCluster(NamedTuple):
     """A new cluster.
 
     resumed_bytes: what earlier attempts had read.
@@ -62,7 +62,7 @@ class Restored(NamedTuple):
 
     cluster_id: str
     nodes: int
-    summary: Summary
+    summary: RestoreSummary
     resumed_bytes: int
     security: SavedSecurity
     has_keys: bool = False
@@ -76,7 +76,7 @@ def restore_directory(
     replicas: int | None = None,
     without_keys: bool = False,
     progress: Progress = lambda _done, _total: None,
-) -> Restored:
+) -> RestoredCluster:
     """Restore a backup into a directory, or resume that.
 
     wanted: the nodes, by default as many as the backup's cluster had; None for an embedded engine.
@@ -105,7 +105,9 @@ def restore_directory(
                 wanted = wanted._replace(nodes=max(count, 1))
             with staged(disk, path, partial(reclaim, backup, disk)) as folder:
                 configs = _configs(Path(folder), wanted)
-                restored = fill(saved, disk, folder, configs, replicas=replicas, progress=progress)
+                restored = write_node_directories(
+                    saved, disk, folder, configs, replicas=replicas, progress=progress
+                )
                 if wanted is not None:
                     secure = wanted.secure or (restored.security.needs_keys and not without_keys)
                     wanted, restored = (
@@ -151,7 +153,7 @@ def reclaim(backup: Backup, disk: Disk, folder: str) -> None:
             downloads.reclaim(replica, log.runs)
 
 
-def fill(
+def write_node_directories(
     saved: SavedCluster,
     disk: Disk,
     folder: str,
@@ -161,7 +163,7 @@ def fill(
     progress: Progress = lambda _done, _total: None,
     store: StoreLimits | None = None,
     grows_to: int = 0,
-) -> Restored:
+) -> RestoredCluster:
     """Write the data directories of these nodes, their identities last.
 
     folder: the staging folder, in which the result is built.
@@ -202,7 +204,7 @@ def fill(
     for node, initial_member in zip(nodes, initial_members, strict=True):
         write_identity(disk, node.directory, plan.identity_of(initial_member))
     security = security_of(saved.table, backup.manifest.had_keys)
-    return Restored(cluster_id, count, summary, resumed_bytes, security)
+    return RestoredCluster(cluster_id, count, summary, resumed_bytes, security)
 
 
 def _write_node_files(

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     """A callback that gets how many bytes of the backup are done, and of how many."""
 
 
-class Summary(NamedTuple):
+class RestoreSummary(NamedTuple):
     """The result of a restore.
 
     aborted: the number of open transactions.
@@ -100,7 +100,7 @@ class NewCluster:
         """The logs in the order in which `write` reads them."""
         return [self._saved.log(placed.log_id) for _, placed in self._logs]
 
-    def write(self, progress: Progress = lambda _done, _total: None) -> Summary:
+    def write(self, progress: Progress = lambda _done, _total: None) -> RestoreSummary:
         """Fill the nodes' directories, but for their identities. All is synced when this returns.
         Raises `BackupDamaged`, `OSError`."""
         saved = self._saved
@@ -168,7 +168,7 @@ class NewCluster:
         return [NewReplica(self._nodes[member], entry, log.end, settings) for member in members]
 
 
-def _summary(old: MetadataTable, new: MetadataTable, aborted: int) -> Summary:
+def _summary(old: MetadataTable, new: MetadataTable, aborted: int) -> RestoreSummary:
     topics = [topic for topic in new.topics.values() if not is_internal_topic(topic.name)]
     counts = {
         topic.name: (
@@ -179,4 +179,6 @@ def _summary(old: MetadataTable, new: MetadataTable, aborted: int) -> Summary:
         for topic in topics
     }
     resized = {name: (had, has) for name, (had, has) in counts.items() if had != has}
-    return Summary(len(topics), sum(len(topic.partitions) for topic in topics), aborted, resized)
+    return RestoreSummary(
+        len(topics), sum(len(topic.partitions) for topic in topics), aborted, resized
+    )

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.backup.restore.directory import fill, reclaim, writing
+from aegis_cluster.backup.restore.directory import reclaim, write_node_directories, writing
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.staging import staged
 from aegis_cluster.client.connection.cluster import ClusterClient
@@ -35,7 +35,7 @@ from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.reader import Backup
-    from aegis_cluster.backup.restore.directory import Restored
+    from aegis_cluster.backup.restore.directory import RestoredCluster
     from aegis_cluster.backup.restore.logs import Progress
     from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.storage.files.disk import Disk
@@ -45,7 +45,7 @@ LOCK: Final = f"restore-lock{TEMPORARY_SUFFIX}"
 
 def restore_node(
     backup: Backup, config: NodeConfig, *, replicas: int | None, progress: Progress
-) -> Restored:
+) -> RestoredCluster:
     """Restore a backup into a node's empty directory, or resume that.
 
     Raises `ConfigError`, `NotReady`, `BackupDamaged`, `DiskFull`, `StorageFailed`.
@@ -68,7 +68,7 @@ def restore_node(
             alone = replace(config, id=1, data=Path(folder))
             nodes = len(config.others) + 1
             # Writes the node's data into the staging folder.
-            restored = fill(
+            restored = write_node_directories(
                 saved, disk, folder, [alone], replicas=replicas, progress=progress, grows_to=nodes
             )
             _store_name(alone)

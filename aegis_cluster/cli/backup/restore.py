@@ -41,7 +41,7 @@ from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.archive import Archive, ArchiveSource
-    from aegis_cluster.backup.restore.directory import Restored
+    from aegis_cluster.backup.restore.directory import RestoredCluster
     from aegis_cluster.backup.restore.logs import Progress
 
 _NODE_OPTIONS: Final = ("nodes", "shards", "base_port", "secure")
@@ -244,7 +244,9 @@ def _how_to_start(directory: Path, options: dict[str, Any]) -> str:
     return f"Start it with `{first}aegis cluster up`."
 
 
-def _about_security(restored: Restored, *, is_embedded: bool, is_node: bool) -> Iterator[str]:
+def _about_security(
+    restored: RestoredCluster, *, is_embedded: bool, is_node: bool
+) -> Iterator[str]:
     """Say who has access to the new cluster, if the old one was protected."""
     old = restored.security
     if is_embedded:
