@@ -80,10 +80,10 @@ def plain_value(options: Options, name: str, default: Any = None) -> Any:
     try:
         return kind.parse(value)
     except (TypeError, ValueError) as error:
-        raise refusal(name, value, kind.allowed) from error
+        raise invalid_option(name, value, kind.allowed) from error
 
 
-def refusal(name: str, value: object, allowed: str) -> ConfigError:
+def invalid_option(name: str, value: object, allowed: str) -> ConfigError:
     return ConfigError(f"{name} = {value!r:.300}; allowed: {allowed}.", key=name, value=value)
 
 

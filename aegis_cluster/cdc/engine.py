@@ -20,7 +20,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.concurrency.tasks import background_tasks, report_failure_of
-from aegis_cluster.basics.options import parse_options, refusal
+from aegis_cluster.basics.options import invalid_option, parse_options
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.commands import SNAPSHOT, ConnectorControl, command, tables_of
@@ -364,9 +364,11 @@ class CDCEngine(ScopedTask):
             `<feed>.dead`.
         """
         if on_error not in ("stop", "skip", "dead_letter"):
-            raise refusal("on_error", on_error, "'stop', 'skip' or 'dead_letter'")
+            raise invalid_option("on_error", on_error, "'stop', 'skip' or 'dead_letter'")
         if dead_letter is not None and on_error != "dead_letter":
-            raise refusal("dead_letter", dead_letter, "None, except with on_error='dead_letter'")
+            raise invalid_option(
+                "dead_letter", dead_letter, "None, except with on_error='dead_letter'"
+            )
         target = target_of(target)
         names = table_names(tables)
         check = partial(self._check_tables, names)

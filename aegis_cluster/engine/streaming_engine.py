@@ -37,7 +37,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.legacy_methods import LegacyMethods
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.payload_types import NO_TYPE
 from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.home_loop import OwningLoop
@@ -196,7 +196,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         try:
             served_at = None if kafka is None else SERVED_HERE.parse(kafka)
         except (TypeError, ValueError) as error:
-            raise refusal("kafka", kafka, SERVED_HERE.allowed) from error
+            raise invalid_option("kafka", kafka, SERVED_HERE.allowed) from error
         return cls(
             directory=Path(path),
             durability=durability,

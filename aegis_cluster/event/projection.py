@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF, retry_transient
 from aegis_cluster.client.health import Health
@@ -148,11 +148,13 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         if isinstance(projection, type) or not hasattr(projection, "apply"):
             arguments.instance(projection, Projection, "projection", "give a Projection object")
         if on_error not in ("stop", "skip", "dead_letter"):
-            raise refusal("on_error", on_error, "'stop', 'skip' or 'dead_letter'")
+            raise invalid_option("on_error", on_error, "'stop', 'skip' or 'dead_letter'")
         if dead_letter is not None and on_error != "dead_letter":
-            raise refusal("dead_letter", dead_letter, "None, except with on_error='dead_letter'")
+            raise invalid_option(
+                "dead_letter", dead_letter, "None, except with on_error='dead_letter'"
+            )
         if on_edit not in ("warn", "rebuild", "refuse"):
-            raise refusal("on_edit", on_edit, "'warn', 'rebuild' or 'refuse'")
+            raise invalid_option("on_edit", on_edit, "'warn', 'rebuild' or 'refuse'")
         self._target = _target_of(target)
         if not projection.name:
             raise Misuse(f"{type(projection).__name__} needs a `name`, by which it is found again.")

@@ -18,7 +18,7 @@ from decimal import Context, Decimal, Inexact
 from functools import reduce
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.user_functions import call_sync, copy_result, is_async, keep_result
 from aegis_cluster.stream.common.declared import interval_mean, interval_sum, is_interval
 from aegis_cluster.stream.common.ordering import ascending
@@ -82,7 +82,7 @@ def _reader(by: By) -> Callable[[Any], Any]:
         return field_getter(by)
     if callable(by) and not is_async(by):
         return by
-    raise refusal("by", by, "the name of a field, or a function that is not async")
+    raise invalid_option("by", by, "the name of a field, or a function that is not async")
 
 
 def _itself(value: Any) -> Any:
@@ -193,7 +193,7 @@ class Reduce(Aggregator):
 
     def __post_init__(self) -> None:
         if is_async(self.combine):
-            raise refusal("reduce", self.combine, "a function that is not async")
+            raise invalid_option("reduce", self.combine, "a function that is not async")
 
     def initial(self) -> list[Any]:
         return []
@@ -254,13 +254,13 @@ def aggregator_of(value: object) -> Aggregator | Callable[[Any], Any]:
     if callable(value):
         return value
     allowed = "a function of the window, an aggregate such as Count(), or a dict of aggregates"
-    raise refusal("aggregate", value, allowed)
+    raise invalid_option("aggregate", value, allowed)
 
 
 def _incremental(name: str, part: object) -> Aggregator:
     if isinstance(part, Aggregator):
         return part
-    raise refusal(f"aggregate: {name}", part, "an aggregate such as Count()")
+    raise invalid_option(f"aggregate: {name}", part, "an aggregate such as Count()")
 
 
 def exact_add(total: Any, number: Any) -> Any:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream import node_specs as spec
@@ -83,4 +83,4 @@ def check_name(key: str, name: Any) -> None:
     is_right = isinstance(name, str) and name and _NAME_CHARS.issuperset(name)
     if not is_right or (key == "application_id" and len(name) > TOPIC_NAME_CHARS_MAX):
         allowed = f"up to {TOPIC_NAME_CHARS_MAX} letters, digits, '.', '_' and '-'"
-        raise refusal(key, name, allowed)
+        raise invalid_option(key, name, allowed)

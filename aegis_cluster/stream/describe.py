@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.quantities import duration_ms, duration_text
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.stream.aggregates import Aggregator
@@ -45,7 +45,7 @@ def described(topology: Topology, style: str) -> str:
         return _text(topology)
     if style == "mermaid":
         return _mermaid(topology)
-    raise refusal("style", style, "'text' or 'mermaid'")
+    raise invalid_option("style", style, "'text' or 'mermaid'")
 
 
 def _text(topology: Topology) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.message import EPOCH, from_ms, to_ms
 from aegis_cluster.client.user_functions import call_sync, is_async, keep_result
 from aegis_cluster.errors import Misuse
@@ -47,7 +47,7 @@ def time_reader(timestamp: object) -> Callable[[Any], int] | None:
         return lambda value: milliseconds(
             call_sync(keep_result, function, value), "what timestamp() returned"
         )
-    raise refusal(
+    raise invalid_option(
         "timestamp", timestamp, "the name of a field, or a function of the value that is not async"
     )
 

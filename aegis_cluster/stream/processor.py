@@ -18,7 +18,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.errors import ConfigError, Misuse
@@ -174,18 +174,24 @@ class StreamProcessor(BackgroundPart):
         """
         if not (isinstance(topic, SpecialTopic) and topic.is_feed):
             if missing_ok:
-                raise refusal("missing_ok", missing_ok, "False, except for changes(feed, table)")
+                raise invalid_option(
+                    "missing_ok", missing_ok, "False, except for changes(feed, table)"
+                )
             return self.source(topic, timestamp, type=type).to_table(ttl=ttl, name=name)
         for option, value in {"timestamp": timestamp, "type": type, "ttl": ttl}.items():
             if value is not None:
-                raise refusal(option, value, "None, since a captured table equals the database's")
+                raise invalid_option(
+                    option, value, "None, since a captured table equals the database's"
+                )
         return self._captured(topic, name, missing_ok=bool(missing_ok))
 
     def _captured(self, source: SpecialTopic, name: str | None, *, missing_ok: bool) -> Table:
         feed = source.topic
         (table, *others) = source.parts
         if others or {*table} & {*"*?"} or not (table and feed and isinstance(feed, str)):
-            raise refusal("table", [feed, *source.parts], 'one table: changes("shop", "orders")')
+            raise invalid_option(
+                "table", [feed, *source.parts], 'one table: changes("shop", "orders")'
+            )
         step_spec = specs.CapturedTable(detail=table, feed=feed, table=table, missing_ok=missing_ok)
         reader = feed_source(feed, (table,), is_table=True)
         return _LiveTable(
@@ -235,14 +241,14 @@ class StreamProcessor(BackgroundPart):
         """
         check_name("name", name)
         if not isinstance(query, str):
-            raise refusal("query", query, "a SELECT, as text")
+            raise invalid_option("query", query, "a SELECT, as text")
         if feed is not None:
             check_name("feed", feed)
         names = None if key is None else keys.columns_in("key", key)
         refresh_ms = None if refresh is None else span_ms(refresh, "refresh")
         check_types(types)
         if dialect not in (None, "source", "duckdb"):
-            raise refusal("dialect", dialect, '"source" or "duckdb"')
+            raise invalid_option("dialect", dialect, '"source" or "duckdb"')
         require("duckdb", *["sqlglot"] * (dialect == "source"))
         from aegis_cluster.stream.views.dialects.choice import view_in_dialect
 
@@ -491,7 +497,7 @@ class Stream:
         kind = window_kind(size)
         grace_ms = span_ms(grace, "grace", least=0)
         if limit < 1:
-            raise refusal("limit", limit, "1 or more")
+            raise invalid_option("limit", limit, "1 or more")
         return WindowedStream(self, kind, grace_ms, limit, has_grace=grace is not NO_GRACE)
 
     def aggregate(
@@ -507,7 +513,7 @@ class Stream:
         """
         aggregator = aggregator_of(aggregate)
         if not isinstance(aggregator, Aggregator):
-            raise refusal(
+            raise invalid_option(
                 "aggregate", aggregate, "an aggregate such as Count(), without a window()"
             )
         step_spec = spec.RunningAggregate(aggregator, _ttl_ms(ttl))
@@ -588,9 +594,11 @@ class Stream:
         """
         step_spec: Any
         if headers is not False and (headers is not True or not isinstance(target, str)):
-            raise refusal("headers", headers, "False, or True for a topic")
+            raise invalid_option("headers", headers, "False, or True for a topic")
         if with_record and isinstance(target, str | TableSink):
-            raise refusal("with_record", True, "False, except for a function or a DatabaseSink")
+            raise invalid_option(
+                "with_record", True, "False, except for a function or a DatabaseSink"
+            )
         if isinstance(target, TableSink):
             return self._sink_table(target, name)
         if isinstance(target, str) and target:
@@ -604,7 +612,7 @@ class Stream:
             )
         else:
             allowed = "the name of a topic, a function, a TableSink or a DatabaseSink"
-            raise refusal("sink", target, allowed)
+            raise invalid_option("sink", target, allowed)
         self.processor.builder.add("sink", step_spec, (self.port,), name)
         return self.processor
 
@@ -775,7 +783,7 @@ class Table:
             A null matches nothing.
         """
         if not callable(function):
-            raise refusal("join", function, "a function")
+            raise invalid_option("join", function, "a function")
         arguments.instance(other, Table, "The other table", "give one of this processor")
         _check_how(how, "inner", "left", *(["outer"] if on is None else []))
         if on is not None or _LiveTable in (type(self), type(other)):
@@ -858,7 +866,7 @@ class _LiveTable(Table):
 
     def transformed(self, kind: str, function: Any, with_key: bool, name: str | None) -> Table:
         if not callable(function):
-            raise refusal(kind, function, "a function")
+            raise invalid_option(kind, function, "a function")
         check_name("name", name or kind)
         transforms = *self.input.transforms, specs.Transform(function, kind == "filter", with_key)
         given = specs.Input(f"{self.input.lineage}.{name or kind}", transforms)
@@ -909,7 +917,9 @@ class GroupedTable:
         table = _live(self._table)
         by = self._by
         if not isinstance(aggregator, Aggregator):
-            raise refusal("aggregate", aggregate, "an aggregate such as Count(), or a dict of them")
+            raise invalid_option(
+                "aggregate", aggregate, "an aggregate such as Count(), or a dict of them"
+            )
         route = keys.route_reader(by, table.key_names, with_key=self._with_key)
         detail = f"by {keys.described(by)} with {aggregator.form}"
         inputs = (table.input._replace(route=route),)
@@ -936,7 +946,7 @@ def _together(stream: Stream) -> Stream:
 
 def _callable(what: str, function: Any) -> Any:
     if not callable(function):
-        raise refusal(what, function, "a function")
+        raise invalid_option(what, function, "a function")
     return function
 
 
@@ -1013,4 +1023,4 @@ def _ttl_ms(ttl: Seconds | None) -> int | None:
 
 def _check_how(how: str, *allowed: str) -> None:
     if how not in allowed:
-        raise refusal("how", how, ", ".join(map(repr, allowed)))
+        raise invalid_option("how", how, ", ".join(map(repr, allowed)))

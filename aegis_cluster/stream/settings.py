@@ -17,9 +17,9 @@ from aegis_cluster.basics.options import (
     OptionKind,
     Options,
     integer,
+    invalid_option,
     one_of,
     option,
-    refusal,
 )
 from aegis_cluster.basics.options import given as options_of
 from aegis_cluster.basics.quantities import SECONDS_ALLOWED, duration_ms
@@ -130,7 +130,7 @@ class ProcessorSettings(Options):
         required = "on_error", "commit_interval", "idle_timeout", "standby_replicas"
         for name in (*required, "revision", "drop", "partial", "on_edit"):
             if getattr(self, name) is None:
-                raise refusal(name, None, "a value, or leave it out")
+                raise invalid_option(name, None, "a value, or leave it out")
         if self.dead_letter is not None and self.on_error != "dead_letter":
             raise ConfigError(
                 "dead_letter only applies with on_error='dead_letter'.", key="dead_letter"

@@ -21,7 +21,7 @@ from math import gcd
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.quantities import SECONDS_ALLOWED, AmbiguousValue, duration_ms, is_number
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.stream.event_time import moment_of
@@ -44,9 +44,9 @@ def span_ms(value: Seconds, name: str, *, least: int = 1) -> int:
     except AmbiguousValue as error:
         raise ConfigError(f"{name}: {error}.", key=name) from error
     except ValueError as error:
-        raise refusal(name, value, allowed) from error
+        raise invalid_option(name, value, allowed) from error
     if milliseconds < least:
-        raise refusal(name, value, allowed)
+        raise invalid_option(name, value, allowed)
     return milliseconds
 
 
@@ -55,7 +55,7 @@ def _keep_span(window: object, field: str, name: str, *, least: int = 1) -> int:
     that the window is the same, and finds its state, however it was written."""
     length_ms = span_ms(getattr(window, field), name, least=least)
     if length_ms > timedelta.max // timedelta(milliseconds=1):
-        raise refusal(name, getattr(window, field), "a shorter duration")
+        raise invalid_option(name, getattr(window, field), "a shorter duration")
     object.__setattr__(window, field, timedelta(milliseconds=length_ms))
     return length_ms
 
@@ -75,16 +75,16 @@ class Tumbling:
     def __post_init__(self) -> None:
         size_ms = _keep_span(self, "size", "window size")
         if _keep_span(self, "offset", "offset", least=0) >= size_ms:
-            raise refusal("offset", self.offset, f"less than the window size, {self.size}")
+            raise invalid_option("offset", self.offset, f"less than the window size, {self.size}")
         if self.zone is None:
             return
         if size_ms % _DAY_MS:
-            raise refusal("window size", self.size, "whole days, because zone= is set")
+            raise invalid_option("window size", self.size, "whole days, because zone= is set")
         try:
             ZoneInfo(self.zone)
         except (ValueError, TypeError, OSError, ZoneInfoNotFoundError) as error:
             allowed = "a time zone such as 'Europe/Berlin'; if there are none, install tzdata"
-            raise refusal("zone", self.zone, allowed) from error
+            raise invalid_option("zone", self.zone, allowed) from error
 
     def __str__(self) -> str:
         begins = f" from {self.offset}" if self.offset else ""
@@ -100,7 +100,7 @@ class Hopping:
 
     def __post_init__(self) -> None:
         if _keep_span(self, "every", "every") > _keep_span(self, "size", "window size"):
-            raise refusal("every", self.every, f"at most the window size, {self.size}")
+            raise invalid_option("every", self.every, f"at most the window size, {self.size}")
 
     def __str__(self) -> str:
         return f"hopping {self.size} every {self.every}"
@@ -184,7 +184,9 @@ def window_kind(value: object) -> WindowKind:
         return Tumbling(value)
     if isinstance(value, Tumbling | Hopping | Sliding | Session):
         return value
-    raise refusal("window", value, 'a duration such as "5m", Tumbling, Hopping, Sliding or Session')
+    raise invalid_option(
+        "window", value, 'a duration such as "5m", Tumbling, Hopping, Sliding or Session'
+    )
 
 
 class Window(list[Any]):

@@ -34,11 +34,11 @@ from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.options import (
     Options,
     duration,
+    invalid_option,
     one_of,
     option,
     parse_options,
     plain_value,
-    refusal,
     text,
 )
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
@@ -196,7 +196,7 @@ def _check_timing(timing: Timing) -> None:
         timing.local(now_ms())
     except (KeyError, ValueError, OSError) as error:
         known = 'a name such as "Europe/Berlin"; if this system has none, `pip install tzdata`'
-        raise refusal("timezone", timing.timezone, known) from error
+        raise invalid_option("timezone", timing.timezone, known) from error
     try:
         next(timing.after(now_ms()))
     except (CronSimError, StopIteration, TypeError, AssertionError) as error:

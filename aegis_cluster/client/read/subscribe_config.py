@@ -11,11 +11,11 @@ from aegis_cluster.basics.options import (
     Options,
     duration,
     integer,
+    invalid_option,
     member,
     one_of,
     option,
     plain_value,
-    refusal,
     text,
 )
 from aegis_cluster.client.message import OFFSET, Offset
@@ -136,7 +136,7 @@ class SubscribeConfig(Options):
     def __post_init__(self) -> None:
         Options.__post_init__(self)
         if self.on_error is None:
-            raise refusal("on_error", None, "'stop', 'skip' or 'dead_letter'")
+            raise invalid_option("on_error", None, "'stop', 'skip' or 'dead_letter'")
         if self.dead_letter is not None and self.on_error != "dead_letter":
             raise ConfigError(
                 "dead_letter only applies with on_error='dead_letter'.", key="dead_letter"

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
-from aegis_cluster.basics.options import check_names, parse_options, refusal, text
+from aegis_cluster.basics.options import check_names, invalid_option, parse_options, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.coordinators import deletion
@@ -115,7 +115,7 @@ Several: TypeAlias = "LeasedMessage | Iterable[LeasedMessage]"
 
 def _check_dead_letter(topic: str, config: PersistentConfig | None) -> None:
     if config is not None and config.dead_letter == topic:
-        raise refusal("dead_letter", topic, "another topic than that of the subscription")
+        raise invalid_option("dead_letter", topic, "another topic than that of the subscription")
 
 
 def _check_where(where: object) -> None:
@@ -266,7 +266,7 @@ class PersistentSubscription(Generic[ModelT]):
         try:
             kind.parse(name)
         except ValueError as error:
-            raise refusal("name", name, kind.allowed) from error
+            raise invalid_option("name", name, kind.allowed) from error
         _check_dead_letter(topic, config)
         self.topic = topic
         self.name = name
@@ -499,7 +499,7 @@ class PersistentSubscription(Generic[ModelT]):
         kind = cluster.metadata.topics[config.dead_letter].settings.kind
         if kind != TOPIC_KIND:
             allowed = f"a topic for messages; this one is of the kind {kind!r}"
-            raise refusal("dead_letter", config.dead_letter, allowed)
+            raise invalid_option("dead_letter", config.dead_letter, allowed)
 
     def _make(self, partition: int, lock: MessageLock, record: Record) -> LeasedMessage:
         return LeasedMessage(self._decode(self.topic, partition, record), lock, self)
@@ -575,7 +575,7 @@ class PersistentSubscription(Generic[ModelT]):
     def _check_concurrency(self, config: RunConfig) -> None:
         most = (self._config or self.default_config).max_in_flight
         if config.concurrency > most:
-            raise refusal(
+            raise invalid_option(
                 "concurrency", config.concurrency, f"up to max_in_flight, which is {most}"
             )
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.options import parse_options, refusal, text
+from aegis_cluster.basics.options import invalid_option, parse_options, text
 from aegis_cluster.client.fixed_messages import list_in_lockstep
 from aegis_cluster.client.message import now_ms, to_ms, to_row
 from aegis_cluster.client.outputs import record_output_topic
@@ -89,9 +89,9 @@ class Naming(NamedTuple):
                 if value is not None:
                     NAME.parse(value)
             except ValueError as error:
-                raise refusal(option, value, NAME.allowed) from error
+                raise invalid_option(option, value, NAME.allowed) from error
         if name is not None and is_position(name):
-            raise refusal("id", name, "text that does not look like the position of a task")
+            raise invalid_option("id", name, "text that does not look like the position of a task")
         return cls(DeliveryTime.of(delay, at) if is_delayed else DeliveryTime(0), name, unique)
 
 

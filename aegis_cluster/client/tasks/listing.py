@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 
-from aegis_cluster.basics.options import one_of, refusal
+from aegis_cluster.basics.options import invalid_option, one_of
 from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.tasks import delayed
@@ -81,7 +81,7 @@ async def list_tasks(
 ) -> list[TaskStatus]:
     """See `engine.list_tasks`."""
     if state is not None and state not in STATES:
-        raise refusal("state", state, one_of(*STATES).allowed)
+        raise invalid_option("state", state, one_of(*STATES).allowed)
     await session.cluster.refresh_partitions(topic, deadline)
     await session.cluster.topic(topic, deadline)
     calls = await task_client_for_reading(session, topic, deadline)
@@ -150,7 +150,7 @@ class Listing:
         calls = self._calls
         task = parse_id(task_id)
         if task is None or task.topic != calls.topic:
-            raise refusal("before", task_id, f"the ID of a task of {calls.topic}")
+            raise invalid_option("before", task_id, f"the ID of a task of {calls.topic}")
         if (position := position_in(task.key)) is not None:
             return ListCursor(IN_TOPIC, in_topic=TopicCursor(position, task.time_near(now_ms())))
         while True:

@@ -11,7 +11,7 @@ import hashlib
 from typing import TYPE_CHECKING, Literal
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.options import refusal, text
+from aegis_cluster.basics.options import invalid_option, text
 from aegis_cluster.client.tasks.calls import (
     TaskClient,
     task_client_for_reading,
@@ -139,7 +139,7 @@ def _key(id: str) -> str:
     try:
         return key_of_value(kind.parse(id))
     except ValueError as error:
-        raise refusal("id", id, kind.allowed) from error
+        raise invalid_option("id", id, kind.allowed) from error
 
 
 def _value_in(view: TaskView) -> Value | None:

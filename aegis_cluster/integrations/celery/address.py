@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from aegis_cluster.basics.options import check_names, refusal
+from aegis_cluster.basics.options import check_names, invalid_option
 from aegis_cluster.client.location import locate
 from aegis_cluster.errors import ConfigError
 
@@ -58,7 +58,7 @@ class Address(NamedTuple):
         usual = _NOT_IN_TOPICS.sub("-", f"{options.get('global_keyprefix') or ''}celery")
         prefix = query.get("prefix", usual.lstrip("-_."))
         if not _PREFIX.fullmatch(prefix):
-            raise refusal("prefix", prefix, "up to 60 letters, digits, '.', '-' and '_'")
+            raise invalid_option("prefix", prefix, "up to 60 letters, digits, '.', '-' and '_'")
         return cls(_bootstrap(",".join(places)), prefix, options.get("request_timeout"))
 
     def topic_of(self, queue: str) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -46,7 +46,7 @@ def checked_strategy(given: object) -> str:
     """Check the name of a strategy. Raises `ConfigError`."""
     strategy = given or "round_robin"
     if strategy not in STRATEGIES:
-        raise refusal("queue_order_strategy", given, ", ".join(map(repr, STRATEGIES)))
+        raise invalid_option("queue_order_strategy", given, ", ".join(map(repr, STRATEGIES)))
     return str(strategy)
 
 

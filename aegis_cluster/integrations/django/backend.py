@@ -37,7 +37,7 @@ from aegis_cluster.background.scheduling.schedule import Schedule
 from aegis_cluster.background.worker import Worker
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import is_unicode
-from aegis_cluster.basics.options import check_names, duration, refusal
+from aegis_cluster.basics.options import check_names, duration, invalid_option
 from aegis_cluster.client.portal import result_of
 from aegis_cluster.client.session import ACTIVE_SANDBOXES
 from aegis_cluster.client.subscriptions.descriptions import RULE_OF
@@ -128,7 +128,7 @@ class TaskBackend(BaseTaskBackend):
             return None
         database = DEFAULT_DB_ALIAS if given is True else given
         if not isinstance(database, str) or database not in settings.DATABASES:
-            raise refusal("transactional", given, "True, False, or an alias of DATABASES")
+            raise invalid_option("transactional", given, "True, False, or an alias of DATABASES")
         return database
 
     def worker_options(self, queue: str) -> dict[str, Any]:
@@ -157,7 +157,7 @@ class TaskBackend(BaseTaskBackend):
             return timedelta(milliseconds=RESULT_TTL.parse(given))
         except ValueError as error:
             allowed = f"{RESULT_TTL.allowed}, or None to store no results"
-            raise refusal("result_ttl", given, allowed) from error
+            raise invalid_option("result_ttl", given, allowed) from error
 
     def schedules(self, *, as_tasks: bool = True) -> list[Schedule]:
         """Return the periodic tasks of the settings. Raises `ConfigError`.

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.tasks.options import TaskConfig
 
 if TYPE_CHECKING:
@@ -73,17 +73,17 @@ def task_options(
     TaskConfig(**given)
     kinds = tuple(give_up_on) if isinstance(give_up_on, tuple | list) else (give_up_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
-        raise refusal("give_up_on", give_up_on, "a class of exceptions, or a tuple of them")
+        raise invalid_option("give_up_on", give_up_on, "a class of exceptions, or a tuple of them")
     if not isinstance(unique, bool):
-        raise refusal("unique", unique, "True or False")
+        raise invalid_option("unique", unique, "True or False")
     if not (key is None or isinstance(key, str) or callable(key)):
-        raise refusal("key", key, KEY_ALLOWED)
+        raise invalid_option("key", key, KEY_ALLOWED)
     terms = {name: value for name, value in given.items() if value is not None}
 
     def decorate(task: T) -> T:
         function: Any = getattr(task, "func", task)
         if isinstance(key, str) and key not in inspect.signature(function).parameters:
-            raise refusal("key", key, KEY_ALLOWED)
+            raise invalid_option("key", key, KEY_ALLOWED)
         setattr(function, _ATTRIBUTE, OwnOptions(terms, kinds, unique, key))
         return task
 

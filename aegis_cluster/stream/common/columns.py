@@ -14,7 +14,7 @@ from decimal import Decimal
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.wire.copies import copy_for_reader
 from aegis_cluster.wire.json_batches import Fields
@@ -207,7 +207,7 @@ def check_form(form: str) -> None:
     """Check the name of a form. Raises `ConfigError` for an unknown form, and if pyarrow is
     missing."""
     if form not in FORMS:
-        raise refusal("columns", form, ", ".join(map(repr, FORMS)))
+        raise invalid_option("columns", form, ", ".join(map(repr, FORMS)))
     if form == "arrow" and importlib.util.find_spec("pyarrow") is None:
         raise ConfigError("columns = 'arrow' needs pyarrow: pip install pyarrow.", key="columns")
 

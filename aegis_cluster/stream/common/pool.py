@@ -24,7 +24,7 @@ from inspect import isawaitable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.text.user_traceback import copy_code_location
 from aegis_cluster.client.user_functions import begin, call, copy_result
 from aegis_cluster.errors import Misuse
@@ -44,13 +44,15 @@ Outcome = tuple[Any, Exception | None]
 def check_pooled(function: Callable[..., Any], processes: int) -> None:
     """Raise `ConfigError` for a function that another process cannot import or receive."""
     if not 1 <= processes <= PROCESSES_MAX:
-        raise refusal("processes", processes, f"1 to {PROCESSES_MAX}")
+        raise invalid_option("processes", processes, f"1 to {PROCESSES_MAX}")
     try:
         pickle.dumps(function)
     except Exception as error:
-        raise refusal("function", function, f"a function of a module ({error})") from error
+        raise invalid_option("function", function, f"a function of a module ({error})") from error
     if getattr(function, "__module__", None) == "__main__" and not _is_main_importable():
-        raise refusal("function", function, "a function of a module, and not one in a notebook")
+        raise invalid_option(
+            "function", function, "a function of a module, and not one in a notebook"
+        )
 
 
 def _is_main_importable() -> bool:

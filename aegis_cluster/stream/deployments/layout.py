@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.topic_roles import PROCESSOR
 from aegis_cluster.client.topics import TopicConfig, create_topic
 from aegis_cluster.errors import ConfigError, TopicNotFound
@@ -233,7 +233,7 @@ def _check_changelogs(topology: Topology) -> None:
         name = topology.changelog_topic(topic)
         if name in steps:
             allowed = f"an id with which {steps[name]!r} and {topic!r} do not share {name!r}"
-            raise refusal("application_id", topology.application_id, allowed)
+            raise invalid_option("application_id", topology.application_id, allowed)
         steps[name] = topic
 
 

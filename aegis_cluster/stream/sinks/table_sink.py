@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.databases.address import (
     ALLOWED,
     SEARCH_PATH,
@@ -74,11 +74,11 @@ class TableSink:
             text = f"The database of a TableSink is {ALLOWED}; for others, use a DatabaseSink."
             raise ConfigError(text, key="database")
         if not isinstance(self.columns, Mapping):
-            raise refusal("columns", self.columns, "a dict of SQL types by column")
+            raise invalid_option("columns", self.columns, "a dict of SQL types by column")
         for name, kind in self.columns.items():
             check_name("columns", name)
             if not isinstance(kind, str) or not _TYPE.fullmatch(kind):
-                raise refusal("columns", kind, "an SQL type, such as 'numeric(12, 2)'")
+                raise invalid_option("columns", kind, "an SQL type, such as 'numeric(12, 2)'")
         key = tuple(self.key) if isinstance(self.key, list | tuple) else (self.key,)
         object.__setattr__(self, "key", key)
         object.__setattr__(self, "columns", dict(self.columns))
@@ -86,7 +86,7 @@ class TableSink:
         for option, name in [*named, *(("key", name) for name in key)]:
             check_name(option, name)
         if len({*key}) < len(key):
-            raise refusal("key", key, "different columns")
+            raise invalid_option("key", key, "different columns")
 
     @cached_property
     def address(self) -> Address:
@@ -115,7 +115,7 @@ def with_windows(sink: TableSink) -> TableSink:
 def check_name(what: str, name: object) -> None:
     is_text = isinstance(name, str) and name.isprintable()
     if not is_text or not 0 < len(str(name).encode()) <= _NAME_BYTES_MAX:
-        raise refusal(what, name, f"a name of 1 to {_NAME_BYTES_MAX} bytes")
+        raise invalid_option(what, name, f"a name of 1 to {_NAME_BYTES_MAX} bytes")
 
 
 def row_of(

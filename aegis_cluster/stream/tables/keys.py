@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.user_functions import call_sync, is_async, keep_result
 from aegis_cluster.stream.common.message_keys import message_key
 from aegis_cluster.stream.common.ordering import canonical, has_null
@@ -22,9 +22,11 @@ def fields_in(what: str, given: Any) -> tuple[By, ...]:
     """Return the fields and functions of an argument. Raises `ConfigError`."""
     fields = tuple(given) if isinstance(given, list | tuple) else (given,)
     if not fields or not all(isinstance(by, str) or callable(by) for by in fields):
-        raise refusal(what, given, "the name of a field, a function of the row, or several of them")
+        raise invalid_option(
+            what, given, "the name of a field, a function of the row, or several of them"
+        )
     if any(map(is_async, fields)):
-        raise refusal(what, given, "functions that are not async")
+        raise invalid_option(what, given, "functions that are not async")
     return fields
 
 
@@ -32,7 +34,7 @@ def columns_in(what: str, given: Any) -> tuple[str, ...]:
     """Return the names in an argument. Raises `ConfigError`."""
     names = tuple(given) if isinstance(given, list | tuple) else (given,)
     if not all(isinstance(name, str) for name in names) or len({*names}) < len(names):
-        raise refusal(what, given, "the name of a column, or several different ones")
+        raise invalid_option(what, given, "the name of a column, or several different ones")
     return names
 
 

@@ -7,7 +7,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.names import bounded_name
-from aegis_cluster.basics.options import plain_value, refusal
+from aegis_cluster.basics.options import invalid_option, plain_value
 from aegis_cluster.limits import MIB, STREAM_FILE_NAME_BYTES_MAX, STREAM_VIEW_BYTES_MIN
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 
@@ -90,5 +90,5 @@ def memory_of_each(topology: Topology, settings: ProcessorSettings) -> int | Non
     if total < databases * STREAM_VIEW_BYTES_MIN:
         least = f"at least {STREAM_VIEW_BYTES_MIN // MIB}MiB"
         each = f" for each of the {databases} tasks with views" if databases > 1 else ""
-        raise refusal("view_memory", settings.view_memory, least + each)
+        raise invalid_option("view_memory", settings.view_memory, least + each)
     return total // databases
