@@ -322,7 +322,9 @@ class Coordinators(Generic[C]):
         coordinator.at(self._env.now_ms)
         return coordinator
 
-    def passes(self, method: Callable[[C, Exchange, Any], None]) -> Callable[[Exchange, Any], None]:
+    def delegating_handler(
+        self, method: Callable[[C, Exchange, Any], None]
+    ) -> Callable[[Exchange, Any], None]:
         """Return a handler that passes each request to its coordinator."""
 
         def handle(exchange: Exchange, request: CoordinatorRequest[Any]) -> None:
@@ -330,7 +332,9 @@ class Coordinators(Generic[C]):
 
         return handle
 
-    def answers(self, read: Callable[[C, Any], Iterable[Any]]) -> Callable[[Exchange, Any], None]:
+    def read_handler(
+        self, read: Callable[[C, Any], Iterable[Any]]
+    ) -> Callable[[Exchange, Any], None]:
         """Return a handler that replies what `read` returns; see `Coordinator.read`."""
 
         def handle(exchange: Exchange, request: CoordinatorRequest[Any]) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.broker.reconcile.repair import Repairs
-from aegis_cluster.broker.replica.integrity import JOINING
+from aegis_cluster.broker.replica.integrity import COPYING_AS_NEW_MEMBER
 from aegis_cluster.raft.messages import AppendRequest
 from aegis_cluster.storage.files.snapshot import snapshot_path
 from aegis_cluster.wire.batch import encode_batch
@@ -164,7 +164,7 @@ def test_terms_are_forgotten_and_a_new_member_copies_what_is_left(feed):
         return partition and partition.replica.is_voter and holds_there(new, cluster, log_id)
 
     cluster.until(has_joined, "a new member gets the rest", 1_000)
-    assert states == {None, JOINING}
+    assert states == {None, COPYING_AS_NEW_MEMBER}
     lead_with(cluster, new, log_id)
     feed.put(b"key-0", b"new")
     assert values(new, log_id) == feed.wanted
@@ -181,7 +181,9 @@ def test_a_replica_that_was_not_asked_copies_its_log_anew(feed):
     partition.append_state_entry(
         partition.settled._replace(held=partition.applied, nodes=nodes).encode()
     )
-    cluster.until(lambda: former.partition(log_id).integrity.damage == JOINING, "it notices")
+    cluster.until(
+        lambda: former.partition(log_id).integrity.damage == COPYING_AS_NEW_MEMBER, "it notices"
+    )
     cluster.until(settled(cluster, log_id), "it is back", 1_000)
     assert [host.store.logs.get(log_id).installs for host in (leader, other, former)] == [0, 0, 1]
 

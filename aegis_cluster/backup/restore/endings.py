@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.events.table import EventStateMachine
-from aegis_cluster.broker.replica.state_machine import Restore
+from aegis_cluster.broker.replica.state_machine import RestorePoint
 from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.ids import (
     ProducerId,
@@ -57,7 +57,7 @@ class OpenWorkResolver:
             self.aborted.add(producer)
         for state_machine in log.state.state_machines.values():
             if payload := state_machine.restored(
-                Restore(log.end.offset, log.time_ms, self._new_id)
+                RestorePoint(log.end.offset, log.time_ms, self._new_id)
             ):
                 log.add(FrameKind.POSITION, payload)
 

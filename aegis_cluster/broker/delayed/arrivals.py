@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.frames import AppendPosition
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.broker.replica.state_machine import Restore
+    from aegis_cluster.broker.replica.state_machine import RestorePoint
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -75,7 +75,7 @@ class ReceivedBatchIndexes(StateMachine):
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         return ()
 
-    def restored(self, restore: Restore) -> None:
+    def restored(self, restore: RestorePoint) -> None:
         return
 
     def slices(self) -> Iterator[list[Any]]:

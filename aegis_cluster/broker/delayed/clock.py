@@ -21,7 +21,7 @@ from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.replica.log_time import LogClock
-    from aegis_cluster.broker.replica.state_machine import Restore
+    from aegis_cluster.broker.replica.state_machine import RestorePoint
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -54,7 +54,7 @@ class DelayStateMachine(StateMachine):
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         return ()
 
-    def restored(self, restore: Restore) -> None:
+    def restored(self, restore: RestorePoint) -> None:
         return
 
     def slices(self) -> Iterator[list[Any]]:

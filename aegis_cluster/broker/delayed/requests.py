@@ -68,7 +68,7 @@ class DelayRequests(Coordinators[Scheduler]):
         """The logs that have no replica here, and no timetable any more."""
         env.registry.register(
             handlers={
-                messages.CancelDelayed: self.passes(Scheduler.cancel),
+                messages.CancelDelayed: self.delegating_handler(Scheduler.cancel),
                 messages.ListDelayed: self._list,
                 messages.CountDelayed: self._count,
                 tasks.ListOutcomes: self._list_outcomes,

@@ -58,7 +58,7 @@ from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.events.backing import TableStorage
-    from aegis_cluster.broker.replica.state_machine import Restore
+    from aegis_cluster.broker.replica.state_machine import RestorePoint
     from aegis_cluster.storage.compaction.job import HiddenEventFilter
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -443,7 +443,7 @@ class EventStateMachine:
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         return ()
 
-    def restored(self, restore: Restore) -> None:
+    def restored(self, restore: RestorePoint) -> None:
         return
 
     def slices(self) -> Iterator[list[Any]]:

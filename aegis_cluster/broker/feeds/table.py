@@ -26,7 +26,7 @@ from aegis_cluster.ids import LogIndex
 from aegis_cluster.wire.feed_writers import RestoredPosition
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.state_machine import Restore
+    from aegis_cluster.broker.replica.state_machine import RestorePoint
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -142,7 +142,7 @@ class FeedTable(StateMachine):
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         return ()
 
-    def restored(self, restore: Restore) -> bytes | None:
+    def restored(self, restore: RestorePoint) -> bytes | None:
         """Mark the feed as restored from a backup, so source and target databases may be ahead."""
         point = self.committed
         writer = RestoredPosition(point.position, restore.offset).with_writer("")

@@ -40,9 +40,9 @@ class ReportRequests:
         env.registry.register(
             jobs=[(TEND_MS, self._maintain)],
             handlers={
-                messages.SendReport: coordinators.passes(self._on_report),
-                messages.ForgetReports: coordinators.passes(_forget),
-                messages.ListReports: coordinators.answers(_page),
+                messages.SendReport: coordinators.delegating_handler(self._on_report),
+                messages.ForgetReports: coordinators.delegating_handler(_forget),
+                messages.ListReports: coordinators.read_handler(_page),
             },
         )
 

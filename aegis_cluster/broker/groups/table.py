@@ -47,7 +47,7 @@ from aegis_cluster.limits import KIB
 from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.state_machine import Restore
+    from aegis_cluster.broker.replica.state_machine import RestorePoint
     from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 T = TypeVar("T")
@@ -373,7 +373,7 @@ class GroupStateMachine(SpeculativeStateMachine[GroupTable]):
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         return [(producer, offsets.epoch) for producer, offsets in self.table.pending.items()]
 
-    def restored(self, restore: Restore) -> None:
+    def restored(self, restore: RestorePoint) -> None:
         """Drop all members, or the first new one would wait for their sessions to end."""
         for group in self.table.groups.values():
             for name in list(group.members):

@@ -95,8 +95,8 @@ class IdleEviction:
         if self._env.store.space.is_full:
             return
         has_written = False
-        # `noted` has the state machines that read the metadata of entries.
-        for events in partition.state.noted.values():
+        # `annotation_machines` has the state machines that read the metadata of entries.
+        for events in partition.state.annotation_machines.values():
             if isinstance(events, EventStateMachine):
                 with suppress(Corruption):  # it was reported, and the replica will be rebuilt
                     has_written = events.free_memory()

@@ -18,7 +18,7 @@ from aegis_cluster.errors import CorruptRecord, invariant
 from aegis_cluster.wire.batch import decode_batch
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.state_machine import Restore
+    from aegis_cluster.broker.replica.state_machine import RestorePoint
     from aegis_cluster.ids import LogIndex, ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -53,7 +53,7 @@ class MetadataStateMachine(StateMachine):
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         return ()
 
-    def restored(self, restore: Restore) -> None:
+    def restored(self, restore: RestorePoint) -> None:
         return
 
     def slices(self) -> Iterator[list[Any]]:

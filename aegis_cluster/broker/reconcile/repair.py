@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.reconcile.members import is_elsewhere
 from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
-from aegis_cluster.broker.replica.integrity import JOINING
+from aegis_cluster.broker.replica.integrity import COPYING_AS_NEW_MEMBER
 from aegis_cluster.broker.replica.replicas import REBUILD_INTERRUPTED, REPLICA_REMOVED
 from aegis_cluster.errors import AegisError, Corruption
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, Member, NodeId
@@ -409,7 +409,7 @@ def _last_gap(frames: list[bytes]) -> int:
 def _is_planned(env: Environment, partition: Partition) -> bool:
     """Whether the replica copies its log because it is new here, and has lost nothing."""
     origin = env.table.moves.get(partition.log_id)
-    return partition.integrity.damage in (JOINING, REPLICA_REMOVED) or (
+    return partition.integrity.damage in (COPYING_AS_NEW_MEMBER, REPLICA_REMOVED) or (
         partition.integrity.damage == REBUILD_INTERRUPTED
         and origin is not None
         and env.context.me not in origin

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.replica.applier import READ_BYTES
-from aegis_cluster.broker.replica.integrity import JOINING
+from aegis_cluster.broker.replica.integrity import COPYING_AS_NEW_MEMBER
 from aegis_cluster.broker.replica.replicas import REBUILD_INTERRUPTED, REPLICA_REMOVED
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
@@ -85,7 +85,11 @@ def is_intact(partition: Partition) -> bool:
 
 def is_incomplete(partition: Partition) -> bool:
     """Whether a replica lacks its log because that has moved away, or has not fully arrived."""
-    return partition.integrity.damage in (REPLICA_REMOVED, JOINING, REBUILD_INTERRUPTED)
+    return partition.integrity.damage in (
+        REPLICA_REMOVED,
+        COPYING_AS_NEW_MEMBER,
+        REBUILD_INTERRUPTED,
+    )
 
 
 def whole_table(env: Environment) -> MetadataTable:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.raft.replica import Replica
     from aegis_cluster.storage.log.partition_log import PartitionLog
 
-JOINING: Final = "it joins a partition that was compacted without it"
+COPYING_AS_NEW_MEMBER: Final = "it joins a partition that was compacted without it"
 """The damage text of a replica that copies its log anew, although nothing is wrong with it."""
 
 log_ = logging.getLogger("aegis_cluster.broker.replica.partition")
@@ -105,7 +105,7 @@ class Integrity:
         The others may have removed tombstones and markers that its records need.
         """
         log_.info("%s was compacted without this replica, which copies it anew.", self._name)
-        self.damage = self.damage or JOINING
+        self.damage = self.damage or COPYING_AS_NEW_MEMBER
         self._replica.mark_damaged()
         self._report()
 

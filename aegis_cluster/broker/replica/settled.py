@@ -23,7 +23,7 @@ from aegis_cluster.ids import LogIndex, RecordOffset
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.log_time import LogClock
     from aegis_cluster.broker.replica.producers import ProducerTable
-    from aegis_cluster.broker.replica.state_machine import Restore
+    from aegis_cluster.broker.replica.state_machine import RestorePoint
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -100,7 +100,7 @@ class CompactionStateMachine:
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         return ()
 
-    def restored(self, restore: Restore) -> bytes | None:
+    def restored(self, restore: RestorePoint) -> bytes | None:
         """Compact again: a backup may have records that the old replicas had removed. Their
         tombstones stay until the new replicas have removed them, too."""
         again = NO_CLEAN_POINT._replace(held=self.committed.held)

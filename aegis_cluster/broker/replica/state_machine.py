@@ -44,7 +44,7 @@ class SliceLoader(NamedTuple):
     local_state: Callable[[], LocalState] | None = None
 
 
-class Restore(NamedTuple):
+class RestorePoint(NamedTuple):
     """The end of a log that is restored from a backup, and the new cluster's producer ids."""
 
     offset: int
@@ -62,7 +62,7 @@ class StateMachine(Protocol):
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
         """Apply one committed frame.
 
-        data: its batch or, for those in `PartitionState.noted`, its annotation.
+        data: its batch or, for those in `PartitionState.annotation_machines`, its annotation.
         batch: None for a frame without records.
         """
 
@@ -79,7 +79,7 @@ class StateMachine(Protocol):
         """Return the producers and epochs that have anything but records pending here."""
 
     @abstractmethod
-    def restored(self, restore: Restore) -> bytes | None:
+    def restored(self, restore: RestorePoint) -> bytes | None:
         """Stop waiting for the clients of the cluster whose backup is restored.
 
         The state of an internal topic changes in place. Other state returns the payload of a

@@ -225,7 +225,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             machine = manager.machine(self.live[key].deliveries if key in self.live else None)
             machine.restart(claims)
             with suppress(Refused):  # the tasks claim their names again when they are reported
-                self.carry_out(manager, machine.effects)
+                self.apply_effects(manager, machine.effects)
 
     def committed(self, key: Key) -> Subscription:
         """Return the committed state. Raises `SubscriptionNotFound`."""

@@ -301,7 +301,7 @@ class LiveSubscription:
             for offset, name in request.names:
                 if self.dispatcher.locks.get(log, offset) is not None:
                     machine.renew_name((log, offset), name)
-            self.coordinator.carry_out(self.manager, machine.effects)
+            self.coordinator.apply_effects(self.manager, machine.effects)
         scan_from = self.dispatcher.scan.next_offset(log)
         self.answer(exchange, messages.ReportReply(scan_from, False, False, False))
 
@@ -320,7 +320,7 @@ class LiveSubscription:
                 for offset, name in request.names:
                     # Links the task's name to the offset of its message.
                     machine.place((log, offset), name)
-                self.coordinator.carry_out(manager, machine.effects)
+                self.coordinator.apply_effects(manager, machine.effects)
             if keys is not None and request.digests:
                 self._remove_unused_key_ids()
                 keys = self._with_key_ids(keys, request.digests)
@@ -602,7 +602,9 @@ class LiveSubscription:
         if manager is None or machine is None:
             self.append([command, *failures])
         else:
-            self.coordinator.carry_out(manager, machine.effects, [command, *failures, *given_up])
+            self.coordinator.apply_effects(
+                manager, machine.effects, [command, *failures, *given_up]
+            )
 
     def _started(self, tasks: TaskDispatcher) -> list[RecordStarts]:
         """Return the starts that the log lacks. They are written no later than their ends."""
@@ -729,7 +731,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         if self.dispatcher_of(manager) is not None:
             self.live[manager.key].serve()
 
-    def carry_out(
+    def apply_effects(
         self, manager: TaskManager, effects: Effects, commands: Sequence[SubscriptionCommand] = ()
     ) -> None:
         """Write a decision about tasks to the log, and inform the dispatcher. Raises `Refused`.

@@ -89,7 +89,7 @@ class FailedMessageRequests:
             count += machine.purge(
                 runs, purging.prefetched_tasks(live.state, live.dispatcher, ends)
             )
-            live.coordinator.carry_out(live.manager, machine.effects, commands)
+            live.coordinator.apply_effects(live.manager, machine.effects, commands)
         coordinator.restart_dispatch(live)
         for log, end in ends.items():
             live.dispatcher.scan.skip_reports(log, end)
@@ -298,7 +298,7 @@ def _revive(
         machine = live.manager.machine(live.deliveries, lookup)
         for position in positions:
             machine.revive(position)
-        live.coordinator.carry_out(live.manager, machine.effects, commands)
+        live.coordinator.apply_effects(live.manager, machine.effects, commands)
     for position in positions:
         live.dispatcher.replayed(*position)
 
@@ -315,4 +315,4 @@ def _dismiss(
     else:
         machine = live.manager.machine(live.deliveries, lookup)
         machine.dismiss(positions)
-        live.coordinator.carry_out(live.manager, machine.effects, commands)
+        live.coordinator.apply_effects(live.manager, machine.effects, commands)

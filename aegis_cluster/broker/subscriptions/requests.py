@@ -73,18 +73,28 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 messages.SettleMessages: self._settle,
                 messages.SettleDeadLetters: lambda to, r: self._live(r).settle_on_commit(to, r),
                 messages.LeaveSubscription: lambda to, r: self._live(r).leave(to, r),
-                subscription_admin.DescribeSubscription: self.answers(self._describe),
-                subscription_admin.ListSubscriptions: self.answers(_list),
-                subscription_admin.ListParked: self.answers(self._parked),
-                subscription_admin.ReplayParked: self.passes(self.repairs.resolve_parked),
-                subscription_admin.DismissParked: self.passes(self.repairs.resolve_parked),
-                subscription_admin.ReplayLetters: self.passes(self.repairs.resolve_letters),
-                subscription_admin.DismissLetters: self.passes(self.repairs.resolve_letters),
-                subscription_admin.PurgeSubscription: self.passes(self.repairs.purge),
+                subscription_admin.DescribeSubscription: self.read_handler(self._describe),
+                subscription_admin.ListSubscriptions: self.read_handler(_list),
+                subscription_admin.ListParked: self.read_handler(self._parked),
+                subscription_admin.ReplayParked: self.delegating_handler(
+                    self.repairs.resolve_parked
+                ),
+                subscription_admin.DismissParked: self.delegating_handler(
+                    self.repairs.resolve_parked
+                ),
+                subscription_admin.ReplayLetters: self.delegating_handler(
+                    self.repairs.resolve_letters
+                ),
+                subscription_admin.DismissLetters: self.delegating_handler(
+                    self.repairs.resolve_letters
+                ),
+                subscription_admin.PurgeSubscription: self.delegating_handler(self.repairs.purge),
                 subscription_admin.ResetSubscription: self._reset,
-                subscription_admin.DeleteSubscription: self.passes(SubscriptionCoordinator.drop),
+                subscription_admin.DeleteSubscription: self.delegating_handler(
+                    SubscriptionCoordinator.drop
+                ),
             },
-            peer_handlers={subscription_admin.AskRetentionHolds: self.answers(_holds)},
+            peer_handlers={subscription_admin.AskRetentionHolds: self.read_handler(_holds)},
         )
 
     def make(self, partition: Partition, clients_are_gone: bool) -> SubscriptionCoordinator:

@@ -51,7 +51,7 @@ from aegis_cluster.limits import SUBSCRIPTIONS_DELETED_KEPT
 from aegis_cluster.wire.messages.subscriptions import Period
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.state_machine import Restore
+    from aegis_cluster.broker.replica.state_machine import RestorePoint
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
 
@@ -271,7 +271,7 @@ class SubscriptionStateMachine(CommandStateMachine[SubscriptionTable]):
             for producer, letters in subscription.transactions.items():
                 yield producer, letters.epoch
 
-    def restored(self, restore: Restore) -> None:
+    def restored(self, restore: RestorePoint) -> None:
         """Make the messages that consumers held due, without counting that as an attempt."""
         for subscription in self.table.subscriptions.values():
             for progress in subscription.progress.values():

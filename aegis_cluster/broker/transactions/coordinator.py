@@ -204,7 +204,7 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
         outcome = decided or (after.outcome_of(identity) if after is not None else None)
         if after is None or outcome is None:
             raise NotReady("The transaction is not known; ask again.")
-        fields = [outcome.committed, outcome.reason, *decisions.follower_of(after, outcome)]
+        fields = [outcome.committed, outcome.reason, *decisions.next_identity_of(after, outcome)]
         if not after.is_decided:
             self.answer(name, exchange, fields, is_proposer=True)
             return
@@ -281,7 +281,9 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
             return []
         if not recovered.must_abort(txn, partition.log_id, recoveries, partition.time.now()):
             return []
-        return decisions.abort(txn, name, txn.identity, self._fresh_id, recovered.BY_RECOVERY)
+        return decisions.abort(
+            txn, name, txn.identity, self._fresh_id, recovered.ABORTED_BY_RECOVERY
+        )
 
     def _takes_part(self, request: VerifyTransaction) -> bool:
         txn = self.state_machine.table.transactions.get(request.key)
@@ -362,7 +364,9 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
     def _overdue(self, name: str, txn: Transaction, phase_ms: int) -> list[TransactionCommand]:
         """Return the commands that abort an open transaction, if it has to end."""
         if txn.identity in self._abandoned:
-            return decisions.abort(txn, name, txn.identity, self._fresh_id, decisions.BY_END)
+            return decisions.abort(
+                txn, name, txn.identity, self._fresh_id, decisions.ABORTED_AT_EXIT
+            )
         return self._lost(name, txn) or decisions.time_passed(txn, phase_ms, self._fresh_id)
 
     def _end_waits(self, now_ms: int) -> None:

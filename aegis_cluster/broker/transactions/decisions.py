@@ -49,7 +49,7 @@ BY_PRODUCER: Final = "by its producer"
 BY_TIME: Final = "it was open for longer than its time-out"
 BY_SUCCESSOR: Final = "another producer has taken its transactional id over"
 BY_OPERATOR: Final = "by an operator"
-BY_END: Final = "the program that had begun it has ended"
+ABORTED_AT_EXIT: Final = "the program that had begun it has ended"
 
 
 class TransactionInProgress(Exception):
@@ -221,7 +221,7 @@ def time_passed(txn: Transaction, phase_ms: int, fresh_id: FreshId) -> list[Tran
     return []
 
 
-def follower_of(txn: Transaction, outcome: EndedTransaction) -> ProducerIdAndEpoch:
+def next_identity_of(txn: Transaction, outcome: EndedTransaction) -> ProducerIdAndEpoch:
     """Return the producer's identity for its next transaction; `NO_IDENTITY` if replaced."""
     if outcome.reason == BY_SUCCESSOR:
         return NO_IDENTITY
@@ -240,7 +240,7 @@ def _is_still(txn: Transaction, known: ProducerIdAndEpoch, keeps_epoch: bool) ->
         return txn.identity == known
     if keeps_epoch and txn.identity != known and _is_own(outcome.reason):
         return txn.has_just_left(known)  # or else a takeover has raised the epoch
-    return follower_of(txn, outcome) != NO_IDENTITY
+    return next_identity_of(txn, outcome) != NO_IDENTITY
 
 
 def _decide(txn: Transaction, fresh_id: FreshId, *, committed: bool, reason: str) -> Decide:

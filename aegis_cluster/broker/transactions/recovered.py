@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.transactions import AskOutcomes
 
-BY_RECOVERY: Final = "one of its partitions was recovered, and may have lost records"
+ABORTED_BY_RECOVERY: Final = "one of its partitions was recovered, and may have lost records"
 AHEAD_MS: Final = 60_000
 """A recovery that is dated later comes from a wrong clock, and would abort everything till then."""
 

@@ -52,20 +52,20 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         self._asking_for_id = False
         env.registry.register(
             handlers={
-                messages.BeginProducer: self.passes(TransactionCoordinator.begin),
+                messages.BeginProducer: self.delegating_handler(TransactionCoordinator.begin),
                 messages.JoinTransaction: self._join,
-                messages.EndTransaction: self.passes(TransactionCoordinator.end),
-                messages.AbortTransaction: self.passes(TransactionCoordinator.abort),
-                messages.ReleaseProducer: self.passes(TransactionCoordinator.release),
-                messages.DescribeTransaction: self.answers(self._describe),
+                messages.EndTransaction: self.delegating_handler(TransactionCoordinator.end),
+                messages.AbortTransaction: self.delegating_handler(TransactionCoordinator.abort),
+                messages.ReleaseProducer: self.delegating_handler(TransactionCoordinator.release),
+                messages.DescribeTransaction: self.read_handler(self._describe),
                 messages.ListTransactions: self._list,
             },
             peer_handlers={
                 messages.WriteMarkers: partial(markers.write_markers, env),
                 messages.VerifyTransaction: self._verify,
                 # The outcomes of transactions that a recovery from a lost majority has left open.
-                messages.AskOutcomes: self.answers(_fates),
-                messages.AskOwner: self.answers(_owner),
+                messages.AskOutcomes: self.read_handler(_fates),
+                messages.AskOwner: self.read_handler(_owner),
             },
         )
 

@@ -33,7 +33,7 @@ from aegis_cluster.wire.markers import Marker
 from aegis_cluster.wire.messages.transactions import Phase, ProducerIdAndEpoch
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.state_machine import Restore
+    from aegis_cluster.broker.replica.state_machine import RestorePoint
 
 OUTCOMES_KEPT: Final = 16
 """The number of past transactions whose outcome a producer can ask for."""
@@ -252,7 +252,7 @@ class TransactionStateMachine(SpeculativeStateMachine[TransactionTable]):
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         return ()
 
-    def restored(self, restore: Restore) -> None:
+    def restored(self, restore: RestorePoint) -> None:
         """End all transactions. Every id gets a new producer id, because the other logs were cut
         at other moments, and may know a later epoch than this one."""
         table = self.table

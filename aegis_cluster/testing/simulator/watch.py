@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from aegis_cluster.broker.replica.integrity import JOINING
+from aegis_cluster.broker.replica.integrity import COPYING_AS_NEW_MEMBER
 from aegis_cluster.broker.replica.replicas import REBUILD_INTERRUPTED, REPLICA_REMOVED
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import LogId, LogIndex
@@ -235,7 +235,7 @@ class ReplicaWatch:
             None,
             REPLICA_REMOVED,
             REBUILD_INTERRUPTED,
-            JOINING,
+            COPYING_AS_NEW_MEMBER,
         )
         if is_damaged and not node.has_cause_for(str(partition.integrity.damage)):
             self._violated(
@@ -472,8 +472,8 @@ def applied_state(partition: Partition) -> tuple[object, ...]:
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
         for producer, state in producers.known()
     ]
-    # `noted` has the state machines that apply the metadata attached to frames.
-    noted = [_content(name, table) for name, table in partition.state.noted.items()]
+    # `annotation_machines` has the state machines that apply the metadata attached to frames.
+    noted = [_content(name, table) for name, table in partition.state.annotation_machines.items()]
     state_machine = partition.state.state_machine
     slices = [] if state_machine is None else list(state_machine.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.

@@ -207,7 +207,7 @@ class TaskRequests:
         def enqueue(lookup: Lookup) -> None:
             machine = manager.machine(coordinator.deliveries_of(manager), lookup)
             answers = machine.enqueue(request.tasks, schedules)
-            coordinator.carry_out(manager, machine.effects)
+            coordinator.apply_effects(manager, machine.effects)
             manager.answer(exchange, [answers])
             if machine.effects.claims.entries:
                 coordinator.serve_tasks(manager)
@@ -293,7 +293,7 @@ class TaskRequests:
             machine = manager.machine(coordinator.deliveries_of(manager), lookup)
             status = machine.end(request.task, State(request.state))
             view = view_of(request.task, status, lookup)
-            coordinator.carry_out(manager, machine.effects)
+            coordinator.apply_effects(manager, machine.effects)
             coordinator.serve_tasks(manager)
             manager.await_worker(exchange, view, coordinator.now_ms)
             manager.answer_ends(coordinator.dispatcher_of(manager), coordinator.now_ms)
@@ -310,7 +310,7 @@ class TaskRequests:
             views = [
                 view_of(key, machine.end(key, State.CANCELLED), lookup) for key in request.keys
             ]
-            coordinator.carry_out(manager, machine.effects)
+            coordinator.apply_effects(manager, machine.effects)
             coordinator.serve_tasks(manager)
             dispatcher = coordinator.dispatcher_of(manager)
             placed = []
@@ -357,7 +357,7 @@ class TaskRequests:
             machine.check_capacity()
             changed = values.change(manager.table, lookup, request.changes, data, manager.log_ms)
             machine.effects.records, numbers = changed
-            coordinator.carry_out(manager, machine.effects)
+            coordinator.apply_effects(manager, machine.effects)
             manager.answer(exchange, [numbers])
 
         self._with_rows(exchange, coordinator, manager, values.keys_of(request.changes), change)
@@ -372,7 +372,7 @@ class TaskRequests:
         if is_held and live.manager is not None:
             machine = live.manager.machine(live.deliveries)
             machine.note_progress(position, progress)
-            live.coordinator.carry_out(live.manager, machine.effects)
+            live.coordinator.apply_effects(live.manager, machine.effects)
         live.answer(exchange, [is_held])
 
     # ---- regular work

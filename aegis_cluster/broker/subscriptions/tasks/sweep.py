@@ -75,7 +75,7 @@ def _reconcile(
 ) -> None:
     machine = manager.machine(coordinator.deliveries_of(manager), lookup)
     machine.reconcile(keys)
-    coordinator.carry_out(manager, machine.effects)
+    coordinator.apply_effects(manager, machine.effects)
     coordinator.serve_tasks(manager)
 
 
