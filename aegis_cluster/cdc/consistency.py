@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.cdc.envelope import LAST, SNAPSHOT_OP
+from aegis_cluster.cdc.envelope import LAST_CHANGE_SUFFIX, SNAPSHOT_OP
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import Change, EncodedChange
@@ -70,8 +70,8 @@ def mark_consistent(
     tables = point.incomplete
     if change.op == SNAPSHOT_OP and not is_alone:  # the others may not have their rows yet
         tables |= {change.source.full_name}
-    # `LAST` is the JSON field that flags the last change of a transaction.
-    end = LAST + b"}" if change.is_last else b"}"
+    # `LAST_CHANGE_SUFFIX` is the JSON field that flags the last change of a transaction.
+    end = LAST_CHANGE_SUFFIX + b"}" if change.is_last else b"}"
     field = b',"incomplete":' + msgspec.json.encode(sorted(tables))
     value = change.value.removesuffix(end) + field + end
     if len(value) + len(change.record_key or b"") > bytes_max:

@@ -195,9 +195,9 @@ class EncodedChange(msgspec.Struct, eq=False, gc=False):
 
 
 Change = RowChange | EncodedChange
-LAST: Final = b',"last":true'
+LAST_CHANGE_SUFFIX: Final = b',"last":true'
 """The end of the envelope of a transaction's last change, without the closing brace."""
-_LAST_END: Final = LAST + b"}"
+_LAST_END: Final = LAST_CHANGE_SUFFIX + b"}"
 
 
 def encode_row_key(key: Mapping[str, Any]) -> bytes:

@@ -23,7 +23,7 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Insert, Truncate
 from aegis_cluster.cdc.outbox_memory import EarlierRows, first_start
 from aegis_cluster.cdc.outbox_order import OldRowsFirst
-from aegis_cluster.cdc.publisher import UNFIT, FeedPublisher
+from aegis_cluster.cdc.publisher import RECORD_ERRORS, FeedPublisher
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.message import Message
 from aegis_cluster.client.tasks.planned import PlannedTask
@@ -181,7 +181,7 @@ class OutboxRouter(FeedPublisher):
                 await self._make(topic)
                 await tx.send(topic, message)
         # Errors that concern only this record, such as its size.
-        except UNFIT as error:
+        except RECORD_ERRORS as error:
             dead_letter = self._config.dead_letter
             if dead_letter is None:
                 hint = " To go on without such rows, name a topic: OutboxConfig(dead_letter=…)."

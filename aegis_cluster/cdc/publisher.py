@@ -65,7 +65,7 @@ TIMEOUTS: Final = Backoff(8.0, TRANSACTION_TIMEOUT_MS_MAX / 1_000, jitter=0)
 is short, and grows only if transactions exceed it."""
 ASSIGNMENT_S: Final = 20.0
 """How long a publisher waits in its group for all partitions, before it joins again."""
-UNFIT: Final = (InvalidTopic, KeyRequired, MessageTooLarge, UnsupportedPayload)
+RECORD_ERRORS: Final = (InvalidTopic, KeyRequired, MessageTooLarge, UnsupportedPayload)
 """Errors that concern a single record. Nothing was sent for it."""
 
 

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.progress import SnapshotProgress
 
 T = TypeVar("T")
-NEW_FEED: Final = "Give the source another name, so that it begins a new feed."
-READ_AGAIN: Final = "To read all rows again, start the source with on_lost_slot='snapshot'."
+NEW_FEED_ADVICE: Final = "Give the source another name, so that it begins a new feed."
+RESNAPSHOT_ADVICE: Final = "To read all rows again, start the source with on_lost_slot='snapshot'."
 CHUNK_BYTES: Final = 1 << 20
 """The approximate size of a chunk in bytes, so that it fits into one frame of a partition."""
 CHUNK_ROWS_MAX: Final = 2_000
@@ -114,7 +114,7 @@ def marks_of(
 
 def other_database() -> SourceError:
     """Return the error for a feed that has the changes of another kind of database."""
-    return SourceError(f"The feed was filled from another kind of database. {NEW_FEED}")
+    return SourceError(f"The feed was filled from another kind of database. {NEW_FEED_ADVICE}")
 
 
 def not_captured(database: str, table: str, hint: str) -> SourceError:

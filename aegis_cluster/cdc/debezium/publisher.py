@@ -4,7 +4,7 @@
 from the database. The changes of one key are in one partition of their topic, in order and without
 duplicates.
 
-`UNFIT` are the errors that concern one record. `with_acl_hint` adds to a permission error the
+`RECORD_ERRORS` are the errors that concern one record. `with_acl_hint` adds to a permission error the
 command that grants the access.
 """
 
@@ -21,7 +21,7 @@ from aegis_cluster.cdc.debezium.records import DebeziumFormat, TableRecords, top
 from aegis_cluster.cdc.debezium.values import DECIMALS
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Truncate
-from aegis_cluster.cdc.publisher import UNFIT, FeedPublisher
+from aegis_cluster.cdc.publisher import RECORD_ERRORS, FeedPublisher
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
 from aegis_cluster.errors import ConfigError
@@ -163,7 +163,7 @@ class DebeziumPublisher(FeedPublisher):
                     await tx.send_many(topic, messages, partition=partition)
             else:  # rows without a key stay in order
                 await tx.send_many(topic, messages, partition=0)
-        except UNFIT as error:
+        except RECORD_ERRORS as error:
             bad = bad_record(record, change, str(error)[:500])
             if not self._skips.has(bad):
                 refused = self._refused(change, _WHAT, error, f" {how_to_skip(bad)}")

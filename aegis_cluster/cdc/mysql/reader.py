@@ -59,15 +59,20 @@ from aegis_cluster.cdc.mysql.settings import (
     log_end,
     log_files,
 )
-from aegis_cluster.cdc.mysql.snapshots import ASKED_MAX, LogEnd, SnapshotRequest, Snapshots
+from aegis_cluster.cdc.mysql.snapshots import (
+    REQUESTED_TABLES_MAX,
+    LogEnd,
+    SnapshotRequest,
+    Snapshots,
+)
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.cdc.mysql.tables import ColumnTypeMismatch, TableReader
 from aegis_cluster.cdc.mysql.takeover import Overlap
 from aegis_cluster.cdc.names import hint
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
-    NEW_FEED,
-    READ_AGAIN,
+    NEW_FEED_ADVICE,
+    RESNAPSHOT_ADVICE,
     BatchBoundary,
     not_captured,
     replace_warnings,
@@ -195,7 +200,7 @@ class MySQLReader:
         if bool(notes.databases) != self._scope.has_schemas:
             how = "with" if notes.databases else "without"
             raise SourceError(
-                f"The feed began {how} `databases`, which names its tables. {NEW_FEED}"
+                f"The feed began {how} `databases`, which names its tables. {NEW_FEED_ADVICE}"
             )
         try:
             try:
@@ -307,7 +312,7 @@ class MySQLReader:
         progress: the newest one.
         """
         if not self._resnapshot_if_lost:
-            raise SourceError(f"{why} So changes are missing. {READ_AGAIN}")
+            raise SourceError(f"{why} So changes are missing. {RESNAPSHOT_ADVICE}")
         check_server(self._control)  # otherwise the same would soon happen again
         log.warning("All rows of %s are read again: %s", self._scope.feed, why)
         notes = progress.notes
@@ -490,7 +495,7 @@ class MySQLReader:
         self._show_warnings()
         has_changed = snapshots.take_needs() or self._schema.has_new_tables
         # `asked` lists the tables that wait for snapshots.
-        while self._requests and len(progress.asked) < ASKED_MAX:
+        while self._requests and len(progress.asked) < REQUESTED_TABLES_MAX:
             request = self._requests.popleft()
             progress.asked.append(request.table)
             request.number = progress.number + 1

@@ -23,7 +23,7 @@ from aegis_cluster.cdc.mysql.held import HeldTransaction, Rows, RowsTable
 from aegis_cluster.cdc.mysql.links import KEY
 from aegis_cluster.cdc.mysql.progress import STEP, LogPosition, file_number
 from aegis_cluster.cdc.mysql.tokens import Dialect, Name
-from aegis_cluster.cdc.source import READ_AGAIN
+from aegis_cluster.cdc.source import RESNAPSHOT_ADVICE
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
@@ -330,7 +330,7 @@ class ChangeStream:
 
     def _stop(self, name: str, position: tuple[int, int], reason: str) -> RowChange:
         """Return the change at which the connector stops, unless it is configured to skip it."""
-        reason = f"{reason} So changes are missing. {READ_AGAIN}"
+        reason = f"{reason} So changes are missing. {RESNAPSHOT_ADVICE}"
         return unreadable(self._schema.scope.source(name), position, self._ts_ms, reason)
 
     # ---- rows

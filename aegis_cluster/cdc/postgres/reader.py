@@ -54,8 +54,8 @@ from aegis_cluster.cdc.postgres.table_watch import TableWatch
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
     CHUNK_ROWS_MAX,
-    NEW_FEED,
-    READ_AGAIN,
+    NEW_FEED_ADVICE,
+    RESNAPSHOT_ADVICE,
     BatchBoundary,
     SourceBatch,
 )
@@ -175,7 +175,7 @@ class PostgresReader:
         if lsn_of(end) < output.position[0]:
             raise SourceError(
                 f"The server is an older copy: its log is at {end}, behind what the feed has."
-                f" {NEW_FEED}"
+                f" {NEW_FEED_ADVICE}"
             )
         rows = self._ask(
             "SELECT active_pid, wal_status, confirmed_flush_lsn::text FROM pg_replication_slots"
@@ -202,7 +202,7 @@ class PostgresReader:
         if not is_new and is_lost and not self._options.again_if_lost:
             raise SourceError(
                 f"The slot or the publication {slot} is lost (dropped or renamed, or it kept more"
-                f" than keeps_max or the server allows), so changes are missing. {READ_AGAIN}"
+                f" than keeps_max or the server allows), so changes are missing. {RESNAPSHOT_ADVICE}"
             )
         if not is_new and not is_lost:
             is_lost = self._has_passed_feed(points, lsn_of(confirmed))
@@ -242,7 +242,7 @@ class PostgresReader:
         if has_passed and not self._options.again_if_lost:
             raise SourceError(
                 f"The feed {cause}, and the slot {self._slot} has advanced since, or another client"
-                f" has moved it. So changes may be missing. {READ_AGAIN}"
+                f" has moved it. So changes may be missing. {RESNAPSHOT_ADVICE}"
             )
         return has_passed
 
@@ -423,7 +423,7 @@ class PostgresReader:
         if not self._options.again_if_lost:
             raise SourceError(
                 "The server is an older copy of the one that filled the feed, and has new changes."
-                f" {READ_AGAIN}"
+                f" {RESNAPSHOT_ADVICE}"
             )
         self._drop_slot(slot)
         raise SourceUnavailable("The server is an older copy; all rows are read again.")

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from aegis_cluster.cdc.names import quoted
-from aegis_cluster.cdc.source import NEW_FEED, marks_of
+from aegis_cluster.cdc.source import NEW_FEED_ADVICE, marks_of
 from aegis_cluster.errors import SourceError
 from aegis_cluster.limits import FEED_MARK_BYTES_MAX
 
@@ -40,7 +40,7 @@ ANNOUNCED: Final = "announced"
 READING: Final = "reading"
 """The first snapshot is being made, one table after the other, by name."""
 DONE: Final = "done"
-ASKED_MAX: Final = 50
+REQUESTED_TABLES_MAX: Final = 50
 """The most tables that wait for snapshots, so that the mark fits into a frame."""
 _XID: Final = 1 << 32
 _AHEAD_MAX: Final = 1 << 20
@@ -200,7 +200,7 @@ class SnapshotProgress:
         newest = max(marks.values(), key=lambda values: values[2])
         stage, of, number, reached, asked, chunk = newest
         if of != server:
-            raise SourceError(f"The feed was filled from another server ({of}). {NEW_FEED}")
+            raise SourceError(f"The feed was filled from another server ({of}). {NEW_FEED_ADVICE}")
         waiting = [RequestedTable(*entry) for entry in asked]
         progress = cls(server, stage, number, reached, waiting, chunk)
         if any(mark[0] == ANNOUNCED for mark in marks.values()):  # it has not heard of the slot

@@ -17,7 +17,14 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cdc.postgres.basis import OUTDATED
-from aegis_cluster.cdc.postgres.snapshot import ASKED_MAX, DONE, EMPTY, FORGET, READ, RequestedTable
+from aegis_cluster.cdc.postgres.snapshot import (
+    DONE,
+    EMPTY,
+    FORGET,
+    READ,
+    REQUESTED_TABLES_MAX,
+    RequestedTable,
+)
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host import system
 
@@ -221,7 +228,7 @@ class TableWatch:
         if table and have and still_fits and not gap and (waits or is_published):
             self.basis[name] = table.basis.after(have)
             return True
-        if len(asked) >= ASKED_MAX:
+        if len(asked) >= REQUESTED_TABLES_MAX:
             return False
         if table is None:
             log.warning("Table %s.%s of %s was dropped.", *name, catalogue.database)

@@ -19,7 +19,7 @@ from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc import engine as capturing
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
-from aegis_cluster.cdc.source import NEW_FEED
+from aegis_cluster.cdc.source import NEW_FEED_ADVICE
 from aegis_cluster.cli.output.bars import ProgressLine
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.programs.connector import LOOK_S, ShownCapture
@@ -134,7 +134,7 @@ class ViewsProgram(Program):
 
     def _advice_for(self, error: str) -> str:
         """Errors name the settings of connectors and processors; say what this command has."""
-        if NEW_FEED in error:
+        if NEW_FEED_ADVICE in error:
             words = ["view", "reset", str(self._given), "--name", self._application_id]
             return (
                 "Here, that is --name. To keep the name and the tables, run"

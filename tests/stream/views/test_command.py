@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.cdc.source import NEW_FEED
+from aegis_cluster.cdc.source import NEW_FEED_ADVICE
 from aegis_cluster.cli.programs.view_files import GivenViews
 from aegis_cluster.cli.programs.views import ViewsProgram
 from aegis_cluster.errors import ConfigError
@@ -38,7 +38,7 @@ def test_elsewhere_a_view_may_have_its_tables_name(tmp_path, into):
 
 
 def test_the_way_to_a_new_feed_is_one_command(tmp_path):
-    advice = program(tmp_path, SHOP, "sqlite:report.db")._advice_for(NEW_FEED)
+    advice = program(tmp_path, SHOP, "sqlite:report.db")._advice_for(NEW_FEED_ADVICE)
     assert advice.count("`aegis ") == advice.count("`aegis view reset ") == 1
 
 
