@@ -57,10 +57,10 @@ def parse_until(
 
 
 def _time(text: str) -> datetime | None:
-    from aegis_cluster.client.read.search import moment
+    from aegis_cluster.client.read.search import parse_time
 
     with suppress(Misuse):
-        return moment(text, "the time")
+        return parse_time(text, "the time")
     if text.isdecimal() and len(text) != len("20260131"):
         return None  # a Unix time may look like a day and an hour
     with suppress(ValueError):

@@ -187,7 +187,7 @@ class Session:
         if observer := self.observer:
             observer.failed_jobs.append((job, error))
 
-    def time_at(self, real_ms: int) -> int:
+    def virtual_time_ms(self, real_ms: int) -> int:
         """The time for schedules and processors, which differs only in a sandbox."""
         if (observer := self.observer) is None:
             return real_ms

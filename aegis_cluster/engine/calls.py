@@ -463,11 +463,11 @@ class EngineCalls:
 
         Raises the errors of `publish`, `ConfigError`, and `UnsupportedVersion` before `finalize`.
         """
-        from aegis_cluster.client.tasks.enqueueing import Naming, enqueue
+        from aegis_cluster.client.tasks.enqueueing import TaskNaming, enqueue
 
         topic = arguments.name(topic)
         deadline = self.deadline(timeout)
-        naming = Naming.of(id, unique, delay, at)
+        naming = TaskNaming.of(id, unique, delay, at)
         producer = self._task_producer()
         sending = enqueue(
             self.session, producer, topic, [(message, key)], headers, naming, options, deadline

@@ -156,7 +156,7 @@ class LeaderCache:
             routes.append(route)
         return routes
 
-    def doubt(self, route: Route, error: AegisError) -> None:
+    def invalidate(self, route: Route, error: AegisError) -> None:
         """Look again before the next request, if a refusal may mean that our knowledge is old."""
         if isinstance(error, NotLeader | Unavailable):
             self._doubted.add(route.topic.name)

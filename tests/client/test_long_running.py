@@ -82,7 +82,7 @@ def test_a_producer_keeps_its_sequence_in_a_topic_whose_description_is_outdated(
                 await engine.create_topic(name)
             await engine.publish("orders", 1)
             await engine.delete_topic("goes")
-            engine.cluster.metadata.doubt("orders")
+            engine.cluster.metadata.invalidate("orders")
             await engine.publish("other", 1)
             await engine.publish("orders", 2)
             return [message.payload for message in await engine.history("orders", 10)]

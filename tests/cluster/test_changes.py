@@ -133,7 +133,7 @@ def test_a_client_that_gets_changes_has_what_it_would_get_by_asking_for_everythi
             first = wire.AskMetadata(0, None, False, None, rng.choice([0, 1_000]))
             assert metadata.merge(reply_to(first, table), None)
         if rng.random() < 0.1:
-            metadata.doubt(rng.choice(NAMES))
+            metadata.invalidate(rng.choice(NAMES))
         if rng.random() < 0.5:
             continue
         names = None if rng.random() < 0.3 else rng.sample(NAMES, rng.randrange(3))

@@ -140,9 +140,9 @@ def test_a_topic_that_is_doubted_while_a_request_waits_is_not_denied(by_client):
         waiting = asyncio.create_task(leaders.routes([place, ("other", 0)]))
         await asyncio.sleep(0)
         if by_client:
-            gateway.cluster.metadata.doubt("orders")
+            gateway.cluster.metadata.invalidate("orders")
         else:
-            leaders.doubt(route, NotLeader("It has moved."))
+            leaders.invalidate(route, NotLeader("It has moved."))
         found = await waiting
         await topics.renew(gateway.cluster.deadline_in(5), now=True)
         assert topics.log_of(place) == route.log

@@ -50,7 +50,7 @@ from aegis_cluster.client.message import Message, from_ms, now_ms, to_row
 from aegis_cluster.client.publish.delayed import DeliveryTime
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.session import BackgroundActivity
-from aegis_cluster.client.tasks.enqueueing import Naming, send_named
+from aegis_cluster.client.tasks.enqueueing import TaskNaming, send_named
 from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedVersion
 from aegis_cluster.event.outgoing import Outgoing
@@ -173,7 +173,7 @@ class Schedule(BackgroundPart):
         unique = f"schedule {self.name}" if self._skips else None
         row = to_row(self._payload, tick_ms, self._key, self._headers)
         header = (self._task or TaskConfig()).header(tick_ms)
-        naming = Naming(DeliveryTime(0), name, unique, True)
+        naming = TaskNaming(DeliveryTime(0), name, unique, True)
         task = await send_named(session, self.topic, row, header, naming, session.deadline(None))
         return None if task.id.endswith(f":{name}") else task.id
 
@@ -254,7 +254,7 @@ class Ticker(BackgroundActivity):
         return self._schedule._timing.between(self.now_ms(), self.now_ms() + ms)
 
     def now_ms(self) -> int:
-        return self._session.time_at(now_ms())
+        return self._session.virtual_time_ms(now_ms())
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if is_due := self.next_ms <= self.now_ms():  # `run` sleeps through skipped time
@@ -291,7 +291,7 @@ class Ticker(BackgroundActivity):
         local_ms = now_ms()
         # One clock that is far ahead would publish future ticks, and so silence the schedule.
         time_ms = min(local_ms, (stored.leader_ms or local_ms) + SKEW_MS)
-        local_ms, time_ms = map(self._session.time_at, (local_ms, time_ms))
+        local_ms, time_ms = map(self._session.virtual_time_ms, (local_ms, time_ms))
         started_ms = self._started_ms = self._started_ms or time_ms
         timing = schedule._timing
         ticks, state = advance(

@@ -294,9 +294,9 @@ class Metadata:
         changed."""
         self.index = max(self.index, index)
         for name in changed:
-            self.doubt(name)
+            self.invalidate(name)
 
-    def doubt(self, name: str) -> None:
+    def invalidate(self, name: str) -> None:
         """Forget the description of a topic, so that the next call requests it."""
         if name in self.topics:
             self._doubted[name] = self.topics.pop(name)

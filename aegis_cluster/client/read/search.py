@@ -128,7 +128,7 @@ def search_of(
         arguments.name(topic),
         conditions,
         start_of(start),
-        None if until is None else to_ms(moment(until, "until")),
+        None if until is None else to_ms(parse_time(until, "until")),
         number(partition, "partition", 0),
         number(offset, "offset", 0),
         number(last, "last", 1),
@@ -138,10 +138,10 @@ def search_of(
 def start_of(start: Any) -> Offset:
     """Convert a `Since`. Raises `Misuse`."""
     is_position = isinstance(start, Offset) or start in ("earliest", "latest")
-    return Offset.of(start if is_position else moment(start, "start"))
+    return Offset.of(start if is_position else parse_time(start, "start"))
 
 
-def moment(given: object, what: str) -> datetime:
+def parse_time(given: object, what: str) -> datetime:
     """A time, or the one that is so long ago. Raises `Misuse`."""
     if isinstance(given, datetime):
         return given

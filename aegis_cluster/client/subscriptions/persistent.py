@@ -434,7 +434,7 @@ class PersistentSubscription(Generic[ModelT]):
             make=self._make,
             typed=self._typed,
             write_dead_letters=write_dead_letters,
-            time_at=self._session.time_at,
+            virtual_time_ms=self._session.virtual_time_ms,
             find_cancelled=find_cancelled if config.skip_cancelled else None,
         )
         self.failure.clear()

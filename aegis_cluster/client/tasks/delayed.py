@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.task_header import TaskHeader
     from aegis_cluster.wire.task_records import Submission
 
-Order = tuple[int, int]
+DueOrder = tuple[int, int]
 """The due time and the offset by which delayed messages are sorted."""
 
 NEAR_MS: Final = 2_000
@@ -44,7 +44,7 @@ class DelayedTask(NamedTuple):
         return self.header.terms.name
 
     @property
-    def order(self) -> Order:
+    def order(self) -> DueOrder:
         return self.message.due_ms, self.message.offset
 
 
@@ -56,7 +56,7 @@ class DelayedTaskPage(NamedTuple):
     """
 
     tasks: Sequence[DelayedTask]
-    last: Order | None
+    last: DueOrder | None
     now_ms: int
 
 
@@ -70,7 +70,7 @@ def task_in(message: WaitingMessage, now_ms: int = 0) -> DelayedTask | None:
 
 
 async def page(
-    calls: TaskClient, after: Order | None, count: int, deadline: float
+    calls: TaskClient, after: DueOrder | None, count: int, deadline: float
 ) -> DelayedTaskPage:
     reply = await ask_coordinator(calls.cluster, ListDelayed(calls.topic, count, after), deadline)
     tasks = [task for message in reply.messages if (task := task_in(message, reply.now_ms))]
@@ -79,7 +79,7 @@ async def page(
 
 
 async def pages(
-    calls: TaskClient, after: Order | None, deadline: float
+    calls: TaskClient, after: DueOrder | None, deadline: float
 ) -> AsyncGenerator[DelayedTaskPage]:
     """Yield all tasks behind an order, in pages that grow."""
     count = FIRST_PAGE

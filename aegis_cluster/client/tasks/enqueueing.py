@@ -63,7 +63,7 @@ class RowSender(Protocol):
     async def send_row(self, topic: str, row: Row, deadline: float) -> Pending: ...
 
 
-class Naming(NamedTuple):
+class TaskNaming(NamedTuple):
     """Why a task has a name.
 
     With `is_sole`, a running task also counts as a duplicate of `unique`. With `keeps_alias`, the
@@ -79,7 +79,7 @@ class Naming(NamedTuple):
     @classmethod
     def of(
         cls, name: str | None, unique: str | None, delay: Seconds | None, at: datetime | None
-    ) -> Naming | None:
+    ) -> TaskNaming | None:
         """Return None for a task that needs no name. Raises `ConfigError`, `Misuse`."""
         is_delayed = delay is not None or at is not None
         if name is None and unique is None and not is_delayed:
@@ -112,7 +112,7 @@ async def enqueue(
     topic: str,
     tasks: Sequence[tuple[Any, Key]],
     headers: Mapping[str, str | bytes] | None,
-    naming: Naming | None,
+    naming: TaskNaming | None,
     options: Mapping[str, Any],
     deadline: float,
 ) -> list[Task]:
@@ -121,9 +121,9 @@ async def enqueue(
     tasks: their messages and keys; only one with a `naming`.
     """
     time_ms = now_ms()
-    # `time_at` changes the time only under a test's clock.
+    # `virtual_time_ms` changes the time only under a test's clock.
     header = (
-        parse_options(TaskConfig, None, options).header(session.time_at(time_ms))
+        parse_options(TaskConfig, None, options).header(session.virtual_time_ms(time_ms))
         if options
         else USUAL
     )
@@ -179,7 +179,7 @@ def _id_of(info: TopicInfo, time_ms: int, receipt: Receipt) -> str:
 
 
 async def send_named(
-    session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming, deadline: float
+    session: Session, topic: str, row: Row, header: TaskHeader, naming: TaskNaming, deadline: float
 ) -> Task:
     """Store a task at its coordinator.
 
@@ -201,14 +201,14 @@ async def send_named(
 
 
 async def _store(
-    session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming, deadline: float
+    session: Session, topic: str, row: Row, header: TaskHeader, naming: TaskNaming, deadline: float
 ) -> tuple[str, bool]:
     calls = await task_client_for_writing(session, topic, deadline)
     return await calls.enqueue(*named_task(session, topic, row, header, naming), deadline)
 
 
 def named_task(
-    session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming
+    session: Session, topic: str, row: Row, header: TaskHeader, naming: TaskNaming
 ) -> tuple[NamedTask, bytes]:
     """Return a checked task for its coordinator, with its encoded delayed message."""
     when = naming.when
@@ -227,7 +227,7 @@ def named_task(
     kept_ms = info.settings.retention_ms if info.settings.deletes else None
     deleted_after_ms = when.delay_ms + (kept_ms or TASK_NAME_KEPT_MS)
     expires_ms = header.terms.expires_ms
-    left_ms = math.inf if expires_ms is None else expires_ms - session.time_at(now_ms())
+    left_ms = math.inf if expires_ms is None else expires_ms - session.virtual_time_ms(now_ms())
     lapses_ms = int(max(0, min(left_ms, TASK_KEPT_MS_MAX)))
     keep_ms = min(deleted_after_ms + TASK_RESULT_MS_DEFAULT, TASK_KEPT_MS_MAX)
     task = NamedTask(header.terms.name, naming.unique or "", naming.is_sole, lapses_ms, keep_ms)

@@ -44,7 +44,7 @@ from aegis_cluster.wire.task_records import TaskRecords
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.tasks.calls import TaskClient
-    from aegis_cluster.client.tasks.delayed import Order
+    from aegis_cluster.client.tasks.delayed import DueOrder
     from aegis_cluster.wire.records import Record
 
 STATES: Final[tuple[str, ...]] = get_args(TaskState)[:-1]
@@ -61,7 +61,7 @@ class ListCursor(NamedTuple):
     """
 
     section: int = UPCOMING
-    order: Order | None = None
+    order: DueOrder | None = None
     in_topic: TopicCursor | None = None
 
 
@@ -140,8 +140,8 @@ class Listing:
         return status_of(candidate.id, lookup, self._now_ms())
 
     def _now_ms(self) -> int:
-        # `time_at` changes the time only under a test's clock.
-        return self._session.time_at(now_ms())
+        # `virtual_time_ms` changes the time only under a test's clock.
+        return self._session.virtual_time_ms(now_ms())
 
     # ---- where a page begins
 
@@ -207,7 +207,7 @@ class Listing:
                     yield batch
 
     async def _upcoming(
-        self, after: Order | None, *, has_removed: bool
+        self, after: DueOrder | None, *, has_removed: bool
     ) -> AsyncGenerator[Sequence[PossibleMatch]]:
         topic = self._calls.topic
         log_clock_ms = await delayed.now_ms(self._calls, self._deadline)
@@ -215,7 +215,7 @@ class Listing:
             page = delayed.DelayedTaskPage([], None, log_clock_ms)
             if self._state != State.CANCELLED:
                 page = await delayed.page(self._calls, after, PAGE, self._deadline)
-            removed: list[tuple[Order, str]] = []
+            removed: list[tuple[DueOrder, str]] = []
             if has_removed:
                 removed, _ = await self._removed(max(after or FIRST, (log_clock_ms + 1, -1)))
             named = {task.order: task.name for task in page.tasks if self._may_match(task)}
@@ -238,7 +238,7 @@ class Listing:
         is_late = expires_ms is not None and expires_ms <= self._now_ms()
         return is_late or self._state != State.EXPIRED
 
-    async def _past(self, after: Order | None) -> AsyncGenerator[Sequence[PossibleMatch]]:
+    async def _past(self, after: DueOrder | None) -> AsyncGenerator[Sequence[PossibleMatch]]:
         while True:
             removed, log_clock_ms = await self._removed(after or FIRST)
             past = [(order, name) for order, name in removed if order[0] <= log_clock_ms]
@@ -251,7 +251,7 @@ class Listing:
                 return
             after = past[-1][0]
 
-    async def _removed(self, after: Order) -> tuple[list[tuple[Order, str]], int]:
+    async def _removed(self, after: DueOrder) -> tuple[list[tuple[DueOrder, str]], int]:
         """Return the next tasks whose delayed messages were cancelled, and their log's time."""
         with suppress(UnsupportedVersion):  # nodes of release 0.5 do not know them
             request = ListRemoved(self._calls.topic, after, PAGE)

@@ -16,7 +16,7 @@ from aegis_cluster.basics.options import parse_options
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.publish.delayed import TIMESTAMP_AT_DELIVERY, DeliveryTime
-from aegis_cluster.client.tasks.enqueueing import Naming, send_named
+from aegis_cluster.client.tasks.enqueueing import TaskNaming, send_named
 from aegis_cluster.client.tasks.ids import id_named
 from aegis_cluster.client.tasks.options import TaskConfig
 from aegis_cluster.client.tasks.task import Task
@@ -91,7 +91,7 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         """Plan a task. Raises the errors of `engine.enqueue` that need no cluster."""
         name = uuid.uuid4().hex[:24] if id is None else id
         # Validate the task's name, deduplication key and delay.
-        naming = Naming.of(name, unique, delay, at)
+        naming = TaskNaming.of(name, unique, delay, at)
         assert naming is not None
         config = parse_options(TaskConfig, None, options)
         header = config.header(0)
@@ -132,7 +132,7 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
             return None
         try:
             task = msgspec.convert(payload[JSON_FIELD], cls)
-            Naming.of(task.name, task.unique, None, None)
+            TaskNaming.of(task.name, task.unique, None, None)
         except (ValueError, AegisError) as error:
             raise UnsupportedPayload(f"The task is damaged: {error}") from error
         if header_in(task.headers[-1:]) is None:
@@ -146,19 +146,19 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     def id(self) -> str:
         return id_named(self.topic, self.name)
 
-    def prepare(self, session: Session) -> tuple[Row, TaskHeader, Naming]:
+    def prepare(self, session: Session) -> tuple[Row, TaskHeader, TaskNaming]:
         """Return the message with its header, that header, and its name and delay, as of now."""
         header = header_in(self.headers) or TaskHeader()
         terms = msgspec.structs.replace(header.terms, name=self.name)
         if self.expires_after_ms is not None:
-            expires_ms = session.time_at(self.planned_ms) + self.expires_after_ms
+            expires_ms = session.virtual_time_ms(self.planned_ms) + self.expires_after_ms
             terms = msgspec.structs.replace(terms, expires_ms=expires_ms)
         header = header._replace(terms=terms)
         headers = [*self.headers[:-1], (TASK_HEADER, header.encode())]
         timestamp_ms = TIMESTAMP_AT_DELIVERY if self.timestamp_ms is None else self.timestamp_ms
         when = DeliveryTime(max(0, self.delay_ms - max(0, now_ms() - self.planned_ms)), self.at_ms)
         # With `keeps_alias`, the ID of a duplicate refers to the earlier task.
-        naming = Naming(when, self.name, self.unique, keeps_alias=True)
+        naming = TaskNaming(when, self.name, self.unique, keeps_alias=True)
         return (timestamp_ms, self.key, self.value, headers), header, naming
 
     async def enqueue(self, session: Session, deadline: float) -> Task:

@@ -89,8 +89,8 @@ class Task:
         """Return the state, attempts, progress, result and error at this moment. An ID that no task
         has gives the state `"unknown"`."""
         _, lookup = await self._look_up_task(self._session.deadline(timeout))
-        # `time_at` changes the time only under a test's clock.
-        return status_of(self.id, lookup, self._session.time_at(now_ms()))
+        # `virtual_time_ms` changes the time only under a test's clock.
+        return status_of(self.id, lookup, self._session.virtual_time_ms(now_ms()))
 
     async def result(self, timeout: Timeout = None) -> Any:
         """Wait until the task has finished, and return what its handler has returned.
@@ -205,7 +205,9 @@ class Task:
                 # A task header's `terms` are its name, expiry, time limit and retry delay.
                 expires_ms = lookup.header.terms.expires_ms
             left_s = (
-                math.inf if expires_ms is None else (expires_ms - session.time_at(now_ms())) / 1000
+                math.inf
+                if expires_ms is None
+                else (expires_ms - session.virtual_time_ms(now_ms())) / 1000
             )
             try:
                 if left_s == math.inf:

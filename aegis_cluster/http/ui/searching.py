@@ -33,7 +33,7 @@ from aegis_cluster.client.read.search import (
     in_order,
     is_match,
     message_of,
-    moment,
+    parse_time,
     search_of,
 )
 from aegis_cluster.errors import Misuse
@@ -205,11 +205,11 @@ def position(text: str, name: str) -> Offset:
 
 def _time(text: str, what: str) -> datetime:
     if text.isdecimal() and len(text) != len("20260131"):
-        return moment(text, what)  # which refuses a Unix time; the next line might misread it
+        return parse_time(text, what)  # which refuses a Unix time; the next line might misread it
     try:
         time = datetime.fromisoformat(text)
     except ValueError:
-        return moment(text, what)
+        return parse_time(text, what)
     return time if time.tzinfo else time.replace(tzinfo=UTC)
 
 

@@ -1,6 +1,6 @@
 """Finds offsets: the ends of partitions, and the first record of a time.
 
-A route names the shard (broker process) and Raft log of a partition; after an error, `doubt` marks
+A route names the shard (broker process) and Raft log of a partition; after an error, `invalidate` marks
 it for a new lookup. Shards return frames, the log entries that contain the batches.
 """
 
@@ -82,7 +82,7 @@ class Search:
             for (index, route), ends in zip(sub.routes.items(), await self._ask(sub), strict=True):
                 by_index[index] = ends if isinstance(ends, AegisError) else (route, ends)
                 if isinstance(ends, AegisError):
-                    self._leaders.doubt(route, ends)
+                    self._leaders.invalidate(route, ends)
         return [by_index[index] for index in range(len(partitions))]
 
     async def at(self, route: Route, time_ms: int, end: int) -> Timed:

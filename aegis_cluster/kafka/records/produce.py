@@ -206,7 +206,7 @@ class ProduceWriter:
                 for index, route in sub.routes.items():
                     routes[index] = error
                     # Marks the route for a new lookup, if the error suggests another leader.
-                    self._leaders.doubt(route, error)
+                    self._leaders.invalidate(route, error)
         return routes
 
     def _check(self, write: Write, routes: Sequence[Route | AegisError]) -> bool:
@@ -331,7 +331,7 @@ class ProduceWriter:
                 else:
                     _fail_as_shard(write, item, item.header, result)
                     self._was_unknown |= isinstance(result, UnknownProducer)
-                    self._leaders.doubt(route, result)
+                    self._leaders.invalidate(route, result)
                     self._note_failure(partition, item, item.header)
             write.unanswered -= 1
             if not write.unanswered:

@@ -430,7 +430,7 @@ class ConsumerReads:
     def _refused(self, cursor: PartitionCursor, error: AegisError) -> None:
         assert cursor.route is not None
         # Marks the route for a new lookup, if the error suggests another leader.
-        self._leaders.doubt(cursor.route, error)
+        self._leaders.invalidate(cursor.route, error)
         if self._is_fetching and cursor.routed_in == self._fetches:
             self._settle(cursor, fetch_code_of(error))
         else:  # the route is that of an earlier fetch, and there may be a better one

@@ -283,7 +283,7 @@ class RecordAcquirer:
                 self._want -= sum(run.end - run.first for run in load.read)
             elif load.error is not None:
                 # Marks the route for a new lookup, if the error suggests another leader.
-                self._gateway.state(LeaderCache).doubt(route, load.error)
+                self._gateway.state(LeaderCache).invalidate(route, load.error)
                 self._fail(topic, [number], fetch_code_of(load.error))
         await holder.settle(marks)
 

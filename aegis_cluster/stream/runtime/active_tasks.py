@@ -225,7 +225,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     def now_ms(self) -> int:
         """The time of processing."""
-        return self.engine.session.time_at(now_ms())
+        return self.engine.session.virtual_time_ms(now_ms())
 
     def touch(self, partition: TopicPartition) -> None:
         """Note that a partition is not idle."""

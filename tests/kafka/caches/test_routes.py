@@ -62,7 +62,7 @@ async def compare(world, engine, gateway, change, way):
     elif way == "metadata":
         await gateway.cluster.refresh(["t"], gateway.cluster.deadline_in(5))
     else:
-        leaders.doubt(old, way("It does not lead."))
+        leaders.invalidate(old, way("It does not lead."))
     assert leaders.open_routes(PARTITIONS, peer) in (None, [new])
     (route,) = await leaders.routes(PARTITIONS)
     assert route.log == new.log
