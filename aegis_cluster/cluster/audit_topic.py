@@ -22,7 +22,7 @@ SETTINGS: Final = TopicSettings(retention_ms=90 * 24 * 3_600_000, retention_byte
 def create_audit_topic(table: MetadataTable, down: Container[NodeId] = ()) -> CreateTopic | None:
     """Return the command that creates the audit topic; None if the topic exists, or if no node can
     hold it yet."""
-    nodes = len(table.holders())  # the nodes that may have replicas
+    nodes = len(table.hosting_nodes())  # the nodes that may have replicas
     if AUDIT_TOPIC in table.topics or not nodes:
         return None
     partitions = new_partitions(table, 1, size_for(table, nodes), down)

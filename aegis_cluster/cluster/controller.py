@@ -134,7 +134,7 @@ def create_topic(
     count = 1 if partitions is None else partitions
     # Holders are the nodes that may have replicas.
     default = min(
-        DEFAULT_REPLICATION, max(1, initial_size - len(table.removed), len(table.holders()))
+        DEFAULT_REPLICATION, max(1, initial_size - len(table.removed), len(table.hosting_nodes()))
     )
     factor = default if replicas is None else replicas
     check_counts(name, count, factor)
@@ -300,7 +300,7 @@ def internal_topic(
             raise versions.not_finalized("Delayed messages", table.release)
         settings = TopicSettings(max_message_bytes=BATCH_BYTES_MAX)  # that of their topic applies
     awaited = set(range(1, initial_size + 1)) - table.nodes.keys() - table.removed.keys()
-    nodes = len(table.holders())
+    nodes = len(table.hosting_nodes())
     if nodes < DEFAULT_REPLICATION:
         nodes = min(DEFAULT_REPLICATION, nodes + len(awaited))
     replicas = 1 if nodes <= 2 and initial_size < 2 else max(1, size_for(table, nodes))

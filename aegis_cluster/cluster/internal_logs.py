@@ -54,7 +54,7 @@ def replica_nodes(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[No
     first: nodes that count even if they have not registered yet.
     """
     # Holders are the nodes that may have replicas.
-    racks = {info.node: info.rack for info in table.holders()}
+    racks = {info.node: info.rack for info in table.hosting_nodes()}
     racks |= {node: "" for node in first if node not in table.nodes and node not in table.removed}
     taken: Counter[str] = Counter()
     turns = []
@@ -91,7 +91,7 @@ def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Memb
 
 def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
     """Yield the own topics that should have another number of replicas, each with that number."""
-    nodes = len(table.holders())
+    nodes = len(table.hosting_nodes())
     size = size_for(table, nodes)
     widest = min(nodes, _widest(table))
     if nodes:

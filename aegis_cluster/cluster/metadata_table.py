@@ -274,7 +274,7 @@ class MetadataTable:
     def state_of(self, node: NodeId) -> NodeState:
         return self.states.get(node, NodeState.ACTIVE)
 
-    def holders(self) -> list[NodeInfo]:
+    def hosting_nodes(self) -> list[NodeInfo]:
         """Return the nodes that may hold replicas, by id: those that have run, and do not leave."""
         nodes = sorted(item for item in self.nodes.items() if item[1].boot_id)
         return [info for node, info in nodes if self.states.get(node) is not NodeState.LEAVING]

@@ -119,7 +119,7 @@ def change_node(
 
 def _check_nodes_left(table: MetadataTable, leaving: NodeInfo) -> None:
     # Holders are the nodes that may have replicas.
-    left = [info for info in table.holders() if info != leaving and info.boot_id]
+    left = [info for info in table.hosting_nodes() if info != leaving and info.boot_id]
     if not left:
         raise NotEnoughReplicas(
             f"{leaving.name} is the last node of the cluster. Add another one first."
@@ -142,7 +142,7 @@ def _check_nodes_left(table: MetadataTable, leaving: NodeInfo) -> None:
 
 
 def _check_others_lead(table: MetadataTable, drained: NodeInfo, *, force: bool) -> None:
-    others = [info for info in table.holders() if info != drained]
+    others = [info for info in table.hosting_nodes() if info != drained]
     if not any(table.may_lead(info.node) for info in others):
         raise NotEnoughReplicas(f"{drained.name} cannot be drained: no other node may lead.")
     names = [info.name for info in others if not table.may_lead(info.node)]
@@ -323,7 +323,7 @@ def advance(
         renewed = tuple(m if m in origin else _present(table, m) for m in replicas)
         if renewed != replicas:
             begun[log_id] = renewed
-    holders = {info.member for info in table.holders() if info.node in up}
+    holders = {info.member for info in table.hosting_nodes() if info.node in up}
     free = min(BEGUN_AT_ONCE, ROWS_MAX - len(table.moves))
     for step in steps:
         if len(begun) >= free:

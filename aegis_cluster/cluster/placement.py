@@ -97,7 +97,7 @@ class _Tally:
         self._racks: Counter[str | NodeId] = Counter()
         self._shards: Counter[tuple[NodeId, int]] = Counter()
         # Holders are the nodes that may have replicas.
-        self._sizes = Counter(rack_of(table, info.node) for info in table.holders())
+        self._sizes = Counter(rack_of(table, info.node) for info in table.hosting_nodes())
 
     def add(self, partition: PartitionInfo, member: Member, change: int = 1) -> None:
         """Count a replica of a partition that the table still has as `partition`."""
@@ -160,7 +160,7 @@ class _PlacedTopic:
     def by_shard(self, partitions: Iterable[PartitionInfo]) -> list[PartitionInfo]:
         """Order partitions so that the nodes take turns within each shard, which a log's id
         decides. Otherwise a node could get only those of one shard."""
-        shards = max(info.shards for info in self._table.holders())
+        shards = max(info.shards for info in self._table.hosting_nodes())
         return sorted(partitions, key=lambda partition: partition.log_id % shards)
 
     def keep(
@@ -262,7 +262,7 @@ def _least(members: Sequence[Member], *measures: Callable[[Member], float]) -> S
 
 def _members(table: MetadataTable, replicas: int) -> list[Member]:
     """Return all nodes. Raises `NotEnoughReplicas` if they are fewer than the replicas."""
-    members = [node.member for node in table.holders()]
+    members = [node.member for node in table.hosting_nodes()]
     if len(members) < replicas:
         grow = " An application's directory gets nodes by `aegis cluster up --from DIRECTORY`."
         raise NotEnoughReplicas(

@@ -125,7 +125,7 @@ class _Layout:
         self._free_bytes = free_bytes
         self._racks = {node: rack_of(table, node) for node in table.nodes}
         # Holders are the nodes that may have replicas.
-        self._members = {info.node: info.member for info in table.holders()}
+        self._members = {info.node: info.member for info in table.hosting_nodes()}
         self._even = [node for node in self._members if node in free_bytes and table.may_lead(node)]
         """The nodes that take part in a rebalance."""
         mean = sum(sizes.get(log_id, 0) for log_id in logs) / max(1, len(logs))

@@ -283,7 +283,7 @@ def _empty_member(plan: RecoveryPlan, partition: PartitionInfo) -> Member | None
     registered = {info.member for info in plan.table.nodes.values()}
     able = sorted((plan.survivors.nodes.keys() - damaged) & registered)
     # Holders are the nodes that may have replicas.
-    staying = {info.member for info in plan.table.holders()}
+    staying = {info.member for info in plan.table.hosting_nodes()}
     able = [member for member in able if member in staying] or able
     named = {member.node for member in partition.replicas}
     preferred = [member for member in able if member.node in named] or able

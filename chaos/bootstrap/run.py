@@ -211,7 +211,7 @@ class Forming(Simulation):
         controller = self.operations.controller()
         if controller is None or any(node.empty_node or not node.up for node in self._forming):
             return False
-        registered = {info.member for info in controller.table.holders()}
+        registered = {info.member for info in controller.table.hosting_nodes()}
         return registered == {node.member for node in self.nodes} and self.operations.is_whole()
 
     # ---- disks that go back

@@ -101,7 +101,7 @@ def restore_directory(
             saved = SavedCluster(backup)
             if wanted is not None and wanted.nodes is None:
                 # Holders are the nodes that may have replicas.
-                count = min(len(saved.table.holders()), limits.NODES_LOCAL_MAX)
+                count = min(len(saved.table.hosting_nodes()), limits.NODES_LOCAL_MAX)
                 wanted = wanted._replace(nodes=max(count, 1))
             with staged(disk, path, partial(reclaim, backup, disk)) as folder:
                 configs = _configs(Path(folder), wanted)

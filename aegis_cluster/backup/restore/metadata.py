@@ -43,7 +43,9 @@ def table_for(
             # `factors` has the replication factors of topics that wait for more nodes.
             had = old.factors.get(topic.name, topic.replication_factor)
             # Holders are the nodes that may have replicas.
-            wanted = replicas or replicas_for(had, len(old.holders()), max(len(nodes), grows_to))
+            wanted = replicas or replicas_for(
+                had, len(old.hosting_nodes()), max(len(nodes), grows_to)
+            )
             count = min(wanted, len(nodes))
             if wanted > count:
                 table.factors[topic.name] = wanted

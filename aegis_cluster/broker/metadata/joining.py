@@ -93,7 +93,7 @@ class JoinRequests:
             is_new = (
                 info.node not in initial_members and not table.nodes.get(info.node, info).boot_id
             )
-            nodes = len(table.holders()) + is_new  # holders: the nodes that may have replicas
+            nodes = len(table.hosting_nodes()) + is_new  # holders: the nodes that may have replicas
             internal_replicas = 1 if nodes == 2 else internal_logs.size_for(table, nodes)
             if request.dry_run or not is_new:  # a successor registers when it starts
                 return None

@@ -172,7 +172,7 @@ class MoveRequests:
             notes = [
                 f"{info.name} {'is drained' if info.node in answering else 'does not answer'},"
                 " and is left as it is."
-                for info in (table.holders() if table.is_rebalancing else ())
+                for info in (table.hosting_nodes() if table.is_rebalancing else ())
                 if info != newcomer
                 and (info.node not in answering or not table.may_lead(info.node))
             ]
