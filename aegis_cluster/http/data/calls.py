@@ -152,7 +152,7 @@ class HttpCall(NamedTuple):
                 return msgspec.json.encode(_AS_WRITTEN.decode(body), order="sorted")
         return body
 
-    async def written(self, shape: Any, *, or_any: bool = False) -> list[Any]:
+    async def parse_body(self, shape: Any, *, or_any: bool = False) -> list[Any]:
         """The items in the body of a write.
 
         or_any: JSON values if they lack this shape, also one after the other, as commands print

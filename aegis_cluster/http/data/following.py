@@ -38,10 +38,10 @@ if TYPE_CHECKING:
 
 Items: TypeAlias = "AsyncGenerator[tuple[str, Any]]"
 """Items, each with the id after it. The item None means that no more is at hand; it comes first,
-and then at least every `LOOK_S`."""
+and then at least every `RECHECK_INTERVAL_S`."""
 
 MEDIA_TYPE: Final = "text/event-stream"
-LOOK_S: Final = 1.0
+RECHECK_INTERVAL_S: Final = 1.0
 KEEPALIVE_S: Final = 15.0
 """Proxies close a connection that is silent for long."""
 STALLED_S: Final = 60.0
@@ -179,7 +179,7 @@ class FollowResponse(Response):
         now = asyncio.get_running_loop().time
         chunk = bytearray(_RETRY)
         heartbeat_at = 0.0
-        recheck_at = now() + LOOK_S
+        recheck_at = now() + RECHECK_INTERVAL_S
         sent = ""
         async for event_id, item in self._items:
             if item is not None:
@@ -191,7 +191,7 @@ class FollowResponse(Response):
                 chunk += b"id: %b\n\n" % event_id.encode()  # without data, it is no event
             if now() >= recheck_at:
                 await reauthorize(self._call.request)
-                recheck_at = now() + LOOK_S
+                recheck_at = now() + RECHECK_INTERVAL_S
             if chunk:
                 yield bytes(chunk)
                 chunk = bytearray()

@@ -89,8 +89,8 @@ class HttpPublisher:
         """The gateway's own producers, for requests that name none. Each has one at a time."""
 
     async def publish(self, call: HttpCall) -> Response:
-        # `written` parses the request's body.
-        items = await call.written(NewMessages, or_any=True)
+        # `parse_body` parses the request's body.
+        items = await call.parse_body(NewMessages, or_any=True)
         outcome = await self.store(call, await messages_of(call, items))
         if isinstance(outcome, Problem):
             return answer(outcome, outcome.error_code)

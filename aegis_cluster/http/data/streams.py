@@ -61,8 +61,8 @@ async def _store(call: HttpCall) -> tuple[EventStore, TopicInfo]:
 
 
 async def append(call: HttpCall) -> Response:
-    # `written` parses the request's body.
-    items = await call.written(Any, or_any=True)
+    # `parse_body` parses the request's body.
+    items = await call.parse_body(Any, or_any=True)
     visit = request_access(call.request)
     stream = path_parameter(call.request, "stream")
     expected = _expected(call)
@@ -217,7 +217,7 @@ async def follow(call: HttpCall) -> following.Items:
             event = None
             while True:
                 yield event_id(), event and _stored(event)
-                event = await events.next(following.LOOK_S if event is None else 0)
+                event = await events.next(following.RECHECK_INTERVAL_S if event is None else 0)
 
     return items()
 

@@ -89,7 +89,9 @@ async def _messages(
                 fetcher.add_at(known, new)
                 points |= new.points
             yield following.id_of(info, Checkpoint(points)), None
-            if fetched := await fetcher.next_batches(cluster.deadline_in(following.LOOK_S)):
+            if fetched := await fetcher.next_batches(
+                cluster.deadline_in(following.RECHECK_INTERVAL_S)
+            ):
                 number = fetched[0].partition
                 for batch in fetched[1]:
                     points[number] = Point(-1, batch.fingerprint)  # only this offset differs

@@ -70,7 +70,7 @@ class Queries:
         if len(body) > BODY_BYTES_MAX:
             raise Refusal(413, f"A query and its parameters may have {BODY_BYTES_MAX} bytes.")
         # Validates the body, which the worker process parses again.
-        await call.written(Query)
+        await call.parse_body(Query)
         memory_bytes = int(protocol.MEMORY_BYTES_MAX * self._share)
         running = self._run(call, QueryJob(body.removeprefix(BOM_UTF8), kind, memory_bytes))
         async with background_tasks(running, until_disconnected(call.request.receive)) as tasks:

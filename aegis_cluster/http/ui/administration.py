@@ -4,7 +4,7 @@ They act with their user's client (engine), so the nodes apply the ACLs and writ
 
 The rule it protects: a reset stores exactly the offsets that its preview has shown, or nothing.
 
-`ClusterMonitor` is the shared cache of the cluster's status, and `call.written` parses a request's
+`ClusterMonitor` is the shared cache of the cluster's status, and `call.parse_body` parses a request's
 body.
 """
 
@@ -59,14 +59,14 @@ async def affected(change: Awaitable[int]) -> Response:
 
 
 async def create_topic(watch: ClusterMonitor, call: HttpCall) -> Response:
-    (topic,) = await call.written(shapes.NewTopic)
+    (topic,) = await call.parse_body(shapes.NewTopic)
     options = asdict(topic)
     name = options.pop("name")
     return await done(call.engine.create_topic(name, TopicConfig(**options)), name, "created")
 
 
 async def alter_topic(watch: ClusterMonitor, call: HttpCall) -> Response:
-    (changes,) = await call.written(shapes.TopicOptions)
+    (changes,) = await call.parse_body(shapes.TopicOptions)
     name = call.topic_name
     config = TopicConfig(**asdict(changes))
     if config == TopicConfig():
@@ -110,7 +110,7 @@ async def preview_reset(watch: ClusterMonitor, call: HttpCall) -> shapes.ResetPr
 
 
 async def reset(watch: ClusterMonitor, call: HttpCall) -> Response:
-    (plan,) = await call.written(shapes.Reset)
+    (plan,) = await call.parse_body(shapes.Reset)
     group = await _group(call)
     if group.members:
         raise GroupNotEmpty(f"Group {group.name} has members. Stop them first.")

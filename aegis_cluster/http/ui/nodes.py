@@ -1,6 +1,6 @@
 """The dashboard's routes about the whole cluster: nodes, replica moves and backups.
 
-`ClusterMonitor` is the shared cache of the cluster's status, and its `pulse` is the last liveness
+`ClusterMonitor` is the shared cache of the cluster's status, and its `node_liveness` is the last liveness
 check of the nodes' worker processes (shards). Running backups are known by their leases, which the
 cluster view lists. `request_access` gives a request's user and permissions.
 """
@@ -59,7 +59,7 @@ async def me(watch: ClusterMonitor, call: HttpCall) -> shapes.Me:
 
 async def cluster(watch: ClusterMonitor, call: HttpCall) -> shapes.Cluster:
     snapshot = await watch.snapshot_soon()
-    pulse = await watch.pulse.get()
+    pulse = await watch.node_liveness.get()
     names = list(filterfalse(is_internal_topic, snapshot.topics))
     seen = {name: snapshot.topics[name] for name in filter(visibility(call), names)}
     # `hidden` has the partitions whose names the watch's client may not see.
@@ -111,7 +111,7 @@ async def work(watch: ClusterMonitor, call: HttpCall) -> shapes.Work:
     ]
     left = plan.waiting_bytes + sum(row.left for row in plan.moves)
     unknown = "Running backups are unknown, because no node knows the leases." * (backups is None)
-    last = last_backup(await watch.pulse.get())
+    last = last_backup(await watch.node_liveness.get())
     return shapes.Work(
         rows,
         plan.waiting,
@@ -132,7 +132,7 @@ async def _moves(watch: ClusterMonitor) -> Moves:
 
 async def _backups(watch: ClusterMonitor) -> list[shapes.Backup] | None:
     client = watch.engine.cluster
-    for info, shards in (await watch.pulse.get()).nodes.items():
+    for info, shards in (await watch.node_liveness.get()).nodes.items():
         if shards[0]:
             with suppress(AegisError):  # an embedded node has no view
                 endpoint = client.metadata.routes.control(info, 0)

@@ -185,8 +185,8 @@ async def resume(watch: ClusterMonitor, call: HttpCall) -> Response:
 
 async def purge(watch: ClusterMonitor, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
-    # `written` parses the request's body.
-    (asked,) = await call.written(queue_shapes.Purge)
+    # `parse_body` parses the request's body.
+    (asked,) = await call.parse_body(queue_shapes.Purge)
     return await affected(handle.purge(delayed=asked.delayed))
 
 
@@ -271,7 +271,7 @@ async def _chosen(
     call: HttpCall, handle: PersistentSubscription
 ) -> tuple[set[tuple[int, int]], list[ParkedMessage] | None]:
     """Return the positions that the body names, and the parked messages among them; None: all."""
-    (asked,) = await call.written(queue_shapes.Replay)
+    (asked,) = await call.parse_body(queue_shapes.Replay)
     if asked.all == bool(asked.messages):
         raise Misuse(
             'Give either `messages`, each with `partition` and `offset`, or `"all": true`.'
@@ -353,7 +353,7 @@ async def waiting(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Waiting
 
 
 async def cancel(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Cancelled | Response:
-    (asked,) = await call.written(queue_shapes.Cancel)
+    (asked,) = await call.parse_body(queue_shapes.Cancel)
     if not asked.id.startswith(f"{call.topic_name}:"):
         raise Misuse(f"{asked.id[:300]!r} is not the id of a message for {call.topic_name}.")
     try:

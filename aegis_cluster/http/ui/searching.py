@@ -76,11 +76,11 @@ class JsonLinesResponse(following.FollowResponse):
 
     async def _chunks(self) -> AsyncGenerator[bytes]:
         now = asyncio.get_running_loop().time
-        recheck_at = now() + following.LOOK_S
+        recheck_at = now() + following.RECHECK_INTERVAL_S
         async for _, line in self._items:
             if now() >= recheck_at:
                 await reauthorize(self._call.request)
-                recheck_at = now() + following.LOOK_S
+                recheck_at = now() + following.RECHECK_INTERVAL_S
             yield _line(line)
 
 

@@ -50,8 +50,8 @@ if TYPE_CHECKING:
 async def send(
     publishing: HttpPublisher, watch: ClusterMonitor, call: HttpCall
 ) -> Receipt | Response:
-    # `written` parses the request's body.
-    items = await call.written(Any)
+    # `parse_body` parses the request's body.
+    items = await call.parse_body(Any)
     is_exported = len(items) == 1 and is_message(items[0])
     (message,) = await messages_of(call, items) if is_exported else [await _drafted(call)]
     outcome = await publishing.store(call, [message])
@@ -59,7 +59,7 @@ async def send(
 
 
 async def _drafted(call: HttpCall) -> NewMessage:
-    (draft,) = await call.written(shapes.Draft)
+    (draft,) = await call.parse_body(shapes.Draft)
     codec = Codec(call)
     given = sum(field is not UNSET for field in (draft.payload, draft.json, draft.text))
     if given > 1 or not (given or draft.like):

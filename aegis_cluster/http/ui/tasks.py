@@ -1,7 +1,7 @@
 """The dashboard's routes that list, cancel, retry and dismiss the tasks of a queue.
 
 They act with the user's client (engine), and not through the shared status cache
-(`ClusterMonitor`). `call.written` parses a request's body.
+(`ClusterMonitor`). `call.parse_body` parses a request's body.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ async def listed(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskList
 
 
 async def cancel(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Cancelled | Response:
-    (asked,) = await call.written(queue_shapes.Cancel)
+    (asked,) = await call.parse_body(queue_shapes.Cancel)
     _check_id(call, asked.id)
     try:
         return queue_shapes.Cancelled(await call.engine.task(asked.id).cancel())
@@ -51,18 +51,18 @@ async def cancel(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Cancelle
 
 
 async def cancel_key(watch: ClusterMonitor, call: HttpCall) -> Response:
-    (asked,) = await call.written(queue_shapes.CancelKey)
+    (asked,) = await call.parse_body(queue_shapes.CancelKey)
     return await affected(call.engine.cancel_tasks(call.topic_name, key=asked.key))
 
 
 async def retry(watch: ClusterMonitor, call: HttpCall) -> Response:
-    (asked,) = await call.written(queue_shapes.Cancel)
+    (asked,) = await call.parse_body(queue_shapes.Cancel)
     _check_id(call, asked.id)
     return await affected(call.engine.task(asked.id).retry())
 
 
 async def dismiss(watch: ClusterMonitor, call: HttpCall) -> Response:
-    (asked,) = await call.written(queue_shapes.Cancel)
+    (asked,) = await call.parse_body(queue_shapes.Cancel)
     _check_id(call, asked.id)
     # To dismiss a failed task is to give it up without a retry.
     return await affected(call.engine.task(asked.id).dismiss())

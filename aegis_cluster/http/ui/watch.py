@@ -58,7 +58,7 @@ class ClusterMonitor:
         self.engine.session = session
         self.history = History()
         self.connectors = Connectors()
-        self.pulse = Cached(self._ping_nodes, fresh_s=PULSE_S)
+        self.node_liveness = Cached(self._ping_nodes, fresh_s=PULSE_S)
         """The reports of all shards about the log of the metadata."""
         self.groups = Cached(self._ask_groups, fresh_s=FRESH_S, share=SHARE)
         self.queues = Cached(self._ask_queues, fresh_s=FRESH_S, share=SHARE)
@@ -131,7 +131,7 @@ class ClusterMonitor:
 
     async def snapshot(self) -> StatusSnapshot:
         """All topics. Raises `Unavailable` if no node has ever answered."""
-        await self.pulse.get()
+        await self.node_liveness.get()
         is_hurried = self.engine.cluster.now() < self._hurry_until
         return await (self._fast_snapshots if is_hurried else self._slow_snapshots).get()
 
@@ -146,7 +146,7 @@ class ClusterMonitor:
 
     async def snapshot_of(self, topics: Sequence[str]) -> StatusSnapshot:
         """Some topics, at this moment."""
-        await self.pulse.get()
+        await self.node_liveness.get()
         cluster = self.engine.cluster
         with suppress(AegisError):
             await cluster.catch_up(topics, cluster.deadline_in(GLANCE_S))
@@ -227,7 +227,7 @@ class ClusterMonitor:
             self.queues,
             self._slow_snapshots,
             self._fast_snapshots,
-            self.pulse,
+            self.node_liveness,
         ]
         for recent in (*self._shared.values(), self.consumers, *caches):
             await recent.close()
