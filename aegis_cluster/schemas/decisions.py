@@ -40,7 +40,7 @@ from aegis_cluster.schemas.records import (
 from aegis_cluster.schemas.registry import GLOBAL
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.jobs import Ask
+    from aegis_cluster.schemas.jobs import RunSchemaJobs
     from aegis_cluster.schemas.registry import Registry
 
 T = TypeVar("T")
@@ -127,7 +127,12 @@ def no_schema(schema_id: int) -> RegistryError:
 
 
 def find(
-    registry: Registry, ask: Ask, subject: str, posted: SubmittedSchema, *, deleted: bool = False
+    registry: Registry,
+    ask: RunSchemaJobs,
+    subject: str,
+    posted: SubmittedSchema,
+    *,
+    deleted: bool = False,
 ) -> Version:
     """The newest version of a subject with this schema. Raises `RegistryError`."""
     equal = _equal(registry, ask, known(registry, subject, deleted=deleted), posted)
@@ -136,14 +141,14 @@ def find(
     return equal
 
 
-def _as_stored(registry: Registry, ask: Ask, posted: SubmittedSchema) -> Schema:
+def _as_stored(registry: Registry, ask: RunSchemaJobs, posted: SubmittedSchema) -> Schema:
     # `pinned` replaces "latest" in references with version numbers.
     schema = registry.pinned(posted.schema)
     job = SchemaJob("normal" if posted.normalize else "text", (source_of(schema, registry),))
     return replace(schema, text=ask([job])[0].result()[0])
 
 
-def _checked(registry: Registry, ask: Ask, posted: SubmittedSchema) -> Schema:
+def _checked(registry: Registry, ask: RunSchemaJobs, posted: SubmittedSchema) -> Schema:
     """The schema as it is stored. Only one that has no id yet has to be without faults."""
     schema = _as_stored(registry, ask, posted)
     if posted.id is None and registry.id_of(schema) is None:
@@ -154,7 +159,7 @@ def _checked(registry: Registry, ask: Ask, posted: SubmittedSchema) -> Schema:
 
 
 def _equal(
-    registry: Registry, ask: Ask, versions: dict[int, Version], posted: SubmittedSchema
+    registry: Registry, ask: RunSchemaJobs, versions: dict[int, Version], posted: SubmittedSchema
 ) -> Version | None:
     """The newest of these versions that has this schema."""
     given = registry.pinned(posted.schema)
@@ -179,7 +184,7 @@ def _equal(
 
 
 def register(
-    registry: Registry, ask: Ask, subject: str, posted: SubmittedSchema
+    registry: Registry, ask: RunSchemaJobs, subject: str, posted: SubmittedSchema
 ) -> RegistryDecision[Version]:
     """Add a schema to a subject, unless it is there. Raises `RegistryError`."""
     versions = registry.versions(subject)
@@ -251,7 +256,7 @@ def level_of(registry: Registry, subject: str) -> str:
 
 
 def incompatibilities(
-    registry: Registry, ask: Ask, schema: Schema, versions: Iterable[Version], level: str
+    registry: Registry, ask: RunSchemaJobs, schema: Schema, versions: Iterable[Version], level: str
 ) -> list[str]:
     """The problems of a new schema with the earlier versions to which the level compares it; none
     if it is compatible."""
@@ -278,7 +283,11 @@ def incompatibilities(
 
 
 def compatibility(
-    registry: Registry, ask: Ask, subject: str, posted: SubmittedSchema, versions: list[Version]
+    registry: Registry,
+    ask: RunSchemaJobs,
+    subject: str,
+    posted: SubmittedSchema,
+    versions: list[Version],
 ) -> list[str]:
     """The problems of a schema with these versions, at the subject's level; none if it could be
     registered."""

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.jobs import Answer, Ask, SchemaJob
+    from aegis_cluster.schemas.jobs import Answer, RunSchemaJobs, SchemaJob
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ class SchemaJobRunner:
         self._cached: dict[SchemaJob, Answer] = {}
         self._chars = 0
 
-    async def run(self, attempt: Callable[[Ask], Awaitable[T]]) -> T:
+    async def run(self, attempt: Callable[[RunSchemaJobs], Awaitable[T]]) -> T:
         """Call `attempt` until it has all the answers that it asks for."""
         known: dict[SchemaJob, Answer] = {}
 

@@ -56,7 +56,7 @@ class Answer(NamedTuple):
         return self.texts
 
 
-Ask: TypeAlias = "Callable[[Sequence[SchemaJob]], list[Answer]]"
+RunSchemaJobs: TypeAlias = "Callable[[Sequence[SchemaJob]], list[Answer]]"
 
 
 def source_of(schema: Schema, registry: Registry) -> SchemaSource:

@@ -1,6 +1,6 @@
 """The routes of the schema registry, as Confluent's clients use them.
 
-The `SchemaJobRunner` parses and compares schemas in worker processes, and gives a function an `Ask`
+The `SchemaJobRunner` parses and compares schemas in worker processes, and gives a function a `RunSchemaJobs`
 callback for those results. `request_access` gives a request's user, and writes to the audit log.
 """
 
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.http.access import RouteRequirement
     from aegis_cluster.schemas.examiner import SchemaJobRunner
-    from aegis_cluster.schemas.jobs import Ask
+    from aegis_cluster.schemas.jobs import RunSchemaJobs
     from aegis_cluster.schemas.registry import Registry
 
 T = TypeVar("T")
@@ -135,10 +135,10 @@ class SchemaRoutes:
     async def _current(self) -> Registry:
         return await self._store.current(self._deadline())
 
-    async def _examined(self, look: Callable[[Ask], T]) -> T:
+    async def _examined(self, look: Callable[[RunSchemaJobs], T]) -> T:
         """The result of a function that asks about the texts of schemas."""
 
-        async def attempt(ask: Ask) -> T:
+        async def attempt(ask: RunSchemaJobs) -> T:
             return look(ask)
 
         return await self._examiner.run(attempt)

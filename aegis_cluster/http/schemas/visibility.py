@@ -4,7 +4,7 @@ The rule it protects: nothing reveals a subject that the user may not see: no li
 or reason. A schema is only shown with all its references, because a part would be another schema.
 
 A `RequestAccess` is a request with its user, and a `Permission` is a permission. `SubmittedSchema`
-is the schema in a request, and `Ask` is the callback that parses and compares schemas.
+is the schema in a request, and `RunSchemaJobs` is the callback that parses and compares schemas.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from aegis_cluster.security.acl.model import Kind, Mode, Operation, Permission
 if TYPE_CHECKING:
     from aegis_cluster.http.access import RequestAccess
     from aegis_cluster.schemas.decisions import SubmittedSchema
-    from aegis_cluster.schemas.jobs import Ask
+    from aegis_cluster.schemas.jobs import RunSchemaJobs
     from aegis_cluster.schemas.model import Schema, Version
     from aegis_cluster.schemas.registry import Registry
 
@@ -77,7 +77,9 @@ class Visibility:
         """A function of `decisions` about a client's schema, which raises `Forbidden` unless the
         user may read all that this refers to."""
 
-        def guarded(registry: Registry, ask: Ask, subject: str, posted: SubmittedSchema) -> T:
+        def guarded(
+            registry: Registry, ask: RunSchemaJobs, subject: str, posted: SubmittedSchema
+        ) -> T:
             for name in dict.fromkeys(ref.subject for ref in posted.schema.references):
                 self._visit.require(_reading(name))
             # `pinned` replaces references to the latest version by its number.
@@ -89,7 +91,9 @@ class Visibility:
                     raise RegistryError(error.code, f"The schema is rejected. {WITHHELD}") from None
                 raise
 
-        def in_context(registry: Registry, ask: Ask, subject: str, posted: SubmittedSchema) -> T:
+        def in_context(
+            registry: Registry, ask: RunSchemaJobs, subject: str, posted: SubmittedSchema
+        ) -> T:
             posted = replace(posted, schema=registry.in_context(posted.schema, subject))
             return (guarded if self._has_rules else examine)(registry, ask, subject, posted)
 
