@@ -25,19 +25,25 @@ if TYPE_CHECKING:
     Headers = dict[str, str | bytes]
 
 FORMS: Final = ("list", "dict", "arrow")
-UNKNOWN: Final = object()
+UNREADABLE_VALUE: Final = object()
 
 
 def column_of(values: list[Any], name: str) -> list[Any]:
-    """Return a field of each value. It is `UNKNOWN` where reading it might fail, or run a function
+    """Return a field of each value. It is `UNREADABLE_VALUE` where reading it might fail, or run a function
     of the application."""
     kind: Any = type(values[0]) if values else dict
     if issubclass(kind, Fields):  # partly decoded values; then all are of this type
         return list(map(kind.getters[name], values))
     # A model is an application's record class, such as a dataclass.
     if is_model(kind) and not hasattr(kind, "__getitem__") and name in fields_of(values[0]):
-        return [getattr(v, name, UNKNOWN) if type(v) is kind else UNKNOWN for v in values]
-    return [value.get(name, UNKNOWN) if type(value) is dict else UNKNOWN for value in values]
+        return [
+            getattr(v, name, UNREADABLE_VALUE) if type(v) is kind else UNREADABLE_VALUE
+            for v in values
+        ]
+    return [
+        value.get(name, UNREADABLE_VALUE) if type(value) is dict else UNREADABLE_VALUE
+        for value in values
+    ]
 
 
 class Columns:

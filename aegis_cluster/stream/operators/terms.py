@@ -28,7 +28,7 @@ from aegis_cluster.stream.aggregates import (
     exact_add_all,
 )
 from aegis_cluster.stream.common.bytecode import is_pure, keys_looked_up
-from aegis_cluster.stream.common.columns import UNKNOWN, column_of
+from aegis_cluster.stream.common.columns import UNREADABLE_VALUE, column_of
 from aegis_cluster.wire.json_batches import DictKeys, joined_fields
 
 if TYPE_CHECKING:
@@ -101,8 +101,8 @@ def _results_of(function: Callable[[Any], Any], values: list[Any]) -> list[Any]:
     try:
         return [function(value) for value in values]
     except Exception:  # noqa: BLE001 - it fails again, with its record
-        # `UNKNOWN` stands for a value that could not be read.
-        return [UNKNOWN] * len(values)
+        # `UNREADABLE_VALUE` stands for a value that could not be read.
+        return [UNREADABLE_VALUE] * len(values)
 
 
 def _numbers(column: list[Any]) -> list[Any]:
@@ -113,7 +113,7 @@ def _numbers(column: list[Any]) -> list[Any]:
 
 
 def _counted(column: list[Any]) -> list[Any]:
-    return [None if item is UNKNOWN else item is not None for item in column]
+    return [None if item is UNREADABLE_VALUE else item is not None for item in column]
 
 
 def _is_sum(state: Any) -> bool:
@@ -153,8 +153,8 @@ class Collected(dict[bytes, list[Any]]):
         self._batch_aggregator = batch_aggregator
 
     def __missing__(self, name: bytes) -> list[Any]:
-        state = self._states.get_from(self._slot, self._due, name, UNKNOWN)
-        if state is UNKNOWN:
+        state = self._states.get_from(self._slot, self._due, name, UNREADABLE_VALUE)
+        if state is UNREADABLE_VALUE:
             state = self._batch_aggregator.initial()
         elif not self._batch_aggregator.takes(state):
             raise KeyError(name)

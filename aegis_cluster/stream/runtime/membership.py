@@ -93,7 +93,7 @@ class Membership:
                 if self._committer.count > commits:
                     pauses.reset()
                 await self.until_stopped(pauses.wait(error))
-                await self.until_stopped(self.stall.stand_back())
+                await self.until_stopped(self.stall.wait_after_stall())
 
     def stop(self) -> None:
         self.is_stopping = True

@@ -18,13 +18,13 @@ from aegis_cluster.wire.values import pack, pack_record, unpack
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.steps import Step
 
-MARK: Final = -1
+WATERMARK_KIND: Final = -1
 """The kind of a watermark in a repartition topic. Other kinds are records, and give the number of
 the input."""
 
 PLAIN_FIELDS: Final = 4
 """The fields of a record without a window, headers or an epoch."""
-ONLY_A_STAMP: Final = pack([MARK, "", NO_TIME])
+ONLY_A_STAMP: Final = pack([WATERMARK_KIND, "", NO_TIME])
 """A message that only carries its writer's stamp. Earlier releases take it for an old watermark."""
 OF_FIRST_INPUT: Final = b"\x94\x00", b"\x96\x00", b"\x97\x00"
 """How `packed_record` begins for output 0."""
@@ -32,7 +32,7 @@ OF_FIRST_INPUT: Final = b"\x94\x00", b"\x96\x00", b"\x97\x00"
 
 def packed_mark(writer: str, mark: int) -> bytes:
     """Encode a watermark for a repartition topic."""
-    return pack([MARK, writer, mark])
+    return pack([WATERMARK_KIND, writer, mark])
 
 
 def ready_name(writer: str, epoch: int) -> str:
@@ -71,7 +71,7 @@ def packed_record(
 def unpacked_record(data: bytes) -> tuple[Any, Any] | None:
     """Return key and value of a record in a repartition topic, or None for a watermark."""
     kind, *rest = unpack(data)
-    return None if kind == MARK else (rest[0], rest[1])
+    return None if kind == WATERMARK_KIND else (rest[0], rest[1])
 
 
 class Repartitions:

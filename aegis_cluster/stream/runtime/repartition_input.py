@@ -14,10 +14,10 @@ from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.deployments.deployment import superseded
 from aegis_cluster.stream.record import decoded_headers
 from aegis_cluster.stream.runtime.repartition import (
-    MARK,
     OF_FIRST_INPUT,
     ONLY_A_STAMP,
     PLAIN_FIELDS,
+    WATERMARK_KIND,
     ready_in,
 )
 from aegis_cluster.wire.values import unpack_all
@@ -50,8 +50,8 @@ class RepartitionInput:
             rows = list(run)
             origins = offsets[start : start + len(rows)]
             start += len(rows)
-            # The kind is `MARK` for a watermark, and otherwise the index of an input.
-            if kind == MARK:
+            # The kind is `WATERMARK_KIND` for a watermark, and otherwise the index of an input.
+            if kind == WATERMARK_KIND:
                 self._take_marks(rows)
             # Longer records also have a window, headers and perhaps an epoch.
             elif size > PLAIN_FIELDS:

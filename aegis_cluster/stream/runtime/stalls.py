@@ -58,7 +58,7 @@ class StallDetector:
         self._has_left = self._timeout_s is not None
         return self._has_left
 
-    async def stand_back(self) -> None:
+    async def wait_after_stall(self) -> None:
         """After a stall, leave the partitions to the other workers for a while."""
         if self._has_left:
             self._has_left = False
