@@ -123,7 +123,7 @@ class Later(Workload):
                     self.report_violation(f"message {number} came twice")
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: self.under_way == ["reader"])
+        await self.until(lambda: self.running_programs == ["reader"])
         until_us = self.now_us + LATE_US
         while self.now_us < until_us and not await self._is_drained(engine):  # noqa: ASYNC110
             await asyncio.sleep(0.5)

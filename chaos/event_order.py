@@ -108,7 +108,11 @@ class EventOrder(Workload):
 
     async def finish(self, engine: StreamingEngine) -> None:
         await self.until(
-            lambda: not any(name.startswith("writer") for name in (*self.under_way, *self.replaced))
+            lambda: (
+                not any(
+                    name.startswith("writer") for name in (*self.running_programs, *self.replaced)
+                )
+            )
         )
         async with self._runner(engine) as running:
             live = await self._catch_up(running)

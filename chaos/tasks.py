@@ -181,7 +181,9 @@ class Tasks(Workload):
     # ---- checks
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: not any(name.startswith("client") for name in self.under_way))
+        await self.until(
+            lambda: not any(name.startswith("client") for name in self.running_programs)
+        )
         left = dict.fromkeys(self._ids)
         until_us = self.now_us + 4 * LATE_US
         while left and self.now_us < until_us:
@@ -362,7 +364,7 @@ class OperatedTasks(Tasks):
         self._revivals -= 1
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: "client-operator" not in self.under_way)
+        await self.until(lambda: "client-operator" not in self.running_programs)
         queue = engine.persistent_subscription(TOPIC, QUEUE)
         await patiently(queue.resume)
         await super().finish(engine)

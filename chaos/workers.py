@@ -166,7 +166,7 @@ class Orders(Workload):
             await asyncio.sleep(self.rng.random() / 5)
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: not self.under_way)
+        await self.until(lambda: not self.running_programs)
         events = await patiently(partial(EventStore(engine).load, "orders"))
         stored = [event.data["number"] for event in events]
         if missing := self._promised - set(stored):

@@ -487,9 +487,9 @@ class Simulation:
             return
         workload.leave()
         if not self._wait(
-            self.scheduler.now_us + self.plan.heal_us, lambda: not workload.under_way
+            self.scheduler.now_us + self.plan.heal_us, lambda: not workload.running_programs
         ):
-            self._stuck(f"{', '.join(workload.under_way)} (workload {name}) cannot leave")
+            self._stuck(f"{', '.join(workload.running_programs)} (workload {name}) cannot leave")
         self.report.counts |= workload.counts
 
     def _restart_nodes(self, wait_us: int) -> None:

@@ -126,14 +126,14 @@ class Backups(Workload):
         return getattr(self._programs.surroundings.process, "name", "")
 
     def _strike(self, name: str) -> None:
-        if not self.have_faults_ended and name in self.under_way:
+        if not self.have_faults_ended and name in self.running_programs:
             if self.rng.random() >= self.cluster_share:
                 self.disturb(name)
             else:
                 self.fail_cluster()
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: not self.under_way)
+        await self.until(lambda: not self.running_programs)
         await self._take(engine)
         await self._prune()
         (name,) = backup_names(self.archive)

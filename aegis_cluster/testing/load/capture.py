@@ -153,9 +153,9 @@ class Capture(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `under_way` names the processes that have not returned yet.
+        # `running_programs` names the processes that have not returned yet.
         await self.until(
-            lambda: not any(name.startswith(("writer", "asker")) for name in self.under_way)
+            lambda: not any(name.startswith(("writer", "asker")) for name in self.running_programs)
         )
         rows = _rows_of(self._source)
         feed = CapturedRows()

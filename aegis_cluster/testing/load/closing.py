@@ -98,8 +98,8 @@ class ClosingWorkload(Workload):
         return True
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `under_way` names the processes that have not returned yet.
-        await self.until(lambda: not self.under_way)
+        # `running_programs` names the processes that have not returned yet.
+        await self.until(lambda: not self.running_programs)
         missing = await self._send_and_close()
         if missing:
             self.report_violation(f"nothing failed, and {len(missing)} messages were not stored")

@@ -112,8 +112,8 @@ class Joins(Workload):
         return joined.sink(JOINED)
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `under_way` names the processes that have not returned yet.
-        await self.until(lambda: "sender" not in self.under_way)
+        # `running_programs` names the processes that have not returned yet.
+        await self.until(lambda: "sender" not in self.running_programs)
         for pause_s in (0.0, 1.0):  # results that are written twice would appear by then
             await asyncio.sleep(pause_s)
             while True:

@@ -8,7 +8,7 @@ The rule it protects: each reading counts once in the total of its sensor, and o
 among the late ones. A reading is late only if an earlier one with a correct date has closed its
 window.
 
-In this simulated workload, `keep` runs a process and restarts it after faults, `under_way` names
+In this simulated workload, `keep` runs a process and restarts it after faults, `running_programs` names
 those that still run, and `report_violation` reports a violation.
 """
 
@@ -143,7 +143,7 @@ class Processors(Workload):
 
     async def finish(self, engine: StreamingEngine) -> None:
         await self._move_state()
-        await self.until(lambda: not {"sender", "operator"} & {*self.under_way})
+        await self.until(lambda: not {"sender", "operator"} & {*self.running_programs})
         await asyncio.sleep(max(PAUSES_US) / SECOND + 1)  # paused senders end, too
         last = [_message(0, END_S, sensor, PLACES[0]) for sensor in SENSORS]
         await engine.publish_many(READINGS, last)
@@ -166,7 +166,7 @@ class Processors(Workload):
             await asyncio.sleep(self.rng.random() * self.rng.choice((0.1, 1)))
             name = self.rng.choice([*self._running])
             del self._running[name]
-            if name in self.under_way:
+            if name in self.running_programs:
                 self.disturb(name)
             self._moves = self._moves - 1 if loop.time() < until else 0
 

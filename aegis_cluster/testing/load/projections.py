@@ -144,10 +144,14 @@ class Projections(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `under_way` and `replaced` name the processes that still run, the latter beside a
+        # `running_programs` and `replaced` name the processes that still run, the latter beside a
         # successor.
         await self.until(
-            lambda: not any(name.startswith("writer") for name in (*self.under_way, *self.replaced))
+            lambda: (
+                not any(
+                    name.startswith("writer") for name in (*self.running_programs, *self.replaced)
+                )
+            )
         )
         store = self._store(engine)
         streams = {name: await store.load(name) for name in STREAMS}

@@ -121,7 +121,7 @@ class SeekWorkload(Workload):
                         await pages.seek(last.partition, max(0, last.offset - 5))
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `under_way` names the processes that have not returned yet.
-        await self.until(lambda: not {"sender", "reader"} & set(self.under_way))
+        # `running_programs` names the processes that have not returned yet.
+        await self.until(lambda: not {"sender", "reader"} & set(self.running_programs))
         await self.until(lambda: self._stored <= self._handled)
         self.counts["pages"] = len(self._stored)

@@ -193,8 +193,8 @@ class Subscription(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `under_way` names the processes that have not returned yet.
-        await self.until(lambda: "sender" not in self.under_way)
+        # `running_programs` names the processes that have not returned yet.
+        await self.until(lambda: "sender" not in self.running_programs)
         subscription = engine.persistent_subscription(TOPIC, "workers")
         await self._all_settled(engine, subscription)
         await asyncio.sleep(max(PAUSES_US) / SECOND)  # paused consumers continue

@@ -128,5 +128,5 @@ class Tables(Workload):
             )
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `under_way` names the processes that have not returned yet.
-        await self.until(lambda: not self.under_way)
+        # `running_programs` names the processes that have not returned yet.
+        await self.until(lambda: not self.running_programs)

@@ -143,7 +143,7 @@ class Workload:
         self.problems.append(what)
 
     @property
-    def under_way(self) -> list[str]:
+    def running_programs(self) -> list[str]:
         """The names of the works that have not returned."""
         return list(self._lives)
 
@@ -196,7 +196,7 @@ class Workload:
         if self._lives:
             some = [name for name in self._lives if name.startswith(self.leave_requests)]
             is_one_of_these = some and self.rng.random() < 0.7
-            self.disturb(self.rng.choice(some if is_one_of_these else self.under_way))
+            self.disturb(self.rng.choice(some if is_one_of_these else self.running_programs))
         pause_us = int(self.rng.expovariate(1 / self.fault_every_us)) + MS
         self._scheduler.after(pause_us, self.inject_fault)
 

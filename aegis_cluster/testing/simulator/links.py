@@ -86,7 +86,7 @@ class SimulatedSocket:
         """Send a message; return False if there is no connection, so that it was not sent."""
         if self.closed or not self._connection.up:
             return False
-        ahead_us = self._program.surroundings.ahead_us
+        ahead_us = self._program.surroundings.slept_us
         if ahead_us:  # the sender has slept, so for others this moment is still to come
             self._scheduler.after(ahead_us, self._send_late, [bytes(part) for part in message])
             return True

@@ -6,7 +6,7 @@ clock. If it is killed, which may happen at any moment, nothing of it continues,
 
 The rule it protects: an ended program has no further effects.
 
-Its `RuntimePatches` replace clocks and randomness while its code runs. Their `ahead_us` is the time
+Its `RuntimePatches` replace clocks and randomness while its code runs. Their `slept_us` is the time
 for which that code has blocked within the current event.
 """
 
@@ -222,13 +222,13 @@ class Program:
             result = work()
         except Exception as failure:  # noqa: BLE001 - `done` passes it to the caller
             error = failure
-        took_us = self.surroundings.ahead_us
+        took_us = self.surroundings.slept_us
         self.surroundings.leave()
         self._later(done, result, error, after_us=took_us)
         return took_us
 
     def _later(self, call: Callable[..., Any], *arguments: Any, after_us: int = 0) -> None:
-        after_us += self.surroundings.ahead_us + self._rng.randrange(WORK_US)
+        after_us += self.surroundings.slept_us + self._rng.randrange(WORK_US)
         self.scheduler.after(after_us, self.when_running, call, *arguments)
 
     # ---- running the simulation

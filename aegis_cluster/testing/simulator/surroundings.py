@@ -79,7 +79,7 @@ class RuntimePatches:
             gc.collect()
         self.process: Process | None = None
         """The process whose code is running; None for the simulation's own code."""
-        self.ahead_us = 0
+        self.slept_us = 0
         """How long the running code has slept in the present event; only this code sees the later
         time."""
         self._clock_reads = 0
@@ -185,7 +185,7 @@ class RuntimePatches:
 
     def leave(self) -> None:
         self.process = None
-        self.ahead_us = 0
+        self.slept_us = 0
         self._clock_reads = 0
 
     # ---- clocks of the running code
@@ -197,7 +197,7 @@ class RuntimePatches:
             raise Runaway(
                 f"{self.process} looks at the clock for ever, at {self._scheduler.now_us}"
             )
-        return self._scheduler.now_us + self.ahead_us
+        return self._scheduler.now_us + self.slept_us
 
     def wall_us(self) -> int:
         """The time of day."""
@@ -209,7 +209,7 @@ class RuntimePatches:
 
     def sleep(self, seconds: float) -> None:
         """Advance the clock of the running code only."""
-        self.ahead_us += max(0, round(seconds * SECOND))
+        self.slept_us += max(0, round(seconds * SECOND))
 
 
 @contextmanager

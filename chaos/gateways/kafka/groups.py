@@ -162,7 +162,7 @@ class KafkaGroups(KafkaWorkload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: "sender" not in self.under_way)
+        await self.until(lambda: "sender" not in self.running_programs)
         jobs = await engine.history(TOPIC, EVERYTHING)
         stored = {(job.partition, job.offset, job.payload) for job in jobs}
         await self.until(lambda: self.problems or (stored <= self._handled and self._is_at_rest()))

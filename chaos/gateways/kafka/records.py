@@ -179,13 +179,15 @@ class KafkaRecords(KafkaWorkload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: not any(name.startswith("writer") for name in self.under_way))
+        await self.until(
+            lambda: not any(name.startswith("writer") for name in self.running_programs)
+        )
         stored = await engine.history(self.topic, EVERYTHING)
         self._ends = {source.partition: 0 for source in self._partitions}
         for message in stored:
             self._ends[message.partition] = max(self._ends[message.partition], message.offset + 1)
         self.keep_running("last reader", self._read)
-        await self.until(lambda: not self.under_way)
+        await self.until(lambda: not self.running_programs)
         stored = await engine.history(self.topic, EVERYTHING)
         self._history.final = {source.partition: [] for source in self._partitions}
         for message in sorted(stored, key=lambda message: message.offset):

@@ -222,13 +222,13 @@ class KafkaTransactions(KafkaWorkload):
 
     async def finish(self, engine: StreamingEngine) -> None:
         record = self._record
-        await self.until(lambda: "sender" not in self.under_way)
+        await self.until(lambda: "sender" not in self.running_programs)
         record.inputs = await _stored(engine, ORDERS)
         self._ends |= {partition: len(rows) for partition, rows in record.inputs.items()}
-        await self.until(lambda: {*self.under_way, *self.replaced} <= {"reader"})
+        await self.until(lambda: {*self.running_programs, *self.replaced} <= {"reader"})
         self._ends |= await self._settled_ends(engine)
         self.keep_running("last reader", self._read)
-        await self.until(lambda: not self.under_way)
+        await self.until(lambda: not self.running_programs)
         record.inputs, record.final = await _stored(engine, ORDERS), await _stored(engine, RESULTS)
         self.problems += [*check_transactions(record), *self._wrong_reads()]
         outcomes = [transaction.outcome for transaction in record.transactions]

@@ -264,9 +264,9 @@ class Schemas(GatewayWorkload):
         self.counts["schemas"] = 0
         if not self._has_doors:
             return
-        await self.until(lambda: not self.under_way)
+        await self.until(lambda: not self.running_programs)
         self.keep_running("last writer", self._after_compaction)
-        await self.until(lambda: not self.under_way)
+        await self.until(lambda: not self.running_programs)
         stored: dict[str, dict[int, str]] = {}
         for version in await self._ask("GET", "/schemas?deleted=true"):
             self._note(version["id"], version["schema"])

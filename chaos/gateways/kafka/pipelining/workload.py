@@ -120,7 +120,7 @@ class KafkaPipelining(GatewayWorkload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: not self.under_way)
+        await self.until(lambda: not self.running_programs)
         if self.can_spare_a_node:
             await self._go_on_without_a_node()
         stored = await engine.history(TOPIC, EVERYTHING)

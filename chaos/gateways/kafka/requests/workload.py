@@ -72,5 +72,5 @@ class KafkaRequests(GatewayWorkload):
             return
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: not self.under_way)
+        await self.until(lambda: not self.running_programs)
         self.counts["conversations"] = next(self._numbers) - 1
