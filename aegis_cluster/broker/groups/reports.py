@@ -93,7 +93,7 @@ class Reports:
             self._consumers[subject] = _ReportingConsumer(
                 last, kept.fault, kept.times[2], kept, 0, not clients_are_gone, kept.outputs
             )
-        self._anchors = Counter(subject.anchor for subject in stored)
+        self._anchors = Counter(subject.coordinator_key for subject in stored)
         self._active = dict.fromkeys(stored)
         """The consumers that have processes, or whose summary in the log may be outdated."""
         self._searched_ms: int | None = None
@@ -110,7 +110,7 @@ class Reports:
         """Note a report. Raises `Refused` if there is no capacity for another consumer."""
         if subject not in self._consumers:
             self._check_capacity(subject)
-            self._anchors[subject.anchor] += 1
+            self._anchors[subject.coordinator_key] += 1
         self._active[subject] = None
         consumer = self._consumers.setdefault(subject, _ReportingConsumer())
         now_ms = self._time.now()
@@ -134,7 +134,7 @@ class Reports:
             consumer.processes[origin] = consumer.last
 
     def _check_capacity(self, subject: ConsumerIdentity) -> None:
-        count = self._anchors[subject.anchor]
+        count = self._anchors[subject.coordinator_key]
         if count >= REPORTS_OF_ANCHOR_MAX or len(self._consumers) >= REPORTS_OF_COORDINATOR_MAX:
             raise Refused(
                 "The cluster keeps no further reports of consumers. Remove the retired ones with"
@@ -190,9 +190,9 @@ class Reports:
         if consumer is None:
             return None
         self._active.pop(subject, None)
-        self._anchors[subject.anchor] -= 1
-        if not self._anchors[subject.anchor]:
-            del self._anchors[subject.anchor]
+        self._anchors[subject.coordinator_key] -= 1
+        if not self._anchors[subject.coordinator_key]:
+            del self._anchors[subject.coordinator_key]
         return DropReport(subject) if consumer.stored else None
 
     # ---- for the log

@@ -153,7 +153,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             age_ms,
             txn.client,
             tuple(
-                messages.PartInTransaction(*part.name, txn.is_decided and part not in lacking)
+                messages.TransactionParticipant(*part.name, txn.is_decided and part not in lacking)
                 for part in txn.participants
             ),
             tuple(messages.PastTransaction(*past) for past in txn.outcomes),

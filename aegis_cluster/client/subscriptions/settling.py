@@ -35,8 +35,8 @@ from aegis_cluster.limits import MIB, SUBSCRIPTION_IN_FLIGHT_MAX
 from aegis_cluster.wire.messages.subscriptions import (
     CANCELLATION_SEEN,
     COMPACTED_AWAY,
+    EXPIRED_REASON,
     LOST,
-    TOO_LATE,
     SettleMessages,
     SettleRange,
 )
@@ -98,7 +98,7 @@ RELEASE: Final = SettleDecision("release")
 # worker has heard of a cancellation.
 SKIP: Final = SettleDecision("ack", reason=LOST)
 REPLACED: Final = SettleDecision("ack", reason=COMPACTED_AWAY)
-EXPIRE: Final = SettleDecision("ack", reason=TOO_LATE)
+EXPIRE: Final = SettleDecision("ack", reason=EXPIRED_REASON)
 STOPPING: Final = SettleDecision("extend", reason=CANCELLATION_SEEN)
 
 FATAL_ERRORS: Final = (SubscriptionNotFound, TopicNotFound, Forbidden)

@@ -43,13 +43,13 @@ class ConsumerIdentity(NamedTuple):
     name: GroupName
 
     @property
-    def anchor(self) -> str:
+    def coordinator_key(self) -> str:
         """The group or topic whose ACLs count, and whose name chooses the coordinator."""
         return self.name if self.kind in GROUP_BASED_KINDS else self.topic
 
     def partition_of(self, count: int) -> int:
         """Return the partition of `__groups` that has its reports, out of `count`."""
-        return partition_for(self.anchor.encode(), count)
+        return partition_for(self.coordinator_key.encode(), count)
 
 
 class Report(Message):
@@ -101,7 +101,7 @@ class _AboutSubject(CoordinatorRequest[EmptyReply]):
 
     @property
     def key(self) -> str:
-        return self.subject.anchor
+        return self.subject.coordinator_key
 
 
 class SendReport(_AboutSubject):

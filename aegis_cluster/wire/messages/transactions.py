@@ -226,7 +226,7 @@ class AskOwner(ListRequest[Owner]):
     producer: Number
 
 
-class PartInTransaction(PartitionItem):
+class TransactionParticipant(PartitionItem):
     """A partition in a transaction.
 
     ended: the coordinator knows that its marker was written.
@@ -259,7 +259,7 @@ class TransactionState(Begun):
     timeout_ms: Number
     age_ms: Number
     client: Text
-    parts: tuple[PartInTransaction, ...]
+    parts: tuple[TransactionParticipant, ...]
     past: tuple[PastTransaction, ...]
     coordinator: Number
     serial: Serial | None = None

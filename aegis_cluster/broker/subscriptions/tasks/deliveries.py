@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from aegis_cluster.broker.subscriptions.commands import AttemptFailure as LetterFailure
 from aegis_cluster.broker.subscriptions.commands import RecordFailure
 from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETTLED, TaskSnapshot
-from aegis_cluster.wire.messages.subscriptions import NO_RESULT, TOO_LATE
+from aegis_cluster.wire.messages.subscriptions import EXPIRED_REASON, NO_RESULT
 from aegis_cluster.wire.messages.tasks import State, key_at
 from aegis_cluster.wire.task_header import is_task
 from aegis_cluster.wire.task_records import Attempt, Failure, Outcome
@@ -159,12 +159,12 @@ def _failure(mark: SettleRange | None, otherwise: str | None) -> Failure:
 
 def sparing_replays(state: Subscription, marks: Sequence[SettleRange]) -> Sequence[SettleRange]:
     """Return the marks, but park the replayed tasks that a worker wants to drop as expired."""
-    if not any(mark.reason == TOO_LATE for mark in marks):
+    if not any(mark.reason == EXPIRED_REASON for mark in marks):
         return marks
     spared = []
     for mark in marks:
         progress = state.progress.get(mark.log)
-        if mark.kind != "ack" or mark.reason != TOO_LATE or progress is None:
+        if mark.kind != "ack" or mark.reason != EXPIRED_REASON or progress is None:
             spared.append(mark)
             continue
         for offset in range(mark.first, mark.end):
