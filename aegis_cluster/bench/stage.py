@@ -1,4 +1,7 @@
-"""The benchmark's cluster: three nodes on this machine, with one client and clocks for both."""
+"""The benchmark's cluster: three nodes on this machine, with one client and clocks for both.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 

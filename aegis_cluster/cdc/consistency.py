@@ -70,7 +70,6 @@ def mark_consistent(
     tables = point.incomplete
     if change.op == SNAPSHOT_OP and not is_alone:  # the others may not have their rows yet
         tables |= {change.source.full_name}
-    # `LAST_CHANGE_SUFFIX` is the JSON field that flags the last change of a transaction.
     end = LAST_CHANGE_SUFFIX + b"}" if change.is_last else b"}"
     field = b',"incomplete":' + msgspec.json.encode(sorted(tables))
     value = change.value.removesuffix(end) + field + end

@@ -1,7 +1,6 @@
 """Reads a change feed in a background task, which restarts after temporary failures.
 
-`_subject` identifies the follower in the monitoring. `with_acl_hint` adds to a permission error the
-command that grants the access.
+`_subject` identifies the follower in the monitoring.
 """
 
 from __future__ import annotations

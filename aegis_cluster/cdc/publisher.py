@@ -4,8 +4,6 @@ A publisher reads the feed in a consumer group, and commits messages and offsets
 of the cluster. After a crash the next one continues after the last commit. Several publishers of
 the same name share the feed's partitions, unless their messages get other keys. Then one of them
 reads all partitions in the source's order, and the others wait outside of the group.
-
-`with_acl_hint` adds to a permission error the command that grants the access.
 """
 
 from __future__ import annotations

@@ -8,8 +8,7 @@ Changes that are still to be captured may be older than the current names. Colum
 masked today under another name are left out (`outdated`). Rows whose columns were renamed are read
 again.
 
-`normalize_case` normalizes the case of a name as the database does. A copy is a shadow table that
-an online migration tool fills, and then swaps with the original.
+A copy is a shadow table that an online migration tool fills, and then swaps with the original.
 """
 
 from __future__ import annotations

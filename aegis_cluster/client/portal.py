@@ -276,10 +276,10 @@ class Blocking(Generic[Inner]):
         _ = self._portal
         return self._inner
 
-    def _take_state_from(self, twin: Blocking[Inner]) -> None:
+    def _take_state_from(self, replacement: Blocking[Inner]) -> None:
         self._inherited.append(self._inner)
-        self._inner = twin._inner
-        self._current_portal = twin._current_portal
+        self._inner = replacement._inner
+        self._current_portal = replacement._current_portal
 
     def _end(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that closes the inner object."""
@@ -314,10 +314,10 @@ class BlockingContext(Blocking[Inner]):
     def _closer(inner: Any) -> Callable[[], Awaitable[object]] | None:
         return getattr(inner, "close", None)
 
-    def _take_state_from(self, twin: Blocking[Inner]) -> None:
-        if self._is_entered and isinstance(twin, BlockingContext):
-            twin.__enter__()
-        super()._take_state_from(twin)
+    def _take_state_from(self, replacement: Blocking[Inner]) -> None:
+        if self._is_entered and isinstance(replacement, BlockingContext):
+            replacement.__enter__()
+        super()._take_state_from(replacement)
 
     def __enter__(self) -> Self:
         portal = self._portal

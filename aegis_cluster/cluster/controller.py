@@ -132,7 +132,6 @@ def create_topic(
     _check_configs(settings, release)
     check_underscores(name, release)
     count = 1 if partitions is None else partitions
-    # Holders are the nodes that may have replicas.
     default = min(
         DEFAULT_REPLICATION, max(1, initial_size - len(table.removed), len(table.hosting_nodes()))
     )

@@ -53,7 +53,6 @@ def replica_nodes(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[No
 
     first: nodes that count even if they have not registered yet.
     """
-    # Holders are the nodes that may have replicas.
     racks = {info.node: info.rack for info in table.hosting_nodes()}
     racks |= {node: "" for node in first if node not in table.nodes and node not in table.removed}
     taken: Counter[str] = Counter()

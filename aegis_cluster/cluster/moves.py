@@ -118,7 +118,6 @@ def change_node(
 
 
 def _check_nodes_left(table: MetadataTable, leaving: NodeInfo) -> None:
-    # Holders are the nodes that may have replicas.
     left = [info for info in table.hosting_nodes() if info != leaving and info.boot_id]
     if not left:
         raise NotEnoughReplicas(

@@ -96,7 +96,6 @@ class _Tally:
         self._table = table
         self._racks: Counter[str | NodeId] = Counter()
         self._shards: Counter[tuple[NodeId, int]] = Counter()
-        # Holders are the nodes that may have replicas.
         self._sizes = Counter(rack_of(table, info.node) for info in table.hosting_nodes())
 
     def add(self, partition: PartitionInfo, member: Member, change: int = 1) -> None:

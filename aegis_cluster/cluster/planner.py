@@ -124,7 +124,6 @@ class _Layout:
         self._sizes = sizes
         self._free_bytes = free_bytes
         self._racks = {node: rack_of(table, node) for node in table.nodes}
-        # Holders are the nodes that may have replicas.
         self._members = {info.node: info.member for info in table.hosting_nodes()}
         self._even = [node for node in self._members if node in free_bytes and table.may_lead(node)]
         """The nodes that take part in a rebalance."""

@@ -139,7 +139,6 @@ def restore_replication(
 ) -> AlterTopic | None:
     """Give a topic the replicas back that it had before a recovery, once there are nodes for it."""
     factor = table.factors.get(name)
-    # Holders are the nodes that may have replicas.
     if factor is None or sum(info.node not in down for info in table.hosting_nodes()) < factor:
         return None
     return alter_topic(table, name=name, partitions=None, changes={}, replicas=factor, down=down)

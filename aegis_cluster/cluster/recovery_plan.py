@@ -282,7 +282,6 @@ def _empty_member(plan: RecoveryPlan, partition: PartitionInfo) -> Member | None
     damaged = plan.survivors.damaged(partition.log_id)
     registered = {info.member for info in plan.table.nodes.values()}
     able = sorted((plan.survivors.nodes.keys() - damaged) & registered)
-    # Holders are the nodes that may have replicas.
     staying = {info.member for info in plan.table.hosting_nodes()}
     able = [member for member in able if member in staying] or able
     named = {member.node for member in partition.replicas}

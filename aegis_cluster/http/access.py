@@ -3,8 +3,6 @@
 The rule it protects: a gateway has only routes that say what they need. The gateway reads with its
 own key and keeps what it has read for all users, so a handler shows only what its `RequestAccess`
 permits.
-
-A `Permission` is a permission: an operation on a resource.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The idea: besides its own key pair, a running node has an *operator* key, which is created at every
 start and stored in its data directory. With it, the supervisor and anyone who can read that
 directory can send requests to this node's shards. Other nodes do not accept it.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -71,7 +73,6 @@ def new_operator(config: NodeConfig) -> PublicKey | None:
     pair = new_pair("operator")
     file = config.data / OPERATOR_NAME
     try:
-        # On a full disk, `retry_with_reserve` frees reserved space and tries again.
         retry_with_reserve(RealDisk(), str(config.data), lambda: replace_pair(pair, file))
         # If root has written the file, hand it to the owner of its directory.
         owners.give(file)

@@ -258,7 +258,6 @@ class _Announcer:
             return
         write = partial(write_run_file, self.config.data, self.mark, boot_id=self.boot_id)
         try:
-            # On a full disk, `retry_with_reserve` frees reserved space and tries again.
             retry_with_reserve(RealDisk(), str(self.config.data), write)
             self.is_done = True
         except OSError as error:

@@ -53,7 +53,6 @@ _SIGNALS: Final = {
 RESTARTS: Final = Backoff(
     limits.RESTART_BACKOFF_MS_MIN / 1_000, limits.RESTART_BACKOFF_MS_MAX / 1_000, jitter=0
 )
-# The backoff is reset once a process has run for `RESTART_BACKOFF_RESET_MS`.
 new_restarts: Final = partial(RestartBackoff, RESTARTS, limits.RESTART_BACKOFF_RESET_MS / 1_000)
 
 

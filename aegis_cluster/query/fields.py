@@ -1,8 +1,8 @@
 """Infers columns from the fields of JSON payloads, and builds their Arrow arrays.
 
-A field's `InferredType` is its inferred type, which is `MIXED_TYPE` (text) if no type holds all
-values. `DeclaredTypes` types come from a schema or the user. A name's stem ignores case and the
-prefix `payload_`. `NulledValues` counts values that become null.
+A field's `InferredType` is `MIXED_TYPE` (text) if no type holds all values. `DeclaredTypes` types
+come from a schema or the user. A name's stem ignores case and the prefix `payload_`. `NulledValues`
+counts values that become null.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The warnings that come with the result of a query, as sentences.
 
-An `InferredType` is a field's inferred type. It is `MIXED_TYPE` if no type holds all values, and
-forced if the user has declared it.
+A field's `InferredType` is `MIXED_TYPE` if no type holds all values, and forced if the user has
+declared it.
 """
 
 from __future__ import annotations

@@ -7,9 +7,9 @@ left records out, they are checked after it. So the usual query reads a topic on
 The rule it protects: an answer is given only under columns that every record has confirmed. The one
 exception is a query for a part of a large topic, and its answer says so.
 
-A field's `InferredType` is its inferred type: `MIXED_TYPE` if no type holds all values, and forced
-if the user has declared it. A name's stem ignores case and the prefix `payload_`. Remarks are
-warnings, such as about values that became null (`NulledValues`). A feed is a CDC topic.
+A field's `InferredType` is `MIXED_TYPE` if no type holds all values, and forced if the user has
+declared it. A name's stem ignores case and the prefix `payload_`. Remarks are warnings, such as
+about values that became null (`NulledValues`). A feed is a CDC topic.
 """
 
 from __future__ import annotations

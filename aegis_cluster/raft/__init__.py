@@ -69,4 +69,6 @@ Recovery. After a majority is lost for good, call `take_over` on the most comple
 
 A `quiet` replica needs no ticks; any other input wakes it. Drive a replica from one loop, and never
 from inside one of its own calls.
+
+A shard is one of a node's broker processes.
 """

@@ -1,6 +1,6 @@
 """The steps that the calls of a `StreamProcessor` and its streams have added so far.
 
-A step is a node of the topology, and a `NodeOutput` is one output of a node.
+A step is a node of the topology.
 """
 
 from __future__ import annotations

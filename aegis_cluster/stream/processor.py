@@ -3,10 +3,9 @@
 Each call adds a node and returns its output. Nothing runs before `start()`. Wrong arguments are
 refused at once.
 
-A `NodeOutput` is one output of a node. A live table is a materialized table that follows updates
-and
-deletes: a database's table that is read from its CDC topic (its feed), or a join, group or view of
-such tables. To fill a step is to backfill its state from earlier records.
+A live table is a materialized table that follows updates and deletes: a database's table that is
+read from its CDC topic (its feed), or a join, group or view of such tables. To fill a step is to
+backfill its state from earlier records.
 """
 
 from __future__ import annotations

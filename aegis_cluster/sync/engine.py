@@ -354,8 +354,8 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
 
 
 def _connected_again(inherited: engine.StreamingEngine) -> StreamingEngine:
-    twin = inherited._unopened()
-    return StreamingEngine(twin)._opened_by(twin._connect_again)
+    replacement = inherited._unopened()
+    return StreamingEngine(replacement)._opened_by(replacement._connect_again)
 
 
 def portal_and_engine(of: StreamingEngine) -> tuple[Portal, engine.StreamingEngine]:

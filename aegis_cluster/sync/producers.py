@@ -131,9 +131,9 @@ class Producer(ThreadPosting[producer.Producer]):
     buffered_bytes = loop_property(producer.Producer.buffered_bytes)
     _transaction = blocking_wrapped(Transaction, producer.Producer.transaction)
 
-    def _take_state_from(self, twin: Blocking[producer.Producer]) -> None:
+    def _take_state_from(self, replacement: Blocking[producer.Producer]) -> None:
         self._is_entered = False  # it connects by itself, within the timeout of each call
-        super()._take_state_from(twin)
+        super()._take_state_from(replacement)
 
     def transaction(self, *subscribers: Subscriber) -> Transaction:
         """See `aegis_cluster.Producer.transaction`."""

@@ -3,7 +3,7 @@
 A *portal* runs calls of the asyncio object (`_inner`) on the engine's event loop thread, and waits;
 `blocking`, `on_event_loop`, `blocking_health_check` and `loop_property` make such methods and
 properties. A *run* is the rest of a fetched batch, which the reading thread takes without such
-calls. After a fork, an object takes the state of a newly made *twin*.
+calls. After a fork, an object takes the state of a newly made object.
 """
 
 from __future__ import annotations
@@ -70,10 +70,10 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
     def _delivery(self) -> DeliveryTracker[Any]:
         return self._inner.consumer.delivery
 
-    def _take_state_from(self, twin: Blocking[subscriber.Subscriber]) -> None:
-        async_object_of(twin).on_assigned = _in_thread(self._on_assigned)
-        async_object_of(twin).on_revoked = _in_thread(self._on_revoked)
-        super()._take_state_from(twin)
+    def _take_state_from(self, replacement: Blocking[subscriber.Subscriber]) -> None:
+        async_object_of(replacement).on_assigned = _in_thread(self._on_assigned)
+        async_object_of(replacement).on_revoked = _in_thread(self._on_revoked)
+        super()._take_state_from(replacement)
 
     def _close_abandoned_members(self) -> None:
         """Close the members of its group that only a message refers to, as after a notebook's cell

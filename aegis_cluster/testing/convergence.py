@@ -37,7 +37,6 @@ def describe_replicas(nodes: Sequence[SimulatedNode]) -> list[str]:
 
 def nothing_is_kept(operations: Operations, log_ids: Iterable[LogId]) -> bool:
     """Whether retention has deleted all records of these logs."""
-    # A replica is `is_ready_leader` if it leads and has applied an entry of its own term.
     return all(
         any(
             copy.is_ready_leader and copy.log_start_offset == copy.high_watermark

@@ -50,7 +50,7 @@ class Code(IntEnum):
     STALE_POSITION = 138
     STREAM_DELETED = 139
     OFFSET_OUT_OF_RANGE = 140
-    STREAM_HELD = 141
+    STREAM_HELD = 141  # an open transaction has locked the event stream
     NOT_LEADER = 150
     NOT_ENOUGH_REPLICAS = 151
     NOT_READY = 152

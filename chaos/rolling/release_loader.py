@@ -44,6 +44,7 @@ RENAMED: Final = {
     b"context.founders": b"context.initial_members",
     b"    founders: tuple[Member, ...]\n": b"    initial_members: tuple[Member, ...]\n",
     b"PATIENCE_MS": b"DOUBT_TIMEOUT_MS",
+    b"self.noted: Mapping[str, Fold] = ": b"self.noted = self.annotation_machines = ",
     b".serving": b".is_ready_leader",
     b"def serving(self": b"def is_ready_leader(self",
     b"patience_doublings_max": b"timeout_doublings_max",

@@ -100,7 +100,6 @@ def restore_directory(
             require_empty(disk, path)
             saved = SavedCluster(backup)
             if wanted is not None and wanted.nodes is None:
-                # Holders are the nodes that may have replicas.
                 count = min(len(saved.table.hosting_nodes()), limits.NODES_LOCAL_MAX)
                 wanted = wanted._replace(nodes=max(count, 1))
             with staged(disk, path, partial(reclaim, backup, disk)) as folder:

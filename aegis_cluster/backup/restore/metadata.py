@@ -42,7 +42,6 @@ def table_for(
         else:
             # `factors` has the replication factors of topics that wait for more nodes.
             had = old.factors.get(topic.name, topic.replication_factor)
-            # Holders are the nodes that may have replicas.
             wanted = replicas or replicas_for(
                 had, len(old.hosting_nodes()), max(len(nodes), grows_to)
             )

@@ -7,8 +7,8 @@ another, so all are trusted.
 
 The rule it protects: no handler gets a request whose needs are not declared and met.
 
-A `Permission` is a required permission, and `ResourcePermission` finds the resources for one in a
-request. A client's `proof` is the authenticated identity of its key.
+`ResourcePermission` finds the resources for one in a request. A client's `proof` is the
+authenticated identity of its key.
 
 A shard is one of a node's broker processes.
 """

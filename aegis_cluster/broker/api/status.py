@@ -160,7 +160,6 @@ def _limits(partition: Partition) -> list[str]:
     reached = []
     if len(state.producers.open_transactions) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX:
         reached.append("transactions")
-    # `annotation_machines` has the state machines that read the metadata of entries.
     if any(
         isinstance(state_machine, EventStateMachine) and state_machine.is_full
         for state_machine in state.annotation_machines.values()

@@ -72,7 +72,6 @@ def _count(state: PartitionState, sizes: Counter[str]) -> None:
     sizes["producers_in_memory"] += state.producers.in_memory
     sizes["producers_on_disk"] += state.producers.archived
     sizes["aborted_transactions"] += len(state.producers.aborted_ranges)
-    # `annotation_machines` has the state machines that read the metadata of entries, such as an event store's.
     for events in state.annotation_machines.values():
         if isinstance(events, EventStateMachine) and not events.is_empty:
             sizes["event_rows_in_memory"] += events.rows_in_memory

@@ -49,7 +49,6 @@ class TableMaintenance:
     def attach(self, partition: Partition) -> None:
         """Connect a replica to its files, before its snapshot is loaded."""
         store = self._env.store
-        # `annotation_machines` has the state machines that read the metadata of log entries.
         for state_machine in partition.state.annotation_machines.values():
             if isinstance(state_machine, EventStateMachine):
                 files = store.logs.get(partition.log_id).runs

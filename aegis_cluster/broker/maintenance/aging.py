@@ -95,7 +95,6 @@ class IdleEviction:
         if self._env.store.space.is_full:
             return
         has_written = False
-        # `annotation_machines` has the state machines that read the metadata of entries.
         for events in partition.state.annotation_machines.values():
             if isinstance(events, EventStateMachine):
                 with suppress(Corruption):  # it was reported, and the replica will be rebuilt

@@ -168,7 +168,6 @@ class MoveRequests:
             if leaving is not None and leaving in table.nodes:
                 moves.check_can_leave(table, leaving, plan, reports.free_bytes)
             answering = reports.free_bytes.keys()
-            # Holders are the nodes that may have replicas.
             notes = [
                 f"{info.name} {'is drained' if info.node in answering else 'does not answer'},"
                 " and is left as it is."

@@ -9,8 +9,8 @@ The rule it protects: a quota causes no error. A client is notified while its an
 stops its deadlines. One of an earlier release cannot, and is answered in time even beyond its
 quota.
 
-A `Budget` identifies one quota. The `RateLimiter` is the rate limiter, which pays for bytes by
-booking them at the controller, and a `ThrottledTransfer` is a callback that waits in its queue.
+A `Budget` identifies one quota. The `RateLimiter` pays for bytes by booking them at the controller,
+and a `ThrottledTransfer` is a callback that waits in its queue.
 
 A shard is one of a node's broker processes.
 """

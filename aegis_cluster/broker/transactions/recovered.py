@@ -40,7 +40,7 @@ def must_abort(
 
 
 def known_outcomes(transactions: Iterable[Transaction], request: AskOutcomes) -> list[KnownOutcome]:
-    """Return the known outcome (`KnownOutcome`) of each transaction that a log has open."""
+    """Return the known outcome of each transaction that a log has open."""
     asked = set(request.identities)
     known = {}
     for txn in transactions:

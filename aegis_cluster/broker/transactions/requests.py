@@ -64,7 +64,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
                 messages.WriteMarkers: partial(markers.write_markers, env),
                 messages.VerifyTransaction: self._verify,
                 # The outcomes of transactions that a recovery from a lost majority has left open.
-                messages.AskOutcomes: self.read_handler(_fates),
+                messages.AskOutcomes: self.read_handler(_known_outcomes),
                 messages.AskOwner: self.read_handler(_owner),
             },
         )
@@ -162,7 +162,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         )
 
 
-def _fates(
+def _known_outcomes(
     coordinator: TransactionCoordinator, request: messages.AskOutcomes
 ) -> messages.KnownOutcomes:
     return messages.KnownOutcomes(

@@ -4,8 +4,7 @@
 from the database. The changes of one key are in one partition of their topic, in order and without
 duplicates.
 
-`RECORD_ERRORS` are the errors that concern one record. `with_acl_hint` adds to a permission error the
-command that grants the access.
+`RECORD_ERRORS` are the errors that concern one record.
 """
 
 from __future__ import annotations

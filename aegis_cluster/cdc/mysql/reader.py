@@ -59,12 +59,7 @@ from aegis_cluster.cdc.mysql.settings import (
     log_end,
     log_files,
 )
-from aegis_cluster.cdc.mysql.snapshots import (
-    REQUESTED_TABLES_MAX,
-    LogEnd,
-    SnapshotRequest,
-    Snapshots,
-)
+from aegis_cluster.cdc.mysql.snapshots import QUEUED_MAX, LogEnd, SnapshotRequest, Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.cdc.mysql.tables import ColumnTypeMismatch, TableReader
 from aegis_cluster.cdc.mysql.takeover import Overlap
@@ -495,7 +490,7 @@ class MySQLReader:
         self._show_warnings()
         has_changed = snapshots.take_needs() or self._schema.has_new_tables
         # `asked` lists the tables that wait for snapshots.
-        while self._requests and len(progress.asked) < REQUESTED_TABLES_MAX:
+        while self._requests and len(progress.asked) < QUEUED_MAX:
             request = self._requests.popleft()
             progress.asked.append(request.table)
             request.number = progress.number + 1

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.tables import TableReader
 
 ROWS_AT_FIRST: Final = 200
-REQUESTED_TABLES_MAX: Final = 50
+QUEUED_MAX: Final = 50
 """The most tables that wait for snapshots. If there are more, all tables are read."""
 REST_S: Final = 1.0
 REST_FACTOR: Final = 2.0
@@ -127,7 +127,7 @@ class Snapshots:
     def complete(self, progress: CaptureProgress) -> None:
         """Add to the progress for a mark what only this object knows."""
         stale = sorted({*self._unfinished, *self._schema.doubted, *self._schema.needs.rebuilt})
-        progress.notes.stale = stale if len(stale) <= REQUESTED_TABLES_MAX else [ALL_TABLES]
+        progress.notes.stale = stale if len(stale) <= QUEUED_MAX else [ALL_TABLES]
         chunk = progress.chunk
         if self.lacking and chunk is not None:  # the mark goes to those partitions, too
             progress.chunk = None if chunk.before is None else chunk._replace(end=chunk.before)
@@ -247,7 +247,7 @@ class Snapshots:
         for name in asked:
             if name not in progress.asked[1:]:
                 progress.asked.append(name)
-        if len(progress.asked) > REQUESTED_TABLES_MAX:
+        if len(progress.asked) > QUEUED_MAX:
             progress.reading = ""
             progress.chunk = None
             progress.asked = []

@@ -25,9 +25,9 @@ from aegis_cluster.cdc.postgres.snapshot import (
     DONE,
     EMPTY,
     FORGET,
+    QUEUED_MAX,
     READ,
     READING,
-    REQUESTED_TABLES_MAX,
     PendingRows,
     RequestedTable,
     Window,
@@ -123,7 +123,7 @@ class Snapshots:
     def take_requests(self) -> None:
         """Record requests in the feed. It is called between two transactions."""
         progress = self._output.progress
-        while self._requests and len(progress.asked) < REQUESTED_TABLES_MAX:
+        while self._requests and len(progress.asked) < QUEUED_MAX:
             request = self._requests.popleft()
             if any(waiting.name == request.name for waiting in progress.asked[1:]):
                 request.number = progress.number

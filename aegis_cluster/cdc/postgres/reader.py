@@ -202,7 +202,8 @@ class PostgresReader:
         if not is_new and is_lost and not self._options.again_if_lost:
             raise SourceError(
                 f"The slot or the publication {slot} is lost (dropped or renamed, or it kept more"
-                f" than keeps_max or the server allows), so changes are missing. {RESNAPSHOT_ADVICE}"
+                " than keeps_max or the server allows), so changes are missing."
+                f" {RESNAPSHOT_ADVICE}"
             )
         if not is_new and not is_lost:
             is_lost = self._has_passed_feed(points, lsn_of(confirmed))

@@ -40,7 +40,7 @@ ANNOUNCED: Final = "announced"
 READING: Final = "reading"
 """The first snapshot is being made, one table after the other, by name."""
 DONE: Final = "done"
-REQUESTED_TABLES_MAX: Final = 50
+QUEUED_MAX: Final = 50
 """The most tables that wait for snapshots, so that the mark fits into a frame."""
 _XID: Final = 1 << 32
 _AHEAD_MAX: Final = 1 << 20

@@ -21,8 +21,8 @@ from aegis_cluster.cdc.postgres.snapshot import (
     DONE,
     EMPTY,
     FORGET,
+    QUEUED_MAX,
     READ,
-    REQUESTED_TABLES_MAX,
     RequestedTable,
 )
 from aegis_cluster.errors import SourceError, SourceUnavailable
@@ -228,7 +228,7 @@ class TableWatch:
         if table and have and still_fits and not gap and (waits or is_published):
             self.basis[name] = table.basis.after(have)
             return True
-        if len(asked) >= REQUESTED_TABLES_MAX:
+        if len(asked) >= QUEUED_MAX:
             return False
         if table is None:
             log.warning("Table %s.%s of %s was dropped.", *name, catalogue.database)

@@ -1,7 +1,7 @@
 """`aegis acl log | refusals`, which read the audit topic.
 
-An entry's "door" is its listener. A `Permission` is a permission, and a `Grant` is the
-`aegis acl add` command that gives it, as one ACL or as a preset for a role.
+An entry's "door" is its listener. A `Grant` is the `aegis acl add` command that gives it, as one
+ACL or as a preset for a role.
 """
 
 from __future__ import annotations

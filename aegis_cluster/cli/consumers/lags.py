@@ -1,4 +1,7 @@
-"""The lags of many groups or subscriptions, for a list of them."""
+"""The lags of many groups or subscriptions, for a list of them.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 

@@ -92,7 +92,7 @@ class LongRunningCommand(click.Command):
 
 
 def long_running(make: Callable[..., LaunchSpec]) -> Callable[..., int]:
-    """Give a `LongRunningCommand` command the runner's options, and run what it returns."""
+    """Give a `LongRunningCommand` the runner's options, and run what it returns."""
 
     @functools.wraps(make)
     def command(

@@ -1,4 +1,7 @@
-"""Fetches from one partition with one request, for readers that need no fetch session."""
+"""Fetches from one partition with one request, for readers that need no fetch session.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 

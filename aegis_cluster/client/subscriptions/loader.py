@@ -70,7 +70,7 @@ class PendingLetter(NamedTuple):
 class MessageLoader:
     """Loads the messages of one consumer, and adds them to those that wait for its program.
 
-    `make` builds a message, `time_at` applies a test's clock, `settle_soon` queues an
+    `make` builds a message, `virtual_time_ms` applies a test's clock, `settle_soon` queues an
     acknowledgement or release, and `lose` handles messages that retention has removed.
     """
 
@@ -85,7 +85,7 @@ class MessageLoader:
         *,
         make: Callable[[int, MessageLock, Record], Any],
         typed: TypedDecoder | None,
-        time_at: Callable[[int], int],
+        virtual_time_ms: Callable[[int], int],
         find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None,
         settle_soon: Callable[[SettleDecision, Sequence[MessageLock]], None],
         lose: Callable[[Sequence[MessageLock]], None],
@@ -102,7 +102,7 @@ class MessageLoader:
         self._find_cancelled = find_cancelled
         """A function that returns the offsets to leave out, while another queue keeps the states of
         the tasks."""
-        self._time_at = time_at
+        self._time_at = virtual_time_ms
         self._make = make
         self._typed = typed
         self._unreadable: dict[LogId, tuple[float, int]] = {}

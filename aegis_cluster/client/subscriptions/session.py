@@ -95,7 +95,7 @@ class SubscriptionSession:
     """A consumer: call `start`, then `next`, and finally `close`.
 
     make: creates a message from its partition, lock and record.
-    time_at: converts the real time to that of a test's clock.
+    virtual_time_ms: converts the real time to that of a test's clock.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class SubscriptionSession:
             [SubscriptionSession, list[PendingLetter]], Coroutine[Any, Any, None]
         ],
         typed: TypedDecoder | None = None,
-        time_at: Callable[[int], int] = lambda real_ms: real_ms,
+        virtual_time_ms: Callable[[int], int] = lambda real_ms: real_ms,
         find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None = None,
     ) -> None:
         self.calls = calls
@@ -138,7 +138,7 @@ class SubscriptionSession:
             self.notices,
             make=make,
             typed=typed,
-            time_at=time_at,
+            virtual_time_ms=virtual_time_ms,
             find_cancelled=find_cancelled,
             settle_soon=self.settle_soon,
             lose=self.lose,

@@ -121,7 +121,6 @@ async def enqueue(
     tasks: their messages and keys; only one with a `naming`.
     """
     time_ms = now_ms()
-    # `virtual_time_ms` changes the time only under a test's clock.
     header = (
         parse_options(TaskConfig, None, options).header(session.virtual_time_ms(time_ms))
         if options

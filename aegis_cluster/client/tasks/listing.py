@@ -9,9 +9,9 @@ The list has three sections:
 The rule it protects: a task's place in this order does not depend on its state, or on other tasks.
 So a page goes on behind a task that has left the list meanwhile.
 
-`look_up_task` looks a task up. A task with a name first waits as a delayed message, and has up to
-three records of its way: the submission when it is enqueued, the departure when the delay ends or
-is cancelled, and the placement with its position in the topic.
+A task with a name first waits as a delayed message, and has up to three records of its way: the
+submission when it is enqueued, the departure when the delay ends or is cancelled, and the placement
+with its position in the topic.
 """
 
 from __future__ import annotations
@@ -140,7 +140,6 @@ class Listing:
         return status_of(candidate.id, lookup, self._now_ms())
 
     def _now_ms(self) -> int:
-        # `virtual_time_ms` changes the time only under a test's clock.
         return self._session.virtual_time_ms(now_ms())
 
     # ---- where a page begins

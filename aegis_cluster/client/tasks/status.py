@@ -201,7 +201,6 @@ async def with_expiry(
     # A task header's `terms` are its name, expiry, time limit and retry delay.
     expires_ms = sighting.header.terms.expires_ms
     view = sighting.view
-    # `virtual_time_ms` changes the time only under a test's clock.
     is_late = expires_ms is not None and expires_ms <= session.virtual_time_ms(now_ms())
     if is_late and view.state in (State.WAITING, State.RETRYING):
         with suppress(Forbidden):  # a reader sees what the worker will find

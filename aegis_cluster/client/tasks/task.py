@@ -1,7 +1,7 @@
 """The handle of a task.
 
-`look_up_task` looks a task up, and a `TaskView` is its state at the coordinator. The state `PLACED`
-redirects from a task's name to another key, usually its position in the topic.
+A `TaskView` is its state at the coordinator. The state `PLACED` redirects from a task's name to
+another key, usually its position in the topic.
 """
 
 from __future__ import annotations
@@ -89,7 +89,6 @@ class Task:
         """Return the state, attempts, progress, result and error at this moment. An ID that no task
         has gives the state `"unknown"`."""
         _, lookup = await self._look_up_task(self._session.deadline(timeout))
-        # `virtual_time_ms` changes the time only under a test's clock.
         return status_of(self.id, lookup, self._session.virtual_time_ms(now_ms()))
 
     async def result(self, timeout: Timeout = None) -> Any:

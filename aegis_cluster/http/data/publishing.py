@@ -89,7 +89,6 @@ class HttpPublisher:
         """The gateway's own producers, for requests that name none. Each has one at a time."""
 
     async def publish(self, call: HttpCall) -> Response:
-        # `parse_body` parses the request's body.
         items = await call.parse_body(NewMessages, or_any=True)
         outcome = await self.store(call, await messages_of(call, items))
         if isinstance(outcome, Problem):

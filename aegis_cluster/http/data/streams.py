@@ -61,7 +61,6 @@ async def _store(call: HttpCall) -> tuple[EventStore, TopicInfo]:
 
 
 async def append(call: HttpCall) -> Response:
-    # `parse_body` parses the request's body.
     items = await call.parse_body(Any, or_any=True)
     visit = request_access(call.request)
     stream = path_parameter(call.request, "stream")

@@ -3,8 +3,6 @@
 What it costs is limited: one status request for each shard (a worker process of a node), and then
 what `monitoring.groups` asks. `Cached` sees to it that collecting takes only a small part of the
 time, however often somebody asks.
-
-`DELAYED_TOPIC` holds the delayed messages.
 """
 
 from __future__ import annotations

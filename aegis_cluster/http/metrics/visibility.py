@@ -3,7 +3,7 @@
 The rule it protects: a sample needs a permission for each name in its labels. A label that is not
 known here may be a name, so only administrators get its samples.
 
-A `Permission` is a permission, and a `RequestAccess` is a request with its user.
+A `RequestAccess` is a request with its user.
 """
 
 from __future__ import annotations

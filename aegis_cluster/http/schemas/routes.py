@@ -1,7 +1,8 @@
 """The routes of the schema registry, as Confluent's clients use them.
 
-The `SchemaJobRunner` parses and compares schemas in worker processes, and gives a function a `RunSchemaJobs`
-callback for those results. `request_access` gives a request's user, and writes to the audit log.
+The `SchemaJobRunner` parses and compares schemas in worker processes, and gives a function a
+`RunSchemaJobs` callback for those results. `request_access` gives a request's user, and writes to
+the audit log.
 """
 
 from __future__ import annotations

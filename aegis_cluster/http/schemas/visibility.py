@@ -3,8 +3,8 @@
 The rule it protects: nothing reveals a subject that the user may not see: no list, id, reference
 or reason. A schema is only shown with all its references, because a part would be another schema.
 
-A `RequestAccess` is a request with its user, and a `Permission` is a permission. `SubmittedSchema`
-is the schema in a request, and `RunSchemaJobs` is the callback that parses and compares schemas.
+A `RequestAccess` is a request with its user. `SubmittedSchema` is the schema in a request, and
+`RunSchemaJobs` is the callback that parses and compares schemas.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.registry import Registry
 
 T = TypeVar("T")
-Examine: TypeAlias = "Callable[[Registry, Ask, str, SubmittedSchema], T]"
+Examine: TypeAlias = "Callable[[Registry, RunSchemaJobs, str, SubmittedSchema], T]"
 
 QUOTING: Final = (409, 42201)
 """The errors whose messages may quote other schemas."""

@@ -4,8 +4,8 @@ They act with their user's client (engine), so the nodes apply the ACLs and writ
 
 The rule it protects: a reset stores exactly the offsets that its preview has shown, or nothing.
 
-`ClusterMonitor` is the shared cache of the cluster's status, and `call.parse_body` parses a request's
-body.
+`ClusterMonitor` is the shared cache of the cluster's status, and `call.parse_body` parses a
+request's body.
 """
 
 from __future__ import annotations

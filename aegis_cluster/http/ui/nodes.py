@@ -1,8 +1,8 @@
 """The dashboard's routes about the whole cluster: nodes, replica moves and backups.
 
-`ClusterMonitor` is the shared cache of the cluster's status, and its `node_liveness` is the last liveness
-check of the nodes' worker processes (shards). Running backups are known by their leases, which the
-cluster view lists. `request_access` gives a request's user and permissions.
+`ClusterMonitor` is the shared cache of the cluster's status, and its `node_liveness` is the last
+liveness check of the nodes' worker processes (shards). Running backups are known by their leases,
+which the cluster view lists. `request_access` gives a request's user and permissions.
 """
 
 from __future__ import annotations

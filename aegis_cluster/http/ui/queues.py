@@ -185,7 +185,6 @@ async def resume(watch: ClusterMonitor, call: HttpCall) -> Response:
 
 async def purge(watch: ClusterMonitor, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
-    # `parse_body` parses the request's body.
     (asked,) = await call.parse_body(queue_shapes.Purge)
     return await affected(handle.purge(delayed=asked.delayed))
 

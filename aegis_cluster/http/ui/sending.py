@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 async def send(
     publishing: HttpPublisher, watch: ClusterMonitor, call: HttpCall
 ) -> Receipt | Response:
-    # `parse_body` parses the request's body.
     items = await call.parse_body(Any)
     is_exported = len(items) == 1 and is_message(items[0])
     (message,) = await messages_of(call, items) if is_exported else [await _drafted(call)]

@@ -1,4 +1,7 @@
-"""Runs a node with an empty disk until it has a cluster, before any shard starts."""
+"""Runs a node with an empty disk until it has a cluster, before any shard starts.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 

@@ -69,7 +69,6 @@ def detach_if_copied(config: NodeConfig, file: Path | None, notify: Callable[[st
         path = f"{config.data}/{HOME_NAME}"
         write = partial(write_checked, disk, path, kind=HOME_NAME, version=HOME_VERSION, body=home)
         with contextlib.suppress(OSError):  # a node must start on a full disk
-            # On a full disk, `retry_with_reserve` frees reserved space and tries again.
             retry_with_reserve(disk, str(config.data), write)
 
 

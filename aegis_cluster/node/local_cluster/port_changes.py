@@ -1,7 +1,4 @@
-"""Changes the ports of a stopped local cluster, so that a copy can run beside its original.
-
-`ClusterOptions` has the options of the command.
-"""
+"""Changes the ports of a stopped local cluster, so that a copy can run beside its original."""
 
 from __future__ import annotations
 

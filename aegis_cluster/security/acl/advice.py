@@ -2,8 +2,8 @@
 
 The rule it protects: no advice contains a name that the library has drawn at random.
 
-A `Permission` is a required permission: an operation on a resource. A `Grant` holds the options of
-one `aegis acl add` command, which adds a single ACL or a preset, the set of ACLs for a role.
+A `Grant` holds the options of one `aegis acl add` command, which adds a single ACL or a preset, the
+set of ACLs for a role.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The authorizer of a listener, which applies the cluster's ACL mode and reports to the audit.
-
-A `Permission` is the permission that a request requires: an operation on a resource.
-"""
+"""The authorizer of a listener, which applies the cluster's ACL mode and reports to the audit."""
 
 from __future__ import annotations
 

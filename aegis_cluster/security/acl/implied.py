@@ -1,6 +1,6 @@
 """Implied permissions on the transactional ids and leases that the Python client generates.
 
-They follow from a user's other ACLs. A `Permission` is a permission: an operation on a resource.
+They follow from a user's other ACLs.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 The rules it protects are Kafka's: nothing is allowed without a rule, and a rule that denies wins
 over all that allow. A decision costs the same however many rules are about other users or names.
-
-A `Permission` is the permission that a request requires: an operation on a resource.
 """
 
 from __future__ import annotations

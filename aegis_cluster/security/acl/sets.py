@@ -1,7 +1,6 @@
 """ACL presets: the permissions of each role, also on the topics and ids that its client generates.
 
-A `Permission` is one permission: an operation on a resource. A feed is the topic of a CDC
-connector.
+A feed is the topic of a CDC connector.
 
 Names are written as for people: `orders`, the prefix `orders*`, or `*`.
 """

@@ -1,4 +1,7 @@
-"""Replaces the segments of a running store by the files that `storage.compaction` has written."""
+"""Replaces the segments of a running store by the files that `storage.compaction` has written.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 

@@ -5,7 +5,6 @@ replica's own one takes `begin`, `write`, `put`, `sync` and `finish`. One from a
 replaces the whole log, and takes `begin_install`, `write` and `install`.
 
 A snapshot has a small body, slices (chunks of the bulk state), and references to runs (SSTables).
-`GroupCommitter` does the shard's group commits.
 
 A shard is one of a node's broker processes.
 """

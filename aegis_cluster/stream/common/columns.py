@@ -29,8 +29,8 @@ UNREADABLE_VALUE: Final = object()
 
 
 def column_of(values: list[Any], name: str) -> list[Any]:
-    """Return a field of each value. It is `UNREADABLE_VALUE` where reading it might fail, or run a function
-    of the application."""
+    """Return a field of each value. It is `UNREADABLE_VALUE` where reading it might fail, or run a
+    function of the application."""
     kind: Any = type(values[0]) if values else dict
     if issubclass(kind, Fields):  # partly decoded values; then all are of this type
         return list(map(kind.getters[name], values))

@@ -188,7 +188,7 @@ async def make_progress_topic(engine: StreamingEngine, topology: Topology) -> No
 async def may_store(
     engine: StreamingEngine, addition: versions.FormatFeature, deadline: float, *, is_preview: bool
 ) -> bool:
-    """Whether a start may write a `FormatFeature`: a format feature of a newer release.
+    """Whether a start may write a format feature of a newer release.
 
     On a single node this finalizes the upgrade, which rules out a rollback. A preview does not.
     """

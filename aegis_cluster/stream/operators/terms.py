@@ -101,7 +101,6 @@ def _results_of(function: Callable[[Any], Any], values: list[Any]) -> list[Any]:
     try:
         return [function(value) for value in values]
     except Exception:  # noqa: BLE001 - it fails again, with its record
-        # `UNREADABLE_VALUE` stands for a value that could not be read.
         return [UNREADABLE_VALUE] * len(values)
 
 

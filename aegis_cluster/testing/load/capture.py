@@ -1,8 +1,8 @@
 """A simulated CDC workload: programs write to a SQLite file, and connectors capture its changes.
 
 The changes go to a topic (the feed), which a mirror applies to a second file. `keep` runs a process
-and restarts it after faults, until these end (`have_faults_ended`); `report_violation` reports a
-violation. With `leave_requests`, a connector's last requests may arrive after its death.
+and restarts it after faults, until these end (`have_faults_ended`); With `leave_requests`, a
+connector's last requests may arrive after its death.
 
 The rule it protects: whichever process dies, the feed has every change once and in order. So the
 old row of each change is the one that the feed has shown before. At the end, both the rows built
@@ -153,7 +153,6 @@ class Capture(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `running_programs` names the processes that have not returned yet.
         await self.until(
             lambda: not any(name.startswith(("writer", "asker")) for name in self.running_programs)
         )

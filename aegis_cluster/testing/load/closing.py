@@ -1,7 +1,7 @@
 """A simulated workload whose producers send without waiting, and are closed at any moment.
 
-`keep` restarts the senders after faults, until these end (`have_faults_ended`); `report_violation`
-reports a violation. To post a message is to send it without a result to await.
+`keep` restarts the senders after faults, until these end (`have_faults_ended`); To post a message
+is to send it without a result to await.
 
 The rule it protects: after the close, each message is stored, or awaiting it raises an error that
 says why not. Posted messages are stored if `flush` raises no error. Without faults, every message
@@ -98,7 +98,6 @@ class ClosingWorkload(Workload):
         return True
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `running_programs` names the processes that have not returned yet.
         await self.until(lambda: not self.running_programs)
         missing = await self._send_and_close()
         if missing:

@@ -57,7 +57,6 @@ class Jobs(Workload):
                 self._handled.add(job.payload)
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `running_programs` names the processes that have not returned yet.
         await self.until(lambda: "sender" not in self.running_programs)
         await self.until(lambda: self._stored <= self._handled)
         self.counts["jobs"] = len(self._stored)

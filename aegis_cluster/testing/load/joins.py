@@ -7,8 +7,7 @@ The rule it protects: each order is joined once, with the row that its key had w
 Where the clocks of two logs disagree, a message may count as stored just after an earlier one.
 
 In this simulated workload, `keep` restarts a process after faults, until these end
-(`have_faults_ended`). `report_violation` reports a violation, and `knobs` overrides constants of
-the product.
+(`have_faults_ended`). `knobs` overrides constants of the product.
 """
 
 from __future__ import annotations
@@ -112,7 +111,6 @@ class Joins(Workload):
         return joined.sink(JOINED)
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `running_programs` names the processes that have not returned yet.
         await self.until(lambda: "sender" not in self.running_programs)
         for pause_s in (0.0, 1.0):  # results that are written twice would appear by then
             await asyncio.sleep(pause_s)

@@ -8,8 +8,8 @@ The rule it protects: each reading counts once in the total of its sensor, and o
 among the late ones. A reading is late only if an earlier one with a correct date has closed its
 window.
 
-In this simulated workload, `keep` runs a process and restarts it after faults, `running_programs` names
-those that still run, and `report_violation` reports a violation.
+In this simulated workload, `keep` runs a process and restarts it after faults, `running_programs`
+names those that still run, and
 """
 
 from __future__ import annotations

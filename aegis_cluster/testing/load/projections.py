@@ -5,7 +5,7 @@ was acknowledged to its writer. A follower gets each event once and in order, fr
 projection has the state that a plain pass over the streams gives.
 
 In this simulated workload, `keep` restarts a process after faults, until these end
-(`have_faults_ended`), and `report_violation` reports a violation.
+(`have_faults_ended`), and
 """
 
 from __future__ import annotations

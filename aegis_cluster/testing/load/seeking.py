@@ -1,7 +1,6 @@
 """A simulated workload whose readers seek and pause while messages are in flight.
 
-`keep` restarts a process after faults, until these end (`have_faults_ended`); `report_violation`
-reports a violation.
+`keep` restarts a process after faults, until these end (`have_faults_ended`);
 
 The rule it protects: a seek or a pause takes effect at once. A reader gets every offset after its
 new position in order, and nothing from a paused partition. A group whose members sometimes seek
@@ -121,7 +120,6 @@ class SeekWorkload(Workload):
                         await pages.seek(last.partition, max(0, last.offset - 5))
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `running_programs` names the processes that have not returned yet.
         await self.until(lambda: not {"sender", "reader"} & set(self.running_programs))
         await self.until(lambda: self._stored <= self._handled)
         self.counts["pages"] = len(self._stored)

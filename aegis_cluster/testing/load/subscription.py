@@ -1,8 +1,7 @@
 """A simulated workload for a queue (a persistent subscription), with some very slow jobs.
 
 A job's lock is its visibility timeout, and a parked job is set aside until a replay. `keep`
-restarts a process after faults, until these end (`have_faults_ended`); `report_violation` reports a
-violation.
+restarts a process after faults, until these end (`have_faults_ended`);
 
 The rule it protects: an acknowledged job is not delivered again, any other one is delivered until
 it is handled, and no job is parked that no program has seen. Without faults, every job is delivered
@@ -193,7 +192,6 @@ class Subscription(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `running_programs` names the processes that have not returned yet.
         await self.until(lambda: "sender" not in self.running_programs)
         subscription = engine.persistent_subscription(TOPIC, "workers")
         await self._all_settled(engine, subscription)

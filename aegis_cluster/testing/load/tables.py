@@ -5,8 +5,7 @@ has no key that was deleted before it began, and no aborted value. `simulator/ta
 the files of each replica give the same table as all that was ever committed.
 
 In this simulated workload, `keep` restarts a process after faults, until these end
-(`have_faults_ended`). `report_violation` reports a violation, and `knobs` overrides constants of
-the product.
+(`have_faults_ended`). `knobs` overrides constants of the product.
 """
 
 from __future__ import annotations
@@ -128,5 +127,4 @@ class Tables(Workload):
             )
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `running_programs` names the processes that have not returned yet.
         await self.until(lambda: not self.running_programs)

@@ -164,7 +164,6 @@ class Stream(asyncio.Transport):
     def _send(self, call: Callable[..., None], *arguments: Any) -> None:
         """Call something at the other end, after everything that was sent before."""
         scheduler = self.program.scheduler
-        # `slept_us` is the time for which the sender has blocked within the current event.
         delay_us = self.program.network.faults.latency_us + self.program.surroundings.slept_us
         self._under_way.append((scheduler.now_us + delay_us, call, arguments))
         if len(self._under_way) == 1:

@@ -472,7 +472,6 @@ def applied_state(partition: Partition) -> tuple[object, ...]:
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
         for producer, state in producers.known()
     ]
-    # `annotation_machines` has the state machines that apply the metadata attached to frames.
     noted = [_content(name, table) for name, table in partition.state.annotation_machines.items()]
     state_machine = partition.state.state_machine
     slices = [] if state_machine is None else list(state_machine.slices())

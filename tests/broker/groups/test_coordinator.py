@@ -225,13 +225,13 @@ def test_added_partitions_are_assigned_and_deleted_topics_are_revoked() -> None:
     coordinator = Coordinator()
     coordinator.hear(beat_of("a", SeenState(0, NOTHING)))
     coordinator.topics = {"orders": 8}
-    coordinator.apply_effects(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     member = coordinator.group.members["a"]
     assert len(coordinator.hear(beat_of("a", SeenState(member.version, member.assigned)))[1]) == 8
     assert coordinator.group.is_later(TopicPartition("orders", 6))
     assert not coordinator.group.is_later(TopicPartition("orders", 5))
     coordinator.topics = {}
-    coordinator.apply_effects(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     member = coordinator.group.members["a"]
     assert coordinator.hear(beat_of("a", SeenState(member.version, member.assigned)))[1] == NOTHING
 
@@ -242,11 +242,11 @@ def test_a_subscribed_topic_existed_before_this_node_learned_of_it() -> None:
     coordinator = Coordinator(topics={})
     coordinator.hear(beat_of("a", SeenState(0, NOTHING)))
     coordinator.topics = {"orders": 1}
-    coordinator.apply_effects(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     assert coordinator.group.partitions == {"orders": 1}
     assert not coordinator.group.is_later(TopicPartition("orders", 0))
     coordinator.topics = {"orders": 2}
-    coordinator.apply_effects(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     assert coordinator.group.is_later(TopicPartition("orders", 1))
 
 
@@ -264,7 +264,7 @@ def test_a_node_with_old_metadata_takes_no_topic_from_members() -> None:
     coordinator.hear(beat_of("a", SeenState(member.version, member.assigned), topics=names))
     assert coordinator.group == before
     coordinator.next_log = 100
-    coordinator.apply_effects(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     assert "late" not in coordinator.group.partitions, (
         "the node knows now that the topic was deleted"
     )
@@ -276,7 +276,7 @@ def test_a_recreated_topic_is_revoked_and_assigned_again() -> None:
     names = ("orders", "other")
     version, everything = coordinator.hear(beat_of("a", SeenState(0, NOTHING), topics=names))
     coordinator.logs["orders"] = 50
-    coordinator.apply_effects(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     old, other = TopicPartition("orders", 0), TopicPartition("other", 0)
     version, kept = coordinator.hear(beat_of("a", SeenState(version, everything), topics=names))
     assert kept == {other}
@@ -294,7 +294,7 @@ def test_a_pattern_follows_new_topics_from_their_beginning() -> None:
     coordinator = Coordinator(topics={"orders.eu": 1})
     coordinator.hear(beat_of("a", SeenState(0, NOTHING), topics=("orders.*",)))
     coordinator.topics = {"orders.eu": 1, "orders.us": 1, "invoices": 1}
-    coordinator.apply_effects(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     assert set(coordinator.group.partitions) == {"orders.eu", "orders.us"}
     assert coordinator.group.is_later(TopicPartition("orders.us", 0))
     assert not coordinator.group.is_later(TopicPartition("orders.eu", 0))
