@@ -93,6 +93,7 @@ def connect(source: str) -> Any:
             host=address.hostname, port=address.port or 0, user=address.username,
             database=address.path[1:], autocommit=True, charset="utf8mb4",
             init_command="SET sql_mode = CONCAT(@@sql_mode, ',ANSI_QUOTES')",
+            ssl_disabled=True,  # or each connection loads all certificates, in 0.1 s
         )  # fmt: skip
     import psycopg2
 

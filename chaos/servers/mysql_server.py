@@ -141,6 +141,7 @@ class MySQLServer(DatabaseServer):
         return pymysql.connect(
             host="127.0.0.1", port=self.port, user="root", database=database, autocommit=True,
             charset="utf8mb4",
+            ssl_disabled=True,  # or each connection loads all certificates, in 0.1 s
         )  # fmt: skip
 
     def run(self, *statements: str, database: str | None = DATABASE) -> list[Any]:

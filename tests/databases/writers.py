@@ -35,9 +35,11 @@ class Writer:
 
     async def until(self, condition):
         """Wait for a condition, or raise what stops the writer meanwhile."""
+        pause_s = 0.02
         async with asyncio.timeout(WAIT_MAX_S):
             while not await condition():
-                await asyncio.wait([self.ended], timeout=0.02)
+                await asyncio.wait([self.ended], timeout=pause_s)
+                pause_s = min(1.5 * pause_s, 0.25)  # each look may start a process of the server
                 if self.ended.done():
                     self.ended.result()
 
