@@ -56,6 +56,7 @@ _CODEC_USERS: Final = (
     "tests/client/test_shortcuts.py",
     "tests/engine/test_posting.py",
     "tests/engine/test_runs.py",
+    "tests/engine/test_blocking_runs.py",
     "tests/kafka/records/test_batch_checks.py",
     "tests/query/test_rows.py",
 )

@@ -314,8 +314,6 @@ class PolledList(list[T]):
 class LoopIterator:
     """Reports its end, which is the end of the program's loop."""
 
-    __slots__ = ("_delivery", "_loop")
-
     def __init__(self, delivery: DeliveryTracker[Any]) -> None:
         self._delivery = delivery
         self._loop: Loop | None = None
@@ -331,8 +329,6 @@ class ItemIterator(LoopIterator, Generic[T]):
 
     step: returns the next item, or raises `StopIteration`.
     """
-
-    __slots__ = ("_step",)
 
     def __init__(self, delivery: DeliveryTracker[Any], step: Callable[[], T]) -> None:
         super().__init__(delivery)
@@ -356,8 +352,6 @@ class AsyncLoopIterator(LoopIterator):
     frame: the one that has called the reader's `__aiter__`.
     """
 
-    __slots__ = ()
-
     def __init__(self, delivery: DeliveryTracker[Any], frame: FrameType | None) -> None:
         super().__init__(delivery)
         self._loop = Loop(delivery, frame)
@@ -375,8 +369,6 @@ class AsyncItemIterator(AsyncLoopIterator, Generic[T]):
 
     step: returns the next item, or raises `StopAsyncIteration`.
     """
-
-    __slots__ = ("_step",)
 
     def __init__(
         self,

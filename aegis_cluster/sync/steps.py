@@ -12,65 +12,51 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from aegis_cluster.client.delivery import Loop, LoopIterator
 from aegis_cluster.client.read.buffer import MessageRun
 from aegis_cluster.host import python_internals, system
 from aegis_cluster.sync.messages import ReceivedMessage
+from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
     from aegis_cluster.client.delivery import DeliveryTracker
-    from aegis_cluster.client.portal import Portal
 
 _RUNS: Final[WeakSet[MessageRun]] = WeakSet()
 
 
-class BlockingIterator(LoopIterator):
+class BlockingIterator(codec.BlockingIterator, LoopIterator):
     """The iterator of a blocking subscriber, which can be used again after an error.
 
     step: see `Subscriber._step_with_run`.
     """
-
-    __slots__ = ("_portal", "_run", "_step", "_thread")
-    _portal: Portal
 
     def __init__(
         self,
         delivery: DeliveryTracker[Any],
         step: Callable[[MessageRun | None], ReceivedMessage],
     ) -> None:
-        super().__init__(delivery)
+        codec.BlockingIterator.__init__(self, MessageRun(), ReceivedMessage)
+        LoopIterator.__init__(self, delivery)
         self._step = step
-        self._run = MessageRun()
-        self._thread: int | None = None
-        """The thread that has got the last message."""
-        _RUNS.add(self._run)
+        _RUNS.add(self.run)
 
-    def __iter__(self) -> Self:
-        return self
+    def read_next(self, *, has_frame: bool) -> ReceivedMessage:
+        """Get the next message from the event loop, and begin a run if possible.
 
-    def __next__(self) -> ReceivedMessage:
-        if self._thread == get_ident():
-            try:
-                for message in self._run.messages:
-                    if type(message) is not ReceivedMessage:
-                        return ReceivedMessage(self._portal, message)
-                    message.portal = self._portal
-                    return message
-            except BaseException as error:
-                self._run.messages = ()
-                if not isinstance(error, Exception):  # the others come again below
-                    raise
+        has_frame: `__next__` is Python code, so its frame lies between this one and the program's.
+        """
         if self._loop is None:
-            self._loop = Loop(self._delivery, python_internals.calling_frame())
-        self._thread = None
+            frame = python_internals.calling_frame()
+            self._loop = Loop(self._delivery, frame.f_back if frame and has_frame else frame)
+        self.thread = 0
         # Only a `for` statement shows by itself that an error has ended the work on a message.
-        read = self._step(self._run if self._loop.statements else None)
-        self._portal = read.portal
-        self._thread = get_ident()
-        return read
+        message = self._step(self.run if self._loop.statements else None)
+        self.portal = message.portal
+        self.thread = get_ident()
+        return message
 
     def close(self) -> None:
         """Do nothing. Programs call this as they do for a generator."""

@@ -1,7 +1,7 @@
 """The types of the extension. `plain_codec` documents the interface."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from aegis_cluster.wire.layout import BatchHeader, Bytes
 from aegis_cluster.wire.records import ArrowBuffers, Decoders, Header, RecordColumns, Row, Summary
@@ -62,3 +62,11 @@ def expose_slot(kind: type, name: str) -> None: ...
 def iter_messages(
     kind: type[_T], place: object, columns: RecordColumns, start: int, decoders: Decoders
 ) -> Iterator[_T]: ...
+
+class BlockingIterator:
+    run: Any
+    portal: Any
+    thread: int
+    def __init__(self, run: Any, kind: type) -> None: ...
+    def __iter__(self) -> Self: ...
+    def __next__(self) -> Any: ...

@@ -15,6 +15,7 @@ from cpython.bytearray cimport PyByteArray_FromStringAndSize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
+from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.type cimport PyType_IsSubtype
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
 from libc.math cimport isfinite, rint
@@ -1072,3 +1073,30 @@ cdef class iter_messages:
         except (ValueError, RecursionError):
             pass  # the general decoder accepts more, and words the error
         return self.decoders.payload(value, headers)
+
+
+cdef class BlockingIterator:
+    cdef public object run, portal
+    cdef public unsigned long thread
+    cdef object kind
+
+    def __init__(self, run, kind):
+        self.run = run
+        self.kind = kind
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        if self.thread == <unsigned long>PyThread_get_thread_ident():
+            try:
+                for message in self.run.messages:
+                    if type(message) is not self.kind:
+                        return self.kind(self.portal, message)
+                    message.portal = self.portal
+                    return message
+            except BaseException as error:
+                self.run.messages = ()
+                if not isinstance(error, Exception):
+                    raise
+        return self.read_next(has_frame=False)

@@ -16,11 +16,12 @@ from __future__ import annotations
 import time
 from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, islice, repeat
 from math import isfinite
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 import msgspec
 
@@ -510,3 +511,38 @@ def iter_messages(
         message._stored_value = value
         message._stored_headers = headers
         yield message
+
+
+class BlockingIterator:
+    """Gives one thread the fetched messages in `run.messages`, without a call of the event loop.
+
+    A subclass handles every other case in `read_next`.
+
+    kind: the blocking message class, whose instances reach the event loop through `portal`.
+    """
+
+    read_next: Callable[..., Any]
+
+    def __init__(self, run: Any, kind: type) -> None:
+        self.run = run
+        self.portal: Any = None
+        self.thread = 0
+        """Identifies the thread that may take the fetched messages; 0: none."""
+        self._kind = kind
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        if self.thread == get_ident():
+            try:
+                for message in self.run.messages:
+                    if type(message) is not self._kind:
+                        return self._kind(self.portal, message)
+                    message.portal = self.portal
+                    return message
+            except BaseException as error:
+                self.run.messages = ()
+                if not isinstance(error, Exception):  # `read_next` raises the others again
+                    raise
+        return self.read_next(has_frame=True)

@@ -10,6 +10,7 @@ import pickle
 import random
 import subprocess
 import sys
+import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -154,6 +155,31 @@ def test_seconds_are_rounded_to_milliseconds_as_python_rounds(codec):
     assert codec.seconds_to_ms(seconds, -(2**50), 2**50) == [round(s * 1000) for s in seconds]
     for refused in (True, "1", None, float("nan"), float("inf"), 2**64, -1, 2.0):
         assert codec.seconds_to_ms([1, refused], -1000, 2000) is None
+
+
+@codecs
+def test_a_blocking_iterator_gives_fetched_messages_to_one_thread_until_an_error(codec):
+    class Iterator(codec.BlockingIterator):
+        def read_next(self, *, has_frame):
+            return sys._getframe(1 + has_frame).f_code.co_name
+
+    def program():
+        return next(iterator)
+
+    def fetched():
+        yield from (SimpleNamespace(offset=offset) for offset in range(2))
+        raise ValueError("damaged")
+
+    iterator = Iterator(SimpleNamespace(messages=fetched()), SimpleNamespace)
+    iterator.portal = "portal"
+    assert program() == "program"
+    iterator.thread = threading.get_ident()
+    assert vars(program()) == {"offset": 0, "portal": "portal"}
+    with ThreadPoolExecutor() as other_thread:
+        assert other_thread.submit(program).result() == "program"
+    assert program().offset == 1
+    assert program() == "program"
+    assert iterator.run.messages == ()
 
 
 def test_the_stubs_name_what_both_codecs_have():

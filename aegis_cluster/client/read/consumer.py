@@ -709,8 +709,6 @@ class Steps(AsyncLoopIterator):
     message.
     """
 
-    __slots__ = ("_consumer", "_may_run", "_run", "_source")
-
     def __init__(
         self, consumer: TopicConsumer, source: Redelivery, frame: FrameType | None
     ) -> None:
