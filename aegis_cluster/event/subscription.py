@@ -13,6 +13,7 @@ leader gives only higher ones.
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
@@ -26,9 +27,11 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.delivery import AsyncLoopIterator, DeliveryTracker
+from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import BatchSpan, Checkpoint, Point, point_in
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, RETRY
+from aegis_cluster.client.read.late_start import topic_written_between
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.session import IS_HANDLING_EXCEPTION, BackgroundActivity
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
@@ -45,6 +48,8 @@ if TYPE_CHECKING:
     from aegis_cluster.event.model import Event
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.descriptions import TopicInfo
+
+logger = logging.getLogger(__name__)
 
 
 class Position(NamedTuple):
@@ -100,6 +105,7 @@ class EventSubscription(BackgroundActivity):
         self._spans: Mapping[int, Sequence[BatchSpan]] = {}
         """The batches of the events in `_ready`."""
         self._from_now = from_now
+        self._subscribed_ms = now_ms()
         self._live = live
         self._offsets = self._start.offsets if self._start else {}
         self._is_global = is_global and chosen.name is None
@@ -369,6 +375,8 @@ class EventSubscription(BackgroundActivity):
     # ---- reading
 
     async def _read(self) -> AsyncGenerator[EventChunk]:
+        if self._from_now and self._bounds is None:
+            await self._start_late()
         info = await self._store.info()
         partitions = range(len(info.partitions))
         name = self._filter.name
@@ -402,6 +410,19 @@ class EventSubscription(BackgroundActivity):
             except OffsetOutOfRange:  # the check says what was lost, if anything
                 at = Checkpoint(points)
                 await asyncio.sleep(RETRY.pause_s(0))
+
+    async def _start_late(self) -> None:
+        """Start at the first read, and warn of appends since the call of `subscribe`."""
+        started_ms = now_ms()
+        await self._find_bounds()
+        cluster = self._store.engine.cluster
+        topic = self._store.topic
+        if await topic_written_between(cluster, [topic], self._subscribed_ms, started_ms):
+            logger.warning(
+                "The subscription to %s starts only at its first read, and skips the events since"
+                " the call of subscribe(). Enter its `with` block before they are appended.",
+                topic,
+            )
 
     async def _checked(self, checkpoint: Checkpoint, partitions: Iterable[int] = ()) -> Checkpoint:
         info = await self._store.info()
@@ -488,8 +509,6 @@ class EventSubscription(BackgroundActivity):
 
 class _Steps(AsyncLoopIterator):
     """The iterator of `async for`. It can be used again after an error or a timeout."""
-
-    __slots__ = ("_has_begun", "_subscription")
 
     def __init__(self, subscription: EventSubscription, frame: FrameType | None) -> None:
         super().__init__(subscription.delivery, frame)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from aegis_cluster.event import Event, EventStore
+from aegis_cluster.stream import StreamProcessor, Sum
 from aegis_cluster.testing import simulated
 from tests.places import SimulatedCluster
 
@@ -37,6 +38,53 @@ def test_messages_between_subscribe_and_the_first_read(run, caplog, topic, optio
 
     run(work)
     assert ("starts only at its first read" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("is_entered", [False, True])
+def test_events_between_subscribe_and_the_first_read(run, caplog, is_entered):
+    async def work(engine):
+        store = EventStore(engine, partitions=1)
+        await store.append("cart", Event("Opened"))
+        await asyncio.sleep(1)
+        subscription = store.subscribe(from_now=True)
+        if is_entered:
+            await subscription.__aenter__()
+        await store.append("cart", Event("Paid"))
+        await asyncio.sleep(1)
+        assert len(await subscription.poll(timeout=1)) == is_entered
+
+    run(work)
+    assert ("starts only at its first read" in caplog.text) != is_entered
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        {},
+        {"source": "b"},
+        {"least": 1},
+        {"size": "2m"},
+        {"field": "tax"},
+        {"sink": "b"},
+        {"key": "shop"},
+    ],
+    ids=str,
+)
+def test_steps_that_are_added_twice(run, caplog, edit):
+    def cell(processor, *, source="a", least=0, size="1m", field="total", sink="out", key="user"):
+        large = processor.source(source).filter(lambda order: order["total"] > least)
+        large.key_by(key).window(size, grace=0).aggregate(Sum(field)).sink(sink)
+
+    async def work(engine):
+        for name in ("a", "b", "out"):
+            await engine.create_topic(name)
+        processor = StreamProcessor(engine, "sums")
+        cell(processor)
+        cell(processor, **edit)
+        async with await processor.start():
+            assert ("each result twice" in caplog.text) == (not edit)
+
+    run(work)
 
 
 def test_events_that_are_appended_again_after_a_deletion(run, caplog):

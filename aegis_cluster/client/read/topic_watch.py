@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +16,7 @@ from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently, report_failure_of
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.late_start import topic_written_between
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError, Misuse, TopicNotFound
 from aegis_cluster.ids import is_chaos_topic, is_internal_topic
@@ -33,8 +33,6 @@ DISCOVER_S: Final = 1.0
 """Seconds between two searches for new topics, for a subscription to a pattern."""
 GROWTH_S: Final = 3.0
 """Seconds between two searches for new partitions, for any other subscription."""
-MISSED_S: Final = 2.0
-"""Seconds that the search for missed messages may delay a first read."""
 _WILDCARDS: Final = frozenset("*?[")
 
 log = logging.getLogger(__name__)
@@ -93,24 +91,14 @@ class TopicWatch:
 
     async def warn_of_missed(self, since_ms: int, until_ms: int) -> None:
         """Warn of messages between the call of `subscribe` and the read that has started it."""
-        if until_ms - since_ms <= 1:  # the resolution of timestamps
-            return
-        cluster = self._session.cluster
-        deadline = cluster.deadline(MISSED_S)
-        with suppress(AegisError):
-            for topic in [*self.names, *self._matching()]:
-                first = await list_offsets(cluster, topic, deadline, time_ms=since_ms)
-                later = await list_offsets(cluster, topic, deadline, time_ms=until_ms)
-                if any(
-                    first[n].at_time not in (None, later[n].at_time) for n in first.keys() & later
-                ):
-                    log.warning(
-                        "The subscriber of %s starts only at its first read, and skips the messages"
-                        " since the call of subscribe(). Enter its `with` block before they are"
-                        ' published, or pass start="earliest".',
-                        topic,
-                    )
-                    return
+        topics = [*self.names, *self._matching()]
+        if topic := await topic_written_between(self._session.cluster, topics, since_ms, until_ms):
+            log.warning(
+                "The subscriber of %s starts only at its first read, and skips the messages since"
+                " the call of subscribe(). Enter its `with` block before they are published, or"
+                ' pass start="earliest".',
+                topic,
+            )
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -1,15 +1,19 @@
-"""Finds what is allowed in a topology, but is likely to lose results."""
+"""Finds what is allowed in a topology, but is likely to lose or duplicate results."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING
+from dataclasses import fields, is_dataclass
+from itertools import combinations
+from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.stream.node_specs import StreamJoin, WindowAggregate
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint
+from aegis_cluster.stream.aggregates import Aggregator
+from aegis_cluster.stream.node_specs import Sink, StreamJoin, WindowAggregate
 from aegis_cluster.stream.sinks.shared_keys import shared_key_warnings
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.topology import Topology
+    from aegis_cluster.stream.topology import Node, Topology
 
 
 def topology_warnings(topology: Topology, compacted: Collection[str]) -> list[str]:
@@ -17,7 +21,52 @@ def topology_warnings(topology: Topology, compacted: Collection[str]) -> list[st
 
     compacted: the sink topics that are compacted.
     """
-    return [*_missing_graces(topology), *shared_key_warnings(topology, compacted)]
+    return [
+        *_missing_graces(topology),
+        *_duplicate_sinks(topology),
+        *shared_key_warnings(topology, compacted),
+    ]
+
+
+def _duplicate_sinks(topology: Topology) -> Iterator[str]:
+    sinks = [node for node in topology.nodes if isinstance(node.spec, Sink)]
+    for first, second in combinations(sinks, 2):
+        if first.spec == second.spec and _is_copy(topology, first, second):
+            yield (
+                f"{first.name} and {second.name} follow the same steps, so {first.spec.topic} gets"
+                " each result twice. If a notebook's cell was run again, create the"
+                " StreamProcessor in the cell that adds its steps."
+            )
+
+
+def _is_copy(topology: Topology, first: Node, second: Node) -> bool:
+    """Whether two operators do the same work on the same inputs."""
+    if first is second:
+        return True
+    if not _is_equivalent(first.spec, second.spec) or len(first.inputs) != len(second.inputs):
+        return False
+    nodes = topology.nodes
+    return all(
+        left.output == right.output and _is_copy(topology, nodes[left.node], nodes[right.node])
+        for left, right in zip(first.inputs, second.inputs, strict=True)
+    )
+
+
+def _is_equivalent(first: Any, second: Any) -> bool:
+    if type(first) is not type(second) or not is_dataclass(first):
+        return False
+    return _options(first) == _options(second)
+
+
+def _options(spec: Any) -> list[Any]:
+    """Return an operator's options, with a hash of code and closure in place of each function."""
+    values = [getattr(spec, field.name) for field in fields(spec)]
+    return [
+        fingerprint(value, FingerprintScope.APPLICATION, holders=(Aggregator,))
+        if callable(value) or isinstance(value, Aggregator)
+        else value
+        for value in values
+    ]
 
 
 def _missing_graces(topology: Topology) -> Iterator[str]:
