@@ -523,7 +523,7 @@ class BlockingIterator:
 
     read_next: Callable[..., Any]
 
-    def __init__(self, run: Any, kind: type) -> None:
+    def __init__(self, run: Any, kind: Any) -> None:
         self.run = run
         self.portal: Any = None
         self.thread = 0
