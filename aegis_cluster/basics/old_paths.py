@@ -51,7 +51,9 @@ PACKAGES = {
     " broker.subscriptions.lines=packed_queue",
     "cdc": "client.feeds=feed_log cdc.tracker=column_filter cdc.control=commands",
     "cdc.postgres": "cdc.pgoutput cdc.postgres_rows=rows cdc.postgres_snapshot=snapshot"
-    " cdc.postgres_stream=stream cdc.postgres_types=types",
+    " cdc.postgres_stream=stream cdc.postgres_types=types"
+    " cdc.postgres.catalogue=system_catalog",
+    "cdc.mysql": "cdc.mysql.catalogue=system_catalog",
     "cdc.sqlite": "cdc.sqlite_schema=schema",
     "cdc.targets": "cdc.mirror.target cdc.mirror.postgres cdc.mirror.sqlite cdc.mirror.rows",
     "cli": "cli.start=positions",

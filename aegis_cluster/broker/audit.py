@@ -63,20 +63,20 @@ class Audit:
         self._queue.record(event_of(event, "native"), self._env.now_ms)
 
     def _from_gateway(self, exchange: Exchange, request: RecordAudit) -> None:
-        if self._env.table.acls.mode is not Mode.OFF or self._log_id() is not None:
+        if self._env.metadata.acls.mode is not Mode.OFF or self._log_id() is not None:
             for event, times, age_ms in request.entries:
                 self._queue.record(event, self._env.now_ms - age_ms, times)
         exchange.reply([])
 
     def _log_id(self) -> LogId | None:
-        topic = self._env.table.topics.get(AUDIT_TOPIC)
+        topic = self._env.metadata.topics.get(AUDIT_TOPIC)
         return topic.partitions[0].log_id if topic and not topic.role.is_writable else None
 
     def _tick(self) -> None:
         env = self._env
         log_id = self._log_id()
         if log_id is None:
-            if env.table.acls.mode is not Mode.OFF or self._queue:
+            if env.metadata.acls.mode is not Mode.OFF or self._queue:
                 self._ensure_topic()
         elif self._send_ms is not None and env.now_ms >= self._send_ms:
             if not self._entries and self._queue:
@@ -87,7 +87,7 @@ class Audit:
 
     def _ensure_topic(self) -> None:
         env = self._env
-        if AUDIT_TOPIC not in env.table.topics:
+        if AUDIT_TOPIC not in env.metadata.topics:
             if env.controller == env.own_peer_key:
                 self._controller.submit(
                     lambda table: create_audit_topic(table, env.unreachable_or_full_nodes()),

@@ -366,7 +366,7 @@ class Coordinators(Generic[C]):
                     self._begin(partition)
 
     def _placed(self) -> tuple[PartitionInfo, ...]:
-        info = self._env.table.topics.get(self._topic)
+        info = self._env.metadata.topics.get(self._topic)
         return () if info is None else info.partitions
 
     def _begin(self, partition: Partition) -> C:

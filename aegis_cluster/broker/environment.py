@@ -80,7 +80,7 @@ class Environment:
         return PeerKey(self.context.me.node, self.context.shard)
 
     @property
-    def table(self) -> MetadataTable:
+    def metadata(self) -> MetadataTable:
         """The newest committed metadata that this shard has."""
         return self.find_table()
 
@@ -113,12 +113,12 @@ class Environment:
 
     def topic_of(self, log_id: LogId) -> TopicInfo | None:
         """Return the topic of a partition, or None if it was deleted or is not known yet."""
-        topic, _ = self.table.partition_of(log_id) or (None, None)
+        topic, _ = self.metadata.partition_of(log_id) or (None, None)
         return topic
 
     def replicas_of(self, log_id: LogId) -> tuple[Member, ...]:
         """Return where a partition belongs, the preferred leader first; empty if it is unknown."""
-        _, partition = self.table.partition_of(log_id) or (None, None)
+        _, partition = self.metadata.partition_of(log_id) or (None, None)
         return () if partition is None else partition.replicas
 
     # ---- other shards
@@ -127,13 +127,13 @@ class Environment:
         """Return the nodes that get new replicas last: those without a link, or without space."""
         fit = {key.node for key in self.links.connected_peers()} | {self.own_peer_key.node}
         full = self.full_nodes | ({self.own_peer_key.node} if self.store.space.is_full else set())
-        return frozenset(self.table.nodes.keys() - (fit - full))
+        return frozenset(self.metadata.nodes.keys() - (fit - full))
 
     def shard_of(self, node: NodeId, log_id: LogId) -> PeerKey:
         """Return the shard of `node` that owns its replica of a log."""
         if node == self.context.me.node:
             return PeerKey(node, ShardId(log_id % self.context.shards))
-        info = self.table.nodes.get(node)
+        info = self.metadata.nodes.get(node)
         return PeerKey(node, info.shard_of(log_id) if info else ShardId(0))
 
     def ensure_link(self, key: PeerKey) -> None:

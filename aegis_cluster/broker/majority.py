@@ -47,13 +47,13 @@ def wanted_voters(env: Environment) -> list[NodeId]:
     partition = env.partitions.get(METADATA_LOG)
     if partition is None or not partition.leads:
         return _voters(env)
-    members = metadata_members(partition.replica.membership.members, env.table)
+    members = metadata_members(partition.replica.membership.members, env.metadata)
     return [member.node for member in members]
 
 
 def _voters(env: Environment) -> list[NodeId]:
     partition = env.partitions.get(METADATA_LOG)
-    table = env.table
+    table = env.metadata
     # A node is left out if it should have no replica of the metadata log.
     if partition is not None and not is_left_out(table, env.own_peer_key.node):
         voters = partition.replica.membership.voters
@@ -69,7 +69,7 @@ def _voters(env: Environment) -> list[NodeId]:
 
 
 def node_name(env: Environment, node: NodeId) -> str:
-    info = env.table.nodes.get(node)
+    info = env.metadata.nodes.get(node)
     address = env.addresses.get(node)
     if info is not None:
         return info.name

@@ -128,7 +128,7 @@ class RaftMessages:
         For `__cluster/0` every sender is accepted, because only that log itself records who has
         joined it.
         """
-        registered = self.env.table.nodes.get(sender.node)
+        registered = self.env.metadata.nodes.get(sender.node)
         return (
             (registered is not None and registered.incarnation == sender.incarnation)
             or partition.log_id == METADATA_LOG

@@ -12,7 +12,7 @@ A change passes through these modules in this order:
 - `envelope` and `values` encode changes in the feed, `events` has the classes that readers get, and
   `subscription` selects among them.
 - `publisher` publishes a feed to other topics: `outbox` publishes a table's rows as messages, and
-  `debezium` each table's changes in Debezium's form. `mirror` applies a feed to another database,
+  `debezium` each table's changes in Debezium format. `mirror` applies a feed to another database,
   through `targets`.
 - `installation` describes what a source has created in its database, and removes it.
 - `verify` compares a feed and its mirrors with the live tables, and repairs them.

@@ -145,7 +145,7 @@ class LoopThread:
 
 def _forget_inherited_pools() -> None:
     """At its end, Python joins the threads of all pools, also those that a fork in C has left in
-    the parent. The pools of an engine have daemons, like the thread that starts them."""
+    the parent. The pools of a client have daemons, like the thread that starts them."""
     if system.is_forked_in_c():
         python_internals.forget_daemons_of_pools()
 

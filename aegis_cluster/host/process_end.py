@@ -190,7 +190,7 @@ def _finalize_worker(ends: _ExitHooks) -> None:
 def _worker_ends() -> None:
     if sys.modules["multiprocessing.process"].parent_process() is None:
         return
-    # The worker would do this next: wait for its other threads, which may still use an engine.
+    # The worker would do this next: wait for its other threads, which may still use a client.
     python_internals.join_threads()
     _run_steps(_ENDS.at_exit)
     _run_steps(_ENDS.postponed)

@@ -31,7 +31,7 @@ def task_load() -> TaskLoad:
 
 
 def dedicate_to_tasks() -> None:
-    """Call this in a command's child, before it opens an engine."""
+    """Call this in a command's child, before it opens a client."""
     os.environ[_VARIABLE] = "1"
 
 

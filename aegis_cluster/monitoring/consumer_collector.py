@@ -99,7 +99,7 @@ class ConsumerCollector:
         snapshot = await take_status_snapshot(cluster, cluster.deadline_in(STEP_S))
         if is_named is None:
             return await self.at(snapshot, await self._groups.groups_at(snapshot))
-        reported = {subject.name for subject in (await self._reports(snapshot))[0]}
+        reported = {consumer_id.name for consumer_id in (await self._reports(snapshot))[0]}
         groups = await self._groups.groups_at(
             snapshot, lambda row: bool(row.members) or row.name in reported or is_named(row.name)
         )
@@ -125,28 +125,36 @@ class ConsumerCollector:
             self._connectors(snapshot, rows),
             map_concurrently(
                 readers.of_offsets,
-                [row for subject, row in rows.items() if subject.kind in ("projection", "mirror")],
+                [
+                    row
+                    for consumer_id, row in rows.items()
+                    if consumer_id.kind in ("projection", "mirror")
+                ],
                 GROUPS_AT_ONCE,
             ),
         )
         found = {
-            observed.subject: _with_outputs(observed, snapshot, rows)
+            observed.consumer_id: _with_outputs(observed, snapshot, rows)
             for part in parts
             for observed in part
         }
-        found |= {subject: self._unanswered(subject) for subject in unlisted}
+        found |= {consumer_id: self._unanswered(consumer_id) for consumer_id in unlisted}
         if not self._is_whole:
             found |= {
-                subject: self._unanswered(subject) for subject in self._last if subject not in found
+                consumer_id: self._unanswered(consumer_id)
+                for consumer_id in self._last
+                if consumer_id not in found
             }
         self._last = found
-        order = sorted(found, key=lambda subject: (KINDS.index(subject.kind), name_of(subject)))
+        order = sorted(
+            found, key=lambda consumer_id: (KINDS.index(consumer_id.kind), name_of(consumer_id))
+        )
         return ConsumerList(
-            [found[subject] for subject in order], None if self._is_whole else INCOMPLETE
+            [found[consumer_id] for consumer_id in order], None if self._is_whole else INCOMPLETE
         )
 
-    def _unanswered(self, subject: ConsumerIdentity) -> ObservedConsumer:
-        before = self._last.get(subject) or ObservedConsumer(subject)
+    def _unanswered(self, consumer_id: ConsumerIdentity) -> ObservedConsumer:
+        before = self._last.get(consumer_id) or ObservedConsumer(consumer_id)
         reported = before.reported and _aged(before.reported, self._since_last_ms)
         return replace(before, reported=reported, behind=(), tasks=None, unknown=NO_ANSWER)
 
@@ -172,14 +180,16 @@ class ConsumerCollector:
 
         await map_concurrently(ask, range(len(coordinator_partitions)))
         unlisted = [
-            subject
-            for subject, observed in self._last.items()
+            consumer_id
+            for consumer_id, observed in self._last.items()
             if silent
             and observed.reported
             and observed.reported.report
-            and subject.partition_of(len(coordinator_partitions)) in silent
+            and consumer_id.partition_of(len(coordinator_partitions)) in silent
         ]
-        return {subject: row for subject, row in rows.items() if subject.kind in KINDS}, unlisted
+        return {
+            consumer_id: row for consumer_id, row in rows.items() if consumer_id.kind in KINDS
+        }, unlisted
 
     async def _in_groups(
         self, readers: LagMeter, rows: Rows, groups: Groups, unlisted: Iterable[ConsumerIdentity]
@@ -187,28 +197,30 @@ class ConsumerCollector:
         """Show a group as the processor or other consumer that uses it. The queues of a share group
         stand for it.
         """
-        subjects = [
-            subject
-            for subject in rows
-            if subject.kind in GROUP_BASED_KINDS and subject.kind != "group"
+        consumer_ids = [
+            consumer_id
+            for consumer_id in rows
+            if consumer_id.kind in GROUP_BASED_KINDS and consumer_id.kind != "group"
         ]
         taken = {
-            subject.name for subject in (*subjects, *unlisted) if subject.kind in GROUP_BASED_KINDS
+            consumer_id.name
+            for consumer_id in (*consumer_ids, *unlisted)
+            if consumer_id.kind in GROUP_BASED_KINDS
         }
         plain = (
             n for n, group in groups.by_name.items() if group.type != "share" and n not in taken
         )
-        subjects += [ConsumerIdentity("group", "", name) for name in plain]
+        consumer_ids += [ConsumerIdentity("group", "", name) for name in plain]
 
-        async def measure(subject: ConsumerIdentity) -> ObservedConsumer:
-            if groups.unknown and subject.name not in groups.by_name:
-                return self._unanswered(subject)
+        async def measure(consumer_id: ConsumerIdentity) -> ObservedConsumer:
+            if groups.unknown and consumer_id.name not in groups.by_name:
+                return self._unanswered(consumer_id)
             await asyncio.sleep(0)  # thousands of groups must not let other requests time out
             return await readers.of_group(
-                subject, rows.get(subject), groups.by_name.get(subject.name)
+                consumer_id, rows.get(consumer_id), groups.by_name.get(consumer_id.name)
             )
 
-        return await map_concurrently(measure, subjects, GROUPS_AT_ONCE)
+        return await map_concurrently(measure, consumer_ids, GROUPS_AT_ONCE)
 
     async def _queues(
         self, snapshot: StatusSnapshot, readers: LagMeter, rows: Rows
@@ -224,20 +236,26 @@ class ConsumerCollector:
             return []
         deadline = cluster.deadline_in(STEP_S)
 
-        async def measure(subject: ConsumerIdentity) -> ObservedConsumer | None:
-            request = DescribeSubscription(subject.topic, subject.name, (), RUNNING_LISTED_MAX)
+        async def measure(consumer_id: ConsumerIdentity) -> ObservedConsumer | None:
+            request = DescribeSubscription(
+                consumer_id.topic, consumer_id.name, (), RUNNING_LISTED_MAX
+            )
             try:
                 state = await ask_coordinator(cluster, request, deadline)
             except SubscriptionNotFound:
                 return None
             except AegisError:
-                return self._unanswered(subject)
-            dead = await self._dead(subject, state.rules.dead_letter)
-            oldest_ms = self.letter_counts.oldest_ms(subject.topic, subject.name) if dead else None
-            return await readers.of_queue(subject, rows.get(subject), state, dead, oldest_ms)
+                return self._unanswered(consumer_id)
+            dead = await self._dead(consumer_id, state.rules.dead_letter)
+            oldest_ms = (
+                self.letter_counts.oldest_ms(consumer_id.topic, consumer_id.name) if dead else None
+            )
+            return await readers.of_queue(
+                consumer_id, rows.get(consumer_id), state, dead, oldest_ms
+            )
 
-        subjects = [ConsumerIdentity("queue", queue.topic, queue.name) for queue in queues]
-        return [observed for observed in await map_concurrently(measure, subjects) if observed]
+        consumer_ids = [ConsumerIdentity("queue", queue.topic, queue.name) for queue in queues]
+        return [observed for observed in await map_concurrently(measure, consumer_ids) if observed]
 
     async def _dead(self, queue: ConsumerIdentity, topic: str) -> int | None:
         if not topic:
@@ -257,23 +275,23 @@ class ConsumerCollector:
                 stores, await map_concurrently(partial(self._stored, snapshot), stores), strict=True
             )
         )
-        subjects = {
+        consumer_ids = {
             ConsumerIdentity("schedule", topic, name): schedule
             for topic, schedules in stored.items()
             for name, schedule in (schedules or {}).items()
             if schedule.state and topic in snapshot.infos
         }
         others = [
-            subject
-            for subject, row in rows.items()
-            if subject.kind == "schedule" and subject not in subjects
+            consumer_id
+            for consumer_id, row in rows.items()
+            if consumer_id.kind == "schedule" and consumer_id not in consumer_ids
             if _is_news(row)
-            or (subject.topic in snapshot.infos and stored.get(subject.topic, {}) is None)
+            or (consumer_id.topic in snapshot.infos and stored.get(consumer_id.topic, {}) is None)
         ]
         measure = partial(writers.of_schedule, now_ms=self._groups.ages.time_ms())
         return [
-            measure(subject, rows.get(subject), subjects.get(subject))
-            for subject in (*subjects, *others)
+            measure(consumer_id, rows.get(consumer_id), consumer_ids.get(consumer_id))
+            for consumer_id in (*consumer_ids, *others)
         ]
 
     async def _stored(
@@ -309,9 +327,9 @@ class ConsumerCollector:
                 if row is None or from_status.silent_ms + _NEWER_MS < row.silent_ms:
                     found[feed] = from_status
         found |= {
-            subject.topic: row
-            for subject, row in rows.items()
-            if subject.kind == "connector" and subject.topic not in found and _is_news(row)
+            consumer_id.topic: row
+            for consumer_id, row in rows.items()
+            if consumer_id.kind == "connector" and consumer_id.topic not in found and _is_news(row)
         }
         return [writers.of_connector(row) for row in found.values() if row]
 
@@ -333,8 +351,10 @@ def _with_outputs(
     observed: ObservedConsumer, snapshot: StatusSnapshot, rows: Rows
 ) -> ObservedConsumer:
     """Add the topics that its handlers have published to. A processor declares its own."""
-    kind, _, name = subject = observed.subject
-    row = rows.get(ConsumerIdentity("group", "", name) if kind in GROUP_BASED_KINDS else subject)
+    kind, _, name = consumer_id = observed.consumer_id
+    row = rows.get(
+        ConsumerIdentity("group", "", name) if kind in GROUP_BASED_KINDS else consumer_id
+    )
     if row is None or kind == "processor":
         return observed
     # Listed topics are those of applications, not internal ones.

@@ -45,11 +45,11 @@ def find_consumer(found: ConsumerList, name: str, kind: str | None = None) -> Ob
     `events/balances@views.sqlite`. Raises `Misuse` and `Unavailable`."""
     wanted = _SAME.get(kind or "", kind)
     candidates = [
-        observed for observed in found.observed if wanted in (None, observed.subject.kind)
+        observed for observed in found.observed if wanted in (None, observed.consumer_id.kind)
     ]
-    matches = [observed for observed in candidates if name_of(observed.subject) == name]
+    matches = [observed for observed in candidates if name_of(observed.consumer_id) == name]
     matches = matches or [
-        observed for observed in candidates if name in _parts(name_of(observed.subject))
+        observed for observed in candidates if name in _parts(name_of(observed.consumer_id))
     ]
     if len(matches) == 1:
         return matches[0]
@@ -69,7 +69,7 @@ def _parts(name: str) -> set[str]:
 
 def _labels(observed: Sequence[ObservedConsumer]) -> str:
     return join_names(
-        (f"{kind_of(consumer)} {name_of(consumer.subject)}" for consumer in observed), 10
+        (f"{kind_of(consumer)} {name_of(consumer.consumer_id)}" for consumer in observed), 10
     )
 
 
@@ -133,7 +133,7 @@ async def with_monitoring_state(
         explained = await explaining
         with suppress(AegisError, TimeoutError):
             observed = (await asyncio.wait_for(collector, gather.ANSWER_S)).observed
-    found = {consumer.subject: summary_of(consumer) for consumer in observed}
+    found = {consumer.consumer_id: summary_of(consumer) for consumer in observed}
     name = explained.name
     if explained.kind == "topic":
         return _with_readers(explained, found).as_json()
@@ -162,7 +162,7 @@ def _with_readers(
         for of, summary in found.items()
         if topic in summary.reads and summary.kind not in ("group", "queue")
     }
-    groups = {(subject.name,) for subject in matching}
+    groups = {(consumer_id.name,) for consumer_id in matching}
     kept = [
         finding
         for finding in explained.findings
@@ -191,7 +191,7 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consum
     async with collector_of(engine.session) as collector:
         observed = find_consumer(await _look_for(collector, name, kind), name, kind)
     consumer = summary_of(observed)
-    subject = observed.subject
+    consumer_id = observed.consumer_id
     if consumer.processes:
         raise Misuse(f"A process still runs the {consumer.label}. Stop it first.")
     if observed.unknown:
@@ -202,9 +202,9 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consum
             f" `{causes.forget_command(consumer)}`."
         )
     with suppress(UnsupportedVersion):  # a node of release 0.4 has no reports
-        await ask_coordinator(engine.cluster, ForgetReports(subject), engine.deadline(None))
-    if subject.kind == "connector":
-        feed = subject.topic
+        await ask_coordinator(engine.cluster, ForgetReports(consumer_id), engine.deadline(None))
+    if consumer_id.kind == "connector":
+        feed = consumer_id.topic
         if await control_topic.newest(engine, control_topic.STATUS, feed):
             await control_topic.store(engine, control_topic.STATUS, feed, None)
     return consumer

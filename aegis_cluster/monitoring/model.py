@@ -74,7 +74,7 @@ class ObservedConsumer:
     is_paused: it is a queue that delivers nothing.
     """
 
-    subject: ConsumerIdentity
+    consumer_id: ConsumerIdentity
     reported: ReportedConsumer | None = None
     members: int | None = None
     behind: tuple[PartitionBacklog, ...] = ()
@@ -90,7 +90,7 @@ class ObservedConsumer:
     def seen_by(self, permits: Permits) -> ObservedConsumer | None:
         """Return the part that a user of a gateway may see. The gateway has collected it with its
         own key."""
-        if not may(Operation.DESCRIBE, self.subject, permits):
+        if not may(Operation.DESCRIBE, self.consumer_id, permits):
             return None
 
         def sees(topic: str) -> bool:
@@ -159,9 +159,9 @@ class ConsumerSummary(Struct, frozen=True):
         return f"{self.kind} {self.name}"
 
 
-def name_of(subject: ConsumerIdentity) -> str:
+def name_of(consumer_id: ConsumerIdentity) -> str:
     """The name by which people know a consumer, within its kind."""
-    kind, topic, name = subject
+    kind, topic, name = consumer_id
     if kind in ("outbox", "debezium"):
         return name.removeprefix(f"cdc-{kind}/")
     return f"{topic}/{name}" if topic and name and not name.startswith("@") else topic + name
@@ -169,4 +169,4 @@ def name_of(subject: ConsumerIdentity) -> str:
 
 def kind_of(observed: ObservedConsumer) -> str:
     report = observed.reported and observed.reported.report
-    return "view" if report and report.is_view else observed.subject.kind
+    return "view" if report and report.is_view else observed.consumer_id.kind

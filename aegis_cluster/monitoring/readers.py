@@ -65,7 +65,10 @@ class LagMeter:
     # ---- groups
 
     async def of_group(
-        self, subject: ConsumerIdentity, row: ReportedConsumer | None, group: GroupMetrics | None
+        self,
+        consumer_id: ConsumerIdentity,
+        row: ReportedConsumer | None,
+        group: GroupMetrics | None,
     ) -> ObservedConsumer:
         """Measure a group, or a consumer that uses one, such as a stream processor.
 
@@ -73,9 +76,9 @@ class LagMeter:
         """
         described = group.described if group else None
         if group is not None and described is None:
-            return ObservedConsumer(subject, row, unknown=group.lag.missing)
+            return ObservedConsumer(consumer_id, row, unknown=group.lag.missing)
         report = row and row.report
-        named = report.reads or (subject.topic,) if report else ()
+        named = report.reads or (consumer_id.topic,) if report else ()
         topics = [*dict.fromkeys((*named, *self._followed(described, is_declared=bool(report))))]
         positions = described.positions if described else {}
         behind = [
@@ -87,7 +90,7 @@ class LagMeter:
             if reported_s is None:
                 reported_s = row.still_ms / 1000 if row and report else 0.0
             # Kafka's clients commit the same offset again and again.
-            still_s = max(reported_s, self._stalls.of((subject, at), position).seconds)
+            still_s = max(reported_s, self._stalls.of((consumer_id, at), position).seconds)
             found = await self._behind(at, position, still_s)
             if position < 0 and found.records and not report:  # only its member knows its start
                 found = PartitionBacklog(*at, None, None, 0, "not_committed")
@@ -95,7 +98,7 @@ class LagMeter:
         is_hidden = HIDDEN_TOPIC in named or bool(described and described.has_hidden_topics)
         commits = (self._commit_s(described, at) for at in positions)
         return ObservedConsumer(
-            subject,
+            consumer_id,
             row,
             len(described.members) if described else 0,
             tuple(_by_member(behind, described)),
@@ -159,7 +162,7 @@ class LagMeter:
 
     async def of_queue(
         self,
-        subject: ConsumerIdentity,
+        consumer_id: ConsumerIdentity,
         row: ReportedConsumer | None,
         state: SubscriptionState,
         dead: int | None,
@@ -174,7 +177,7 @@ class LagMeter:
             ],
         )
         youngest_s = state.running[-1].for_ms / 1000 if state.running else 0.0
-        still_s = self._stalls.of(subject, progress_state).at_least(youngest_s)
+        still_s = self._stalls.of(consumer_id, progress_state).at_least(youngest_s)
         if not {"rate_limit", "rate_limit_per_key"}.isdisjoint(state.limits):
             still_s = youngest_s  # it waits as it should
         is_limited = not {"unsettled", "parked", "results"}.isdisjoint(state.limits)
@@ -183,7 +186,7 @@ class LagMeter:
             for partition_progress in state.progress
         }
         behind = []
-        for at in self._partitions(subject.topic):
+        for at in self._partitions(consumer_id.topic):
             done = progress.get(at.partition)
             found = await self._behind(at, done.position if done else 0, still_s)
             if done and (bounds := self._snapshot.bounds[at.topic][at.partition]):
@@ -205,15 +208,15 @@ class LagMeter:
         ages = [partition_lag.seconds for partition_lag in behind]
         oldest_s = max(filter(None, ages), default=None if None in ages else 0.0)
         parked = sum(partition_progress.parked for partition_progress in state.progress)
-        expiries = await self._expiries(subject.topic, state, behind, oldest_letter_ms)
+        expiries = await self._expiries(consumer_id.topic, state, behind, oldest_letter_ms)
         left_s = min((expiry.left_s for expiry in expiries), default=None)
         used = max((expiry.used for expiry in expiries), default=None)
         return ObservedConsumer(
-            subject,
+            consumer_id,
             row,
             len(state.consumers),
             tuple(behind),
-            reads=(subject.topic,),
+            reads=(consumer_id.topic,),
             writes=(state.rules.dead_letter,) if state.rules.dead_letter else (),
             tasks=Tasks(max(0, waiting), running, delayed, parked, dead, oldest_s, left_s, used),
             is_stored=True,

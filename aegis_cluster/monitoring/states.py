@@ -71,7 +71,7 @@ def summary_of(observed: ObservedConsumer, stuck_s: float | None = None) -> Cons
     by_topic = groupby(sorted(observed.behind, key=lambda row: row.topic), lambda row: row.topic)
     return ConsumerSummary(
         kind_of(observed),
-        name_of(observed.subject),
+        name_of(observed.consumer_id),
         *verdict,
         needs_attention=verdict.state in ("stuck", "failed") or has_work_left or is_at_risk,
         processes=processes,

@@ -31,7 +31,7 @@ TICKS_MAX: Final = 1_000
 
 
 def of_schedule(
-    subject: ConsumerIdentity,
+    consumer_id: ConsumerIdentity,
     row: ReportedConsumer | None,
     stored: StoredSchedule | None,
     now_ms: int,
@@ -49,11 +49,11 @@ def of_schedule(
     ticks = int(late_s > 0)
     if state and late_s:
         ticks += len([*islice(state.timing.between(state.next_ms, now_ms), TICKS_MAX - 1)])
-    behind = (PartitionBacklog(subject.topic, 0, ticks, late_s, late_s),) if due_ms else ()
+    behind = (PartitionBacklog(consumer_id.topic, 0, ticks, late_s, late_s),) if due_ms else ()
     # A process of an earlier release does not report, and shows only by its ticks.
     members = None if report else int(not late_s)
     return ObservedConsumer(
-        subject, row, members, behind, writes=(subject.topic,), is_stored=bool(state)
+        consumer_id, row, members, behind, writes=(consumer_id.topic,), is_stored=bool(state)
     )
 
 
@@ -94,5 +94,5 @@ def as_reported(feed: str, message: Any, now_ms: int) -> ReportedConsumer:
             report.lag_ms = max(1, now_ms - last_ms)
     elif is_alive:
         report.state, report.problem = ("waiting", fault.text) if fault else ("starting", "")
-    subject = ConsumerIdentity("connector", feed, "")
-    return ReportedConsumer(subject, report, int(is_alive), silent_ms, 0, fault, silent_ms)
+    consumer_id = ConsumerIdentity("connector", feed, "")
+    return ReportedConsumer(consumer_id, report, int(is_alive), silent_ms, 0, fault, silent_ms)

@@ -15,7 +15,7 @@ from aegis_cluster.basics.topic_roles import CDC_TOPIC
 from aegis_cluster.cdc import control_topic
 from aegis_cluster.cdc.connector import identity_of
 from aegis_cluster.cdc.installation import Installer, without_connector
-from aegis_cluster.cdc.mirror.owners import WRITTEN
+from aegis_cluster.cdc.mirror.owners import OWNER_PSEUDO_PARTITION
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import GroupNotFound
 from aegis_cluster.host.loop_thread import in_thread_to_end
@@ -56,7 +56,7 @@ async def plan_feed(
     if info is not None and info.settings.kind != FEED_KIND:
         removal.obstacles.append(f"The topic {feed} is not a change feed. Check the feed's name.")
         return
-    locked = Removal(removal.subject)
+    locked = Removal(removal.target)
     if with_database and (installed := await plan_database(locked, source)):
         if installed.feed not in ("", identity_of(engine, feed)):
             locked.obstacles.append(
@@ -83,23 +83,23 @@ async def plan_feed(
     removal.add(locked.artifacts, run)
     removal.obstacles += locked.obstacles
     removal.notes += locked.notes
-    consumers.claim(removal, consumers.where(lambda c: c.subject[:2] == ("connector", feed)))
+    consumers.claim(removal, consumers.where(lambda c: c.consumer_id[:2] == ("connector", feed)))
     consumers.refuse_readers(removal, [feed])
 
 
 def _plan_publishers(
     removal: Removal, engine: StreamingEngine, consumers: ConsumerIndex, feed: str
 ) -> None:
-    """Plan for the groups of outboxes and of Debezium's form."""
+    """Plan for the consumer groups of the outbox and Debezium publishers."""
 
     async def delete(group: str) -> None:
         with suppress(GroupNotFound):
             await engine.group(group).delete()
 
     prefixes = f"cdc-outbox/{feed}/", f"cdc-debezium/{feed}/"
-    publishers = consumers.where(lambda consumer: consumer.subject.name.startswith(prefixes))
+    publishers = consumers.where(lambda consumer: consumer.consumer_id.name.startswith(prefixes))
     for consumer in publishers:
-        group = consumer.subject.name
+        group = consumer.consumer_id.name
         if consumer.has_position:
             removal.add([Artifact("group", group)], partial(delete, group))
             removal.notes.append(
@@ -120,13 +120,13 @@ async def plan_mirror(
         return key == feed or key.startswith(f"{feed}/")
 
     def table_of(key: str, partition: int) -> str | None:
-        return key.partition("/")[2] if partition == WRITTEN else None
+        return key.partition("/")[2] if partition == OWNER_PSEUDO_PARTITION else None
 
     def keeps(_: str) -> str | None:
         return None if drops_tables else "--drop-tables would drop it"
 
     def is_there(consumer: KnownConsumer) -> bool:
-        if consumer.subject[:2] != ("mirror", feed):
+        if consumer.consumer_id[:2] != ("mirror", feed):
             return False
         sinks = consumer.summary.sinks
         # A running mirror may know the server under another name.

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 class KnownConsumer(NamedTuple):
     """One consumer of the monitoring."""
 
-    subject: ConsumerIdentity
+    consumer_id: ConsumerIdentity
     summary: ConsumerSummary
     has_position: bool
     has_report: bool
@@ -65,55 +65,59 @@ class ConsumerIndex:
     def claim(self, removal: Removal, consumers: Iterable[KnownConsumer]) -> None:
         """Make consumers a part of a removal: it refuses while they run, and deletes their
         reports."""
-        for subject, summary, _, has_report, is_running in consumers:
-            if subject in self._claimed:
+        for consumer_id, summary, _, has_report, is_running in consumers:
+            if consumer_id in self._claimed:
                 continue
-            self._claimed.add(subject)
+            self._claimed.add(consumer_id)
             if is_running:
                 where = f" in {summary.client}" if summary.client else ""
                 removal.obstacles.append(f"The {summary.label} is running{where}. Stop it first.")
             if has_report:
                 report = Artifact("report of the", summary.label)
-                removal.add([report], partial(self._forget, subject))
+                removal.add([report], partial(self._forget, consumer_id))
 
     def refuse_readers(self, removal: Removal, topics: Collection[str]) -> None:
         """Add an obstacle for each other consumer of these topics. Call it after each `claim`."""
-        for subject, summary, has_position, _, is_running in self._known:
+        for consumer_id, summary, has_position, _, is_running in self._known:
             read = sorted({*topics}.intersection(summary.reads))
-            if read and subject not in self._claimed and (has_position or is_running):
+            if read and consumer_id not in self._claimed and (has_position or is_running):
                 removal.obstacles.append(
                     f"The {summary.label} reads {read[0]}. Remove it first:"
-                    f" `{_removing(subject, summary)}`."
+                    f" `{_removing(consumer_id, summary)}`."
                 )
 
-    async def _forget(self, subject: ConsumerIdentity) -> None:
+    async def _forget(self, consumer_id: ConsumerIdentity) -> None:
         engine = self._engine
         with suppress(UnsupportedVersion):  # a node of release 0.4 has no reports
-            await ask_coordinator(engine.cluster, ForgetReports(subject), engine.deadline(None))
+            await ask_coordinator(engine.cluster, ForgetReports(consumer_id), engine.deadline(None))
 
 
 def _known(engine: StreamingEngine, row: ObservedConsumer) -> KnownConsumer:
     summary = summary_of(row)
     is_running = summary.processes > 0
-    if row.subject.kind == "schedule":  # without a report, one counts as running until it is late
+    if (
+        row.consumer_id.kind == "schedule"
+    ):  # without a report, one counts as running until it is late
         is_running &= row.reported is not None
     has_position = _has_position(engine, row)
-    return KnownConsumer(row.subject, summary, has_position, row.reported is not None, is_running)
+    return KnownConsumer(
+        row.consumer_id, summary, has_position, row.reported is not None, is_running
+    )
 
 
 def _has_position(engine: StreamingEngine, row: ObservedConsumer) -> bool:
     """A start that was rejected leaves only a report."""
-    if row.subject.kind == "processor":
-        topic = Topology(row.subject.name, ()).topology_topic
+    if row.consumer_id.kind == "processor":
+        topic = Topology(row.consumer_id.name, ()).topology_topic
         return row.is_stored or topic in engine.cluster.metadata.topics
     report = row.reported and row.reported.report
     return row.is_stored or bool(report and report.offsets is not None)
 
 
-def _removing(subject: ConsumerIdentity, summary: ConsumerSummary) -> str:
-    if subject.kind == "processor":
-        return shlex.join(["aegis", "stream", "remove", subject.name])
-    if subject.kind == "mirror" and summary.sinks:
-        words = ["remove-mirror", summary.sinks[0], "--feed", subject.topic]
+def _removing(consumer_id: ConsumerIdentity, summary: ConsumerSummary) -> str:
+    if consumer_id.kind == "processor":
+        return shlex.join(["aegis", "stream", "remove", consumer_id.name])
+    if consumer_id.kind == "mirror" and summary.sinks:
+        words = ["remove-mirror", summary.sinks[0], "--feed", consumer_id.topic]
         return shlex.join(["aegis", "cdc", *words])
     return forget_command(summary)

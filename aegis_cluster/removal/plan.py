@@ -35,12 +35,12 @@ class Artifact(NamedTuple):
 class Removal:
     """The artifacts that have to be deleted for one feature, in order.
 
-    subject: the feature, as in "the feed shop".
+    target: the feature, as in "the feed shop".
     obstacles: why it is refused, each with its remedy.
     notes: sentences about what stays.
     """
 
-    subject: str
+    target: str
     artifacts: list[Artifact] = field(default_factory=list)
     obstacles: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)

@@ -94,7 +94,7 @@ async def plan_processor(
             )
         await in_thread_to_end(partial(_plan_fences, removal, app, database))
     _plan_files(removal, engine, footprint)
-    consumers.claim(removal, consumers.where(lambda c: c.subject == ("processor", "", app)))
+    consumers.claim(removal, consumers.where(lambda c: c.consumer_id == ("processor", "", app)))
     consumers.refuse_readers(removal, topics)
 
 
@@ -107,7 +107,7 @@ async def _plan_dead_letters(
     users = consumers.where(lambda c: topic in (*c.summary.reads, *c.summary.writes))
     if any(end.high_watermark > end.log_start for end in (await engine.offsets(topic)).values()):
         removal.notes.append(f"The topic {topic} stays, since it has dead letters.")
-    elif all(consumer.subject.name == app for consumer in users):
+    elif all(consumer.consumer_id.name == app for consumer in users):
         removal.add_topic(engine, topic)
 
 

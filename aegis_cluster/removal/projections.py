@@ -55,7 +55,7 @@ async def plan_projection(
     drops = drops_tables is not False
 
     def is_there(consumer: KnownConsumer) -> bool:
-        kind, _, name = consumer.subject
+        kind, _, name = consumer.consumer_id
         if kind != "projection" or not name.startswith(f"{projection.name}@"):
             return False
         # A running one may know the server under another name.

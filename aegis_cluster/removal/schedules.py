@@ -21,13 +21,15 @@ if TYPE_CHECKING:
 async def plan_schedule(
     removal: Removal, engine: StreamingEngine, consumers: ConsumerIndex, topic: str, name: str
 ) -> None:
-    of_topic = consumers.where(lambda consumer: consumer.subject[:2] == ("schedule", topic))
+    of_topic = consumers.where(lambda consumer: consumer.consumer_id[:2] == ("schedule", topic))
     if topic in await scheduled_topics(engine):
         store = ScheduleStore(engine, topic)
         names = {schedule.name for schedule in await store.describe()}
         if name in names:
             removal.add([Artifact("schedule", f"{topic}/{name}")], partial(store.delete, name))
-        names.update(consumer.subject.name for consumer in of_topic if consumer.is_running)
+        names.update(consumer.consumer_id.name for consumer in of_topic if consumer.is_running)
         if names <= {name}:
             removal.add_topic(engine, SCHEDULES_PREFIX + topic)
-    consumers.claim(removal, [consumer for consumer in of_topic if consumer.subject.name == name])
+    consumers.claim(
+        removal, [consumer for consumer in of_topic if consumer.consumer_id.name == name]
+    )

@@ -90,8 +90,8 @@ def test_a_removed_replica_is_not_opened_again_from_the_older_metadata_on_disk()
     cluster.isolate(host.key.node)
     host.start()
     cluster.tick(20)
-    assert "t" in host.alive.env.table.topics, "its disk does not know of the deletion"
+    assert "t" in host.alive.env.metadata.topics, "its disk does not know of the deletion"
     assert log_id not in host.alive.env.partitions
     cluster.heal()
-    cluster.until(lambda: "t" not in host.alive.env.table.topics, "the deletion")
+    cluster.until(lambda: "t" not in host.alive.env.metadata.topics, "the deletion")
     assert log_id not in host.alive.env.partitions

@@ -13,7 +13,6 @@ import pytest
 
 from aegis_cluster.cdc.mysql import binlog
 from aegis_cluster.cdc.mysql.binlog import TableMap
-from aegis_cluster.cdc.mysql.catalogue import SEQUENCE, CatalogueTable
 from aegis_cluster.cdc.mysql.connection import LostLog
 from aegis_cluster.cdc.mysql.gtids import MariaDBGtidSet, MySQLGtidSet
 from aegis_cluster.cdc.mysql.output import Output
@@ -22,6 +21,7 @@ from aegis_cluster.cdc.mysql.schema import Schema
 from aegis_cluster.cdc.mysql.scope import Scope
 from aegis_cluster.cdc.mysql.snapshots import Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
+from aegis_cluster.cdc.mysql.system_catalog import SEQUENCE, TableDefinition
 from aegis_cluster.cdc.mysql.takeover import Overlap, tail_of
 from aegis_cluster.cdc.mysql.tokens import Name
 from aegis_cluster.cdc.source import PartitionResumeState
@@ -37,7 +37,7 @@ class Halfway:
         self.rows = rows
         self.schema = Schema(None, Scope("shop", "shop", None, TableChoice()), lambda _: None)
         self.schema.captured = {
-            n: CatalogueTable(n, "InnoDB", 1, (("x", "int"),), key) for n in names
+            n: TableDefinition(n, "InnoDB", 1, (("x", "int"),), key) for n in names
         }
         self.progress = CaptureProgress("", AT, reading=None, asked=names[:1])
         self.stream = ChangeStream(
@@ -180,7 +180,7 @@ def test_a_sequence_that_was_created_during_a_look_stays_out_of_the_feed() -> No
     schema = Halfway([], []).schema
     schema._since, schema._until = LogPosition(1, 50), LogPosition(1, 150)
     schema.look = lambda: schema.tables.update(
-        s=CatalogueTable("s", "InnoDB", 1, (), (), refusal=SEQUENCE)
+        s=TableDefinition("s", "InnoDB", 1, (), (), refusal=SEQUENCE)
     )
     schema.mapped("s", TableMap("s", (), ()), AT)
     assert schema.name_of(Name("shop", "s")) is None

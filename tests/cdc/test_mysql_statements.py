@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.cdc.mysql.catalogue import ColumnDefinition, keeps_values
 from aegis_cluster.cdc.mysql.links import FROM_PART, INTO_PART, KEY, CascadeLink, links_in, reached
 from aegis_cluster.cdc.mysql.statements import StatementEffect, meaning
+from aegis_cluster.cdc.mysql.system_catalog import ColumnDefinition, keeps_values
 from aegis_cluster.cdc.mysql.tokens import Dialect, Name
 
 T, U, OTHER = Name("shop", "t"), Name("shop", "u"), Name("other", "t")

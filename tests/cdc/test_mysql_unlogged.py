@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from aegis_cluster.cdc import Truncate
-from aegis_cluster.cdc.mysql import binlog, catalogue
+from aegis_cluster.cdc.mysql import binlog, system_catalog
 from aegis_cluster.cdc.mysql.connection import Address, connect
 from aegis_cluster.cdc.mysql.snapshots import Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
@@ -315,16 +315,16 @@ def test_a_table_that_vanishes_while_no_connector_runs_is_emptied(
 def test_a_table_that_is_altered_between_the_queries_of_a_look_is_read(
     server: MySQLServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask, alterations = catalogue.fetch_rows, ["ALTER TABLE t RENAME COLUMN id TO number"]
+    ask, alterations = system_catalog.fetch_rows, ["ALTER TABLE t RENAME COLUMN id TO number"]
 
     def alter_first(connection, sql):
         if "STATISTICS" in sql and alterations:
             server.run(alterations.pop())
         return ask(connection, sql)
 
-    monkeypatch.setattr(catalogue, "fetch_rows", alter_first)
+    monkeypatch.setattr(system_catalog, "fetch_rows", alter_first)
     with closing(connect(Address.parse(server.url))) as connection:
-        read = catalogue.tables_of(connection, "shop")["t"]
+        read = system_catalog.tables_of(connection, "shop")["t"]
     assert (read.names, read.key) == (("number", "v"), ("number",))
 
 

@@ -9,10 +9,10 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from aegis_cluster.cdc.mysql.catalogue import CatalogueTable
 from aegis_cluster.cdc.mysql.gtids import UNKNOWN, MariaDBGtidSet, MySQLGtidSet
 from aegis_cluster.cdc.mysql.json_documents import document
 from aegis_cluster.cdc.mysql.progress import CaptureProgress, LogPosition
+from aegis_cluster.cdc.mysql.system_catalog import TableDefinition
 from aegis_cluster.cdc.mysql.tables import ColumnTypeMismatch, TableReader
 from aegis_cluster.cdc.mysql.values import named, shortest_float32
 from aegis_cluster.cdc.source import PartitionResumeState
@@ -131,4 +131,6 @@ def test_a_snapshot_reports_that_a_column_has_got_another_type(kind) -> None:
     server = MagicMock()
     server.cursor().__iter__.return_value = [("1.2x",)]
     with pytest.raises(ColumnTypeMismatch, match="A value in the table t does not fit"):
-        list(TableReader(server, server).rows(CatalogueTable("t", "InnoDB", 1, (("x", kind),), ())))
+        list(
+            TableReader(server, server).rows(TableDefinition("t", "InnoDB", 1, (("x", kind),), ()))
+        )

@@ -29,7 +29,7 @@ NAMES = (f"gaps{number}" for number in itertools.count())
 
 
 async def compared(capture):
-    """Continue until the connector has compared the catalogue, and done what follows from that."""
+    """Continue until the connector has compared the catalog, and done what follows from that."""
     name = next(NAMES)
     capture.execute(f"CREATE TABLE {name} (id int PRIMARY KEY); INSERT INTO {name} VALUES (1)")
     await capture.until(

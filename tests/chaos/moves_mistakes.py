@@ -19,7 +19,7 @@ def a_new_controller_does_not_go_on(patch):
 
     def remembering(self):
         if not self.is_controller or not hasattr(self, "inherited"):
-            table = self._env.table
+            table = self._env.metadata
             self.inherited = dict(table.states), table.is_rebalancing
         tick(self)
 

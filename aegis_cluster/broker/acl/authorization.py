@@ -114,13 +114,13 @@ class Authorization:
         is_own = owner.key in self._env.context.gateway_keys
         client.is_gateway = is_own or owner.key in self._gateways
         is_trusted = client.is_gateway or owner.is_operator
-        client.is_revoked = not is_trusted and owner.key in self._env.table.revoked_keys
+        client.is_revoked = not is_trusted and owner.key in self._env.metadata.revoked_keys
         client.key_owner = Caller(owner.name, plain_host(owner.host), is_trusted)
         client.caller = client.named if client.named and client.is_gateway else client.key_owner
 
     def metadata_changed(self) -> None:
         """Follow the keys, and end the waiting requests that are no longer allowed."""
-        table = self._env.table
+        table = self._env.metadata
         if table.index == self._index:
             return
         self._index = table.index
@@ -151,7 +151,7 @@ class Authorization:
         """Whether the handler is to get the request, which may have lost some of its items. If not,
         it is answered. Raises `Forbidden`, `NotReady`."""
         client = exchange.client
-        table = self._env.table
+        table = self._env.metadata
         declared = REQUEST_PERMISSIONS.get(type(request), _UNDECLARED)
         mode = table.acls.mode
         audits = declared.audits
@@ -189,7 +189,7 @@ class Authorization:
     ) -> None:
         """Raise unless the needs of the request as a whole are met."""
         caller = client.caller
-        table = self._env.table
+        table = self._env.metadata
         needs = declared.needs
         if isinstance(request, CreateTopic):
             self._report_if_existing(caller, request.name, needs[0])
@@ -204,18 +204,18 @@ class Authorization:
 
     def _guard_records(self, caller: Caller, request: AlterTopic) -> None:
         """Reducing retention needs `delete`. Only the controller knows pending changes."""
-        if (topic := self._env.table.topics.get(request.name)) is not None:
+        if (topic := self._env.metadata.topics.get(request.name)) is not None:
             before = topic.settings
             if settings_with(before, request.settings).keeps_less_than(before):
                 self._require(caller, request.api.name, _DELETE, request.name)
         need = Permission(Operation.DELETE, Kind.TOPIC, request.name)
-        rules = self._env.table.acls.rules
-        mode = self._env.table.acls.mode
+        rules = self._env.metadata.acls.rules
+        mode = self._env.metadata.acls.mode
         if mode is Mode.ENFORCE and not decide_implied(rules, caller, need).is_allowed:
             request.must_keep = True
 
     def _revoked_key(self, caller: Caller, request: str) -> Forbidden:
-        if self._env.table.acls.mode is not Mode.OFF:
+        if self._env.metadata.acls.mode is not Mode.OFF:
             detail = f"{request} with a revoked key"
             self._authorizer.report(
                 AuditEvent(caller, "login", _CONNECT, AccessResult.REFUSED, None, detail)
@@ -230,7 +230,7 @@ class Authorization:
         """Raise `Forbidden` unless the client may read this log now."""
         if client.is_revoked:
             raise self._revoked_key(client.caller, "FETCH")
-        table = self._env.table
+        table = self._env.metadata
         if table.acls.mode is Mode.OFF:
             return
         if table.index != self._index:
@@ -242,7 +242,7 @@ class Authorization:
         """Raise `NotReady`, because the rules may have changed while this process was down."""
         env = self._env
         if not versions.supports_feature(
-            versions.ACLS, max(env.context.finalized, env.table.release)
+            versions.ACLS, max(env.context.finalized, env.metadata.release)
         ):
             return
         is_starting = env.now_ms - self._started_ms < STARTING_MS
@@ -258,7 +258,7 @@ class Authorization:
 
     def _report_if_existing(self, caller: Caller, name: str, creating: ResourcePermission) -> None:
         """Programs make sure of a topic by creating it, which needs no ACL if it is there."""
-        table = self._env.table
+        table = self._env.metadata
         if name in table.topics:
             # `instead` lists other permissions, each of which is enough.
             needs = Permission(creating.operation, Kind.TOPIC, name), *creating.instead
@@ -287,7 +287,7 @@ class Authorization:
         if name is None:
             return  # there is no replica here, and the handler says so
         need = Permission(on.operation, on.kind, name)
-        rules = self._env.table.acls.rules
+        rules = self._env.metadata.acls.rules
         # The permission on any resource of this kind is enough.
         if on.for_any:
             if not self._authorizer.allows_any(caller, request, need, *on.instead):
@@ -306,7 +306,7 @@ class Authorization:
         if isinstance(producer, int):
             name = self._owners.of(caller.user, producer)
             need = Permission(Operation.WRITE, Kind.TRANSACTIONAL_ID, name)
-            is_own = decide_implied(self._env.table.acls.rules, caller, need).is_allowed
+            is_own = decide_implied(self._env.metadata.acls.rules, caller, need).is_allowed
             if not is_own and not self._authorizer.allows(caller, request, need):
                 raise self._authorizer.forbidden(
                     caller, need, is_named=self._authorizer.sees(caller, need.kind, name)
@@ -354,7 +354,7 @@ class Authorization:
         self, exchange: Exchange, request: Request[Any], declared: RequestPermissions
     ) -> None:
         caller = exchange.client.caller
-        is_enforced = self._env.table.acls.mode is Mode.ENFORCE
+        is_enforced = self._env.metadata.acls.mode is Mode.ENFORCE
         # A group heartbeat carries its user, so that its patterns match only readable topics.
         if isinstance(request, GroupHeartbeat):
             request.topics = without_reader(request.topics)
@@ -374,7 +374,7 @@ class Authorization:
     def _filter_reply(
         self, caller: Caller, request: Request[Any], reply_filter: ReplyFilter, fields: list[Any]
     ) -> Iterable[Any]:
-        table = self._env.table
+        table = self._env.metadata
         if table.acls.mode is not Mode.ENFORCE:
             return fields
         reply = convert(request.reply(), msgspec.to_builtins(fields, builtin_types=(bytes,)))
@@ -396,7 +396,7 @@ class Authorization:
 
         before: the mode in which it was asked for.
         """
-        if before is not Mode.OFF or self._env.table.acls.mode is not Mode.OFF:
+        if before is not Mode.OFF or self._env.metadata.acls.mode is not Mode.OFF:
             listener = "http" if client.caller is client.named else ""
             for operation, kind, name, detail in changes_of(request, fields):
                 named = self._topic_of(LogId(name)) if isinstance(name, int) else name

@@ -67,7 +67,7 @@ class KeyRequests:
         )
 
     def _warn(self) -> None:
-        now = self._env.context.client_keys(), self._env.table.acls.version
+        now = self._env.context.client_keys(), self._env.metadata.acls.version
         if now != self._seen:
             warnings = {key.warning for key in self._with_warnings() if key.warning}
             for warning in sorted(warnings - self._warned):
@@ -78,7 +78,7 @@ class KeyRequests:
     def _with_warnings(self) -> list[Key]:
         """Return the keys, with a warning where a file's name hides whose key the file holds."""
         keys = keys_of(self._env)
-        rules = self._env.table.acls.rules
+        rules = self._env.metadata.acls.rules
         active = [key for key in keys if key.state == "active"]
         counts = Counter(key.user for key in active)
         for key in (key for key in active if key.file != ISSUED):
@@ -96,8 +96,13 @@ class KeyRequests:
 
 def keys_of(env: Environment) -> list[Key]:
     """Return the client keys in this node's files, and those that the cluster has issued."""
-    gateways = [*env.context.gateway_keys, *(info.gateway_key for info in env.table.nodes.values())]
-    states = dict.fromkeys(env.table.revoked_keys, "revoked") | dict.fromkeys(gateways, "gateway")
-    issued = ((user, public, ISSUED) for public, user in env.table.issued_keys.items())
+    gateways = [
+        *env.context.gateway_keys,
+        *(info.gateway_key for info in env.metadata.nodes.values()),
+    ]
+    states = dict.fromkeys(env.metadata.revoked_keys, "revoked") | dict.fromkeys(
+        gateways, "gateway"
+    )
+    issued = ((user, public, ISSUED) for public, user in env.metadata.issued_keys.items())
     keys = (*env.context.client_keys(), *issued)
     return [Key(user, public, file, states.get(public, "active")) for user, public, file in keys]

@@ -25,7 +25,7 @@ class ListenerWarnings:
 
     def _look(self) -> None:
         before = self._mode
-        self._mode = self._env.table.acls.mode
+        self._mode = self._env.metadata.acls.mode
         if self._mode not in (before, Mode.OFF):
             # `machine()` returns the node's diagnostics, which describe its listeners.
             for listener in open_listeners(self._env.context.machine()):

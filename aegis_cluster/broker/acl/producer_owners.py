@@ -48,7 +48,7 @@ class ProducerOwners:
         if producer in self._names:
             return self._names[producer]
         query = (user, producer)
-        topic = self._env.table.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._env.metadata.topics.get(TRANSACTIONS_TOPIC)
         if topic is None:
             raise NotReady("This node does not know of any transactions yet.")
         unknown_in = self._unknown_in.get(query, ())

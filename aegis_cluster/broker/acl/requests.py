@@ -87,7 +87,7 @@ class AclRequests:
     def report(self) -> list[dict[str, Any]]:
         """Warn if the last administrator's key was withdrawn, which a node cannot refuse."""
         env = self._env
-        acls = self._env.table.acls
+        acls = self._env.metadata.acls
         if acls.mode is not Mode.ENFORCE or env.context.shard or not env.context.client_keys():
             return []
         if decisions.has_administrator(acls.rules, decisions.KeyUsers(self._key_owners(), "")):
@@ -100,7 +100,7 @@ class AclRequests:
         return [{"group": METADATA_LOG, "topic": "", "about": "rights", "why": why}]
 
     def _ask(self, exchange: Exchange, request: AskAcls) -> None:
-        acls = self._env.table.acls
+        acls = self._env.metadata.acls
         # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh or (request.version or 0) > acls.version:
             raise NotReady("This node has not caught up with the cluster's metadata.")

@@ -160,7 +160,7 @@ class ClientListeners(_Listeners):
             self._env.registry.authorization.identify(client)
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:
-        if self._env.table.quotas:
+        if self._env.metadata.quotas:
             # Delays the reply if the client exceeds a quota.
             self._delays.arrive(api, exchange)
         if api not in HAVE_CREDITS:
@@ -215,7 +215,7 @@ class PeerListener(_Listeners):
                 f"This node belongs to cluster {cluster_id}, the caller to {hello.cluster_id}."
                 " Check the peers in the configuration files.",
             )
-        if (removed := self._env.table.removed.get(NodeId(hello.node))) is not None:
+        if (removed := self._env.metadata.removed.get(NodeId(hello.node))) is not None:
             raise removed_node_error(removed)
         client.hello = hello
         client.greeted = True

@@ -64,7 +64,7 @@ class StatusRequests:
             "program": versions.PROGRAM,
             # The release whose formats the cluster has irreversibly upgraded to.
             "release": self.finalizing.release,
-            "metadata_index": env.table.index,
+            "metadata_index": env.metadata.index,
             # The number of messages that broke the protocol.
             "violations": self.violations.count,
             # Rounds are group commits.
@@ -76,17 +76,17 @@ class StatusRequests:
             "machine": context.machine() if logs is None else None,
             "tables": table_sizes(env) if logs is None else None,
             "gateway_tables": self.gateway.tables if logs is None else None,
-            "rules": env.table.acls.mode.value,
-            "last_backup_ms": env.table.last_backup_ms,
-            "failed_backups": env.table.failed_backups,
+            "rules": env.metadata.acls.mode.value,
+            "last_backup_ms": env.metadata.last_backup_ms,
+            "failed_backups": env.metadata.failed_backups,
             # Users' topics that have lost replicas in a recovery from a lost majority.
-            "reduced_topics": len(env.table.factors.keys() - env.table.own_topics),
+            "reduced_topics": len(env.metadata.factors.keys() - env.metadata.own_topics),
             # The nodes that should vote in the metadata log.
             "keepers": wanted_voters(env),
             # The initial members that have never registered.
             "unstarted": [[info.node, info.name] for info in unregistered_members(env)],
             "unlinked": _unlinked(env),
-            "states": [[node, state.value] for node, state in sorted(env.table.states.items())],
+            "states": [[node, state.value] for node, state in sorted(env.metadata.states.items())],
         }
         asked = map(env.partitions.get, sorted(env.partitions if logs is None else set(logs)))
         replicas = list(
@@ -125,7 +125,7 @@ class StatusRequests:
 
 def _unlinked(env: Environment) -> list[NodeId]:
     """Return the nodes with a shard that this one needs and does not reach."""
-    nodes = env.table.nodes
+    nodes = env.metadata.nodes
     down = (key for key in env.links.open() if key.node in nodes and not env.links.is_up(key))
     return sorted({key.node for key in down if key.shard < nodes[key.node].shards})
 

@@ -50,7 +50,7 @@ TABLES: Final = (
 
 def table_sizes(env: Environment) -> dict[str, int]:
     """Return the entries of each table, summed over the shard's replicas."""
-    table = env.table
+    table = env.metadata
     sizes = Counter(
         topics=len(table.topics),
         users=len(table.users),

@@ -58,7 +58,7 @@ def admit(env: Environment, partition: Partition, batch: bytes) -> DelayAnnotati
             " resumes automatically when there is room."
         )
     name, schedules = read_batch(batch)
-    table = env.table
+    table = env.metadata
     if (
         partition_for(name.encode(), len(table.topics[DELAYED_TOPIC].partitions))
         != partition.name[1]
@@ -80,7 +80,7 @@ def admit(env: Environment, partition: Partition, batch: bytes) -> DelayAnnotati
 
 
 def _check_staged(env: Environment, topic: TopicInfo, schedule: Schedule) -> None:
-    if not versions.supports_feature(versions.STAGED_TASKS, env.table.release):
+    if not versions.supports_feature(versions.STAGED_TASKS, env.metadata.release):
         raise NotReady("This node has not heard yet that the cluster is finalized.")
     try:
         NAMED_TASK.decode(schedule.staged_task)

@@ -72,11 +72,11 @@ class TimetableReplica:
 
     @property
     def _should_check(self) -> bool:
-        return self._env.store.space.is_full and self._checked_index != self._env.table.index
+        return self._env.store.space.is_full and self._checked_index != self._env.metadata.index
 
     def _deleted_topics(self) -> Callable[[LogId], bool]:
         """Return a test by the current metadata, which the helper thread must not read itself."""
-        table = self._env.table
+        table = self._env.metadata
         self._checked_index = table.index
         known = table.next_log_id
         logs = set(table.logs())

@@ -47,7 +47,7 @@ class OutboxSender:
         env.registry.register(jobs=[(EVERY_MS, self._look)])
 
     def _look(self) -> None:
-        later = self._env.table.topics.get(DELAYED_TOPIC)
+        later = self._env.metadata.topics.get(DELAYED_TOPIC)
         for coordinator in list(self._subscriptions):
             if not coordinator.is_current:
                 continue
@@ -61,7 +61,7 @@ class OutboxSender:
     def _create(self) -> None:
         env = self._env
         if env.now_ms >= self._create_ms and versions.supports_feature(
-            versions.DELAYED_MESSAGES, env.table.release
+            versions.DELAYED_MESSAGES, env.metadata.release
         ):
             self._create_ms = env.now_ms + CREATE_MS
             env.call_controller(
@@ -72,7 +72,7 @@ class OutboxSender:
         """Send the oldest batch, and only then the next: their numbers have to arrive in order."""
         source = coordinator.partition
         outbox = coordinator.state_machine.table.outbox
-        later = self._env.table.topics.get(DELAYED_TOPIC)
+        later = self._env.metadata.topics.get(DELAYED_TOPIC)
         if not outbox or later is None or source.log_id in self._under_way:
             return
         # `target` is the topic of a batch of tasks; None for spilled messages.

@@ -199,7 +199,7 @@ class DelayRequests(Coordinators[Scheduler]):
         _answer(scheduler, exchange, find)
 
     def _target_of(self, request: messages.DelayedRequest[Any]) -> LogId:
-        if (topic := self._env.table.topics.get(request.topic)) is None:
+        if (topic := self._env.metadata.topics.get(request.topic)) is None:
             raise NotReady(f"This node does not know the topic {request.topic} (yet).")
         return topic.identity
 
@@ -207,7 +207,7 @@ class DelayRequests(Coordinators[Scheduler]):
 
     def _list(self, exchange: Exchange, request: messages.ListDelayed) -> None:
         scheduler = self.of(request)
-        topic = self._env.table.topics.get(request.topic)
+        topic = self._env.metadata.topics.get(request.topic)
         now = scheduler.clock.now()
 
         def page(timetable: Timetable) -> messages.WaitingPage:

@@ -141,7 +141,7 @@ class Scheduler(Coordinator[Any]):
         self.partition.after_read_index(confirmed, exchange.refuse)
 
     def _may_delete(self, exchange: Exchange, request: CancelDelayed) -> AclDecision:
-        acls = self._env.table.acls
+        acls = self._env.metadata.acls
         if acls.mode is Mode.OFF:
             return AclDecision(True)
         return decide(acls.rules, exchange.client.caller, _need(request))
@@ -165,7 +165,7 @@ class Scheduler(Coordinator[Any]):
         """Return how long it has nothing to do: 0 while messages are under way, else until the
         next one is due."""
         partition = self.partition
-        is_planned = self._planned == (partition.log.last_index, self._env.table.index)
+        is_planned = self._planned == (partition.log.last_index, self._env.metadata.index)
         is_sending = self._under_way or self._arrived or self._failing or self._forwarder.is_busy
         is_committing = partition.last_stable_offset < partition.high_watermark
         if not is_planned or self._is_in_round or is_sending or is_committing:
@@ -206,7 +206,7 @@ class Scheduler(Coordinator[Any]):
     def _has_work(self, now_ms: int) -> bool:
         return (
             bool(self._cancels or self._arrived)
-            or self._planned != (self.partition.applied, self._env.table.index)
+            or self._planned != (self.partition.applied, self._env.metadata.index)
             or (self._due_ms != NEVER and self._due_ms <= self.clock.now().lived_ms)
             or any(failing.again_ms <= now_ms for failing in self._failing.values())
             or self._forwarder.has_work()
@@ -218,7 +218,7 @@ class Scheduler(Coordinator[Any]):
         if self._is_in_round or now_ms < self._not_before_ms or not self.is_current:
             return
         self._is_in_round = True
-        self._planned = (self.partition.applied, self._env.table.index)
+        self._planned = (self.partition.applied, self._env.metadata.index)
         cancels = self._cancels[:CANCELS_PER_ROUND]
         del self._cancels[:CANCELS_PER_ROUND]
         paused = {log for log, failing in self._failing.items() if failing.again_ms > now_ms}
@@ -234,7 +234,7 @@ class Scheduler(Coordinator[Any]):
                 for place, (exchange, request) in enumerate(cancels)
                 if not self._may_delete(exchange, request).is_allowed
             },
-            self._env.table.acls.mode is Mode.ENFORCE,
+            self._env.metadata.acls.mode is Mode.ENFORCE,
             frozenset(self._forwarder.forwarded),
             self._forwarder.begin_round(self._targets),
         )
@@ -244,7 +244,7 @@ class Scheduler(Coordinator[Any]):
 
     def _route(self, target: LogId) -> Route | None:
         """Return None for a topic that is too new for this shard."""
-        table = self._env.table
+        table = self._env.metadata
         topic = self._env.topic_of(target)
         if topic is None:
             return Route() if target < table.next_log_id else None

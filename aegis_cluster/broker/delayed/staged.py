@@ -84,7 +84,7 @@ class Forwarder:
         schedules = [SCHEDULE.decode(entry.schedule) for entry in entries]
         tasks = tuple(NAMED_TASK.decode(schedule.staged_task) for schedule in schedules)
         request = EnqueueTasks(entries[0].topic, self._queues.get(target, ""), target, tasks)
-        coordinators = self._env.table.topics.get(SUBSCRIPTIONS_TOPIC)
+        coordinators = self._env.metadata.topics.get(SUBSCRIPTIONS_TOPIC)
         placed = () if coordinators is None else coordinators.partitions
         log_id = placed[request.partition_of(len(placed))].log_id if placed else None
         leader = None if log_id is None else self._leaders.of(log_id)

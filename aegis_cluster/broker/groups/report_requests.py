@@ -49,7 +49,7 @@ class ReportRequests:
     def _on_report(
         self, coordinator: GroupCoordinator, exchange: Exchange, request: messages.SendReport
     ) -> None:
-        info = self._env.table.topics.get(request.subject.topic)
+        info = self._env.metadata.topics.get(request.subject.topic)
         bytes_max = REPORT_BYTES_MAX + OFFSET_BYTES * len(info.partitions if info else ())
         if len(msgspec.msgpack.encode(request)) > bytes_max:
             raise Refused("Its report is too large. Use shorter names for its topics.")
@@ -62,7 +62,7 @@ class ReportRequests:
     def _store(
         self, coordinator: GroupCoordinator, subject: messages.ConsumerIdentity
     ) -> LogIndex | None:
-        is_allowed = versions.supports_feature(versions.REPORTS, self._env.table.release)
+        is_allowed = versions.supports_feature(versions.REPORTS, self._env.metadata.release)
         if is_allowed and (kept := coordinator.reports.to_store(subject)):
             with suppress(Refused):  # as on a full disk; a later check stores it
                 index = coordinator.write([kept]).index
@@ -73,7 +73,7 @@ class ReportRequests:
     def _maintain(self) -> None:
         for coordinator in (known for known in self._coordinators if known.is_current):
             # Leftovers are old errors, and old reports about deleted topics.
-            if old := coordinator.reports.forget_leftovers(self._env.table.topics.__contains__):
+            if old := coordinator.reports.forget_leftovers(self._env.metadata.topics.__contains__):
                 with suppress(Refused):  # the next coordinator finds them again
                     coordinator.write(old)
             for subject in coordinator.reports.active():

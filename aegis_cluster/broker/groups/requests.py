@@ -78,7 +78,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def metadata_changed(self) -> None:
         """Pass on changes of topics to the coordinators."""
-        table = self._env.table
+        table = self._env.metadata
         topics = self._topics
         names = self._follower.take(table.changed_topics)
         has_lost = False
@@ -102,19 +102,19 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def tick(self) -> None:
         super().tick()
-        if versions.supports_feature(versions.FORGOTTEN_TOPICS, self._env.table.release):
+        if versions.supports_feature(versions.FORGOTTEN_TOPICS, self._env.metadata.release):
             for coordinator in self:
                 coordinator.forgetting.tick(self._env.now_ms, self._is_gone)
         retention_ms = self._env.context.group_retention_ms
         if retention_ms and versions.supports_feature(
-            versions.UNUSED_GROUPS, self._env.table.release
+            versions.UNUSED_GROUPS, self._env.metadata.release
         ):
             for coordinator in self:
                 coordinator.expiry.tick(self._env.now_ms, self._has_state)
 
     def _has_state(self, group: str) -> bool:
         """Whether it is the group of a stateful stream processor, which needs its offsets."""
-        of_group = (name for name in self._env.table.topics if name.startswith(f"{group}."))
+        of_group = (name for name in self._env.metadata.topics if name.startswith(f"{group}."))
         return any(".changelog" in name for name in of_group)
 
     def make(self, partition: Partition, clients_are_gone: bool) -> GroupCoordinator:
@@ -142,7 +142,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _configure(self, exchange: Exchange, request: hosted.ChangeConfigs) -> None:
         coordinator = self.of(request)
         group = request.group
-        if not versions.supports_feature(versions.SHARE_GROUPS, self._env.table.release):
+        if not versions.supports_feature(versions.SHARE_GROUPS, self._env.metadata.release):
             raise NotReady("This node does not know yet that the cluster is finalized.")
         added = (name for name, value in request.changes.items() if value is not None)
         if (
@@ -227,7 +227,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
         A log that this node does not know yet may be new, because its metadata may lag.
         """
-        table = self._env.table
+        table = self._env.metadata
         return log < table.next_log_id and table.partition_of(log) is None
 
     # ---- queries

@@ -199,7 +199,7 @@ class Backups:
 
     def _capture(self, pin: _Pin) -> ShardCut:
         env = self._env
-        table = self._env.table
+        table = self._env.metadata
         cut = ShardCut(env.context.me, table.index, table.release, [], {}, [])
         # Until replicas agree on their compaction progress ("settling"), a leader removes
         # tombstones whose older values its followers still have.

@@ -325,7 +325,7 @@ class Compaction:
 
     @property
     def _shrinks(self) -> bool:
-        return versions.supports_feature(versions.GAPS, self._env.table.release)
+        return versions.supports_feature(versions.GAPS, self._env.metadata.release)
 
     def _state(self, partition: Partition) -> CompactionState:
         installs = self._env.store.logs.get(partition.log_id).installs

@@ -39,7 +39,7 @@ def advice_for(env: Environment) -> str:
         # Delayed messages are stored again in their SQLite index.
         sizes[partition.name.topic] += size * (2 if partition.name.topic == DELAYED_TOPIC else 1)
     for name, size in sizes.most_common():
-        topic = env.table.topics.get(name)
+        topic = env.metadata.topics.get(name)
         if size >= MIB and topic is not None and (how := _how_to_shrink(topic)):
             return (
                 f"{name} takes about {size // MIB:,} MiB in shard {env.own_peer_key.shard}. {how}"

@@ -71,7 +71,7 @@ class HoldChecker:
     @property
     def is_needed(self) -> bool:
         """Whether the cluster may have a queue that holds records."""
-        table = self._env.table
+        table = self._env.metadata
         has_queues = SUBSCRIPTIONS_TOPIC in table.topics
         return has_queues and versions.supports_feature(versions.QUEUE_CONTROLS, table.release)
 
@@ -86,7 +86,7 @@ class HoldChecker:
             return
         partitions = [self._wanted.pop(log_id) for log_id in list(self._wanted)[:LOGS_AT_ONCE]]
         logs = tuple(AgedLog(p.name.topic, p.log_id, p.log_start_offset) for p in partitions)
-        coordinators = self._env.table.topics[SUBSCRIPTIONS_TOPIC].partitions
+        coordinators = self._env.metadata.topics[SUBSCRIPTIONS_TOPIC].partitions
         asking = _Round(partitions, len(coordinators))
         self.is_asking = True
         for placed in coordinators:

@@ -68,7 +68,7 @@ class Leadership:
         """Move partitions that other nodes should lead."""
         is_full = self._env.store.space.is_full
         is_slow = self._is_slow()
-        table = self._env.table
+        table = self._env.metadata
         is_drained = not table.may_lead(self._env.own_peer_key.node)
         left = ORDERED_HANDOVERS_MAX if is_drained or table.moves else HANDOVERS_MAX
         is_lossy = self._liveness.is_lossy_here
@@ -89,7 +89,7 @@ class Leadership:
 
     def _why(self, partition: Partition, *, is_slow: bool) -> str:
         """Return the reason for which `_successor` has named another member."""
-        table = self._env.table
+        table = self._env.metadata
         if is_slow:
             return "its disk is stuck" if self._disks.is_stuck_here else "its disk is slow"
         if not table.may_lead(self._env.own_peer_key.node):
@@ -141,7 +141,7 @@ class Leadership:
         me = self._env.context.me
         now_ms = self._env.now_ms
         voters = partition.replica.membership.voters
-        table = self._env.table
+        table = self._env.metadata
         preferred = preferred_of(self._env, log_id) or me
         must_go = is_slow or not table.may_lead(me.node)
         is_moving = log_id in table.moves
@@ -161,7 +161,7 @@ class Leadership:
 
     def is_passing_on(self, partition: Partition) -> bool:
         """Whether this leader is about to hand over, for a move or because its node is drained."""
-        table = self._env.table
+        table = self._env.metadata
         is_ordered = partition.log_id in table.moves or not table.may_lead(
             self._env.own_peer_key.node
         )
@@ -171,7 +171,7 @@ class Leadership:
         """Whether a replica can take over at once, and has a disk that is neither full nor slow."""
         return (
             partition.replica.is_caught_up(member)
-            and self._env.table.may_lead(member.node)
+            and self._env.metadata.may_lead(member.node)
             and not self._disks.is_full(member, partition)
             and not self._disks.is_slow(member, partition)
         )

@@ -82,7 +82,7 @@ class Retention:
         self._starts = sum(map(_is_cutting, self._env.partitions.values())) if is_full else 0
         if is_full and self._env.now_ms >= self._snapshot_at_ms:
             self._snapshot_tables()
-        changed = self._follower.take(self._env.table.changed_logs)
+        changed = self._follower.take(self._env.metadata.changed_logs)
         urgent = set(changed or ())
         for partition in self._rotation.due(everyone=changed is None or is_full, also=urgent):
             if 16 * partition.snapshot.size_bytes > self._env.store.limits.reserve_bytes:

@@ -75,7 +75,7 @@ class CompactionAgreement:
 
     def tick(self) -> None:
         env = self._env
-        if not versions.supports_feature(versions.AGREED_COMPACTION, env.table.release):
+        if not versions.supports_feature(versions.AGREED_COMPACTION, env.metadata.release):
             return
         led = {
             partition.log_id: (partition, local_pass)

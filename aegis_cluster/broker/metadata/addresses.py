@@ -112,7 +112,7 @@ class AddressKeeper:
 
     def _metadata_changed(self) -> None:
         env = self._env
-        table = self._env.table
+        table = self._env.metadata
         before = self._registered
         if table.index < self._index or (table.index == self._index and before is not None):
             return
@@ -159,7 +159,7 @@ class AddressKeeper:
             for node, host, base_port in addresses.nodes:
                 self._claim(node, NodeAddress(host, base_port))
 
-        request = AskAddresses(env.table.index, *env.context.address)
+        request = AskAddresses(env.metadata.index, *env.context.address)
         env.call(key, request, answered, wait_ms=WAIT_MS)
 
     def _answer_addresses(self, exchange: Exchange, request: AskAddresses) -> None:
@@ -174,7 +174,7 @@ class AddressKeeper:
             for key in env.links.connected_peers()
             if key.shard == 0 and (address := env.addresses.get(key.node)) is not None
         ]
-        exchange.reply(Addresses(env.table.index, reached))
+        exchange.reply(Addresses(env.metadata.index, reached))
 
     def tick(self) -> None:
         env = self._env

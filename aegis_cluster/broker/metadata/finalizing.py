@@ -67,7 +67,7 @@ class UpgradeFinalizer:
     def tick(self) -> None:
         """Update the node's file or the log, whichever is at the older release."""
         env = self._env
-        decided = env.table.release
+        decided = env.metadata.release
         env.links.finalized = max(self.release, decided)
         if self._busy or env.now_ms < self._look_at_ms or self.release == decided:
             return
@@ -143,7 +143,7 @@ class UpgradeFinalizer:
 
         release: the first one that can.
         """
-        table = self._env.table
+        table = self._env.metadata
         if not self.release < release <= versions.NEWEST or len(table.nodes) != 1:
             return False
         if table.release < release:

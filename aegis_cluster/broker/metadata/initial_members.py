@@ -35,7 +35,7 @@ def register(env: Environment) -> None:
 def unregistered_members(env: Environment) -> list[NodeInfo]:
     """Return the initial members that have never registered. A node that is no initial member
     itself knows only those that vote on `__cluster`, and not their names."""
-    table = env.table
+    table = env.metadata
     partition = env.partitions.get(METADATA_LOG)
     known = {info.node: info for info in env.context.first_nodes}
     for member in (*env.context.initial_members, *(partition.replica.voters if partition else ())):

@@ -57,7 +57,7 @@ class JoinRequests:
         )
 
     def _running(self) -> set[NodeId]:
-        return {node for node, info in self._env.table.nodes.items() if self._runs(info)}
+        return {node for node, info in self._env.metadata.nodes.items() if self._runs(info)}
 
     def _register(self, exchange: Exchange, request: RegisterNode) -> None:
         info = node_from_fields(request.node)
@@ -120,7 +120,7 @@ class JoinRequests:
     def _resize(self) -> None:
         env = self._env
         partition = env.partitions.get(METADATA_LOG)
-        table = env.table
+        table = env.metadata
         if partition is None or not partition.is_ready_leader or table.index == self._sized_at:
             return
         if next(internal_logs.to_resize(table), None) is None:

@@ -140,8 +140,8 @@ class Metadata:
             return True  # the other history would have this node delete topics that it lacks
         if partition.leads:
             return self.reader is None or state_machine.table.index >= self.reader.table.index
-        if self._looked_at != env.table.index:
-            self._looked_at = env.table.index
+        if self._looked_at != env.metadata.index:
+            self._looked_at = env.metadata.index
             self._is_leaving = is_elsewhere(env, METADATA_LOG)
         is_late = (
             state_machine.table.index < self._heard and env.now_ms - self._heard_ms >= BEHIND_MS

@@ -55,7 +55,7 @@ class NodeRemovalWatch:
 
     def tick(self) -> None:
         env = self._env
-        info = env.table.removed.get(env.own_peer_key.node)
+        info = env.metadata.removed.get(env.own_peer_key.node)
         if info is None:
             # Fresh metadata has caught up with the controller since this process started.
             self._has_served = self._metadata.is_fresh

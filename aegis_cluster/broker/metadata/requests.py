@@ -110,7 +110,7 @@ class MetadataRequests:
 
     def _ask(self, exchange: Exchange, request: messages.AskMetadata) -> None:
         is_fresh = request.stale_ok or self._metadata.is_fresh
-        if request.least_index <= self._env.table.index and is_fresh:
+        if request.least_index <= self._env.metadata.index and is_fresh:
             self._reply(exchange, request)
             return
         if len(self._reads) >= REQUESTS_WAITING_MAX:
@@ -122,7 +122,7 @@ class MetadataRequests:
         """Answer the requests that waited for this state of the metadata."""
         if not self._metadata.is_fresh:
             return
-        index = self._env.table.index
+        index = self._env.metadata.index
         reads = self._reads
         self._reads = [read for read in reads if read.request.least_index > index]
         for read in reads:
@@ -139,7 +139,7 @@ class MetadataRequests:
                 read.exchange.refuse(NotReady(not_caught_up(self._env)))
 
     def _reply(self, exchange: Exchange, request: messages.AskMetadata) -> None:
-        table = self._env.table
+        table = self._env.metadata
         key = self._env.controller
         caller = exchange.client.caller
         authorizer = self._env.authorizer
@@ -182,7 +182,7 @@ class MetadataRequests:
     def _led(self, info: TopicInfo) -> messages.TopicWithLeaders:
         leads = [self._leader_of(partition.log_id) for partition in info.partitions]
         leaders, terms = zip(*leads, strict=True)
-        moves = self._env.table.moves
+        moves = self._env.metadata.moves
         departing = tuple(
             (number, tuple(member.node for member in moves[log_id] if member not in replicas))
             for number, log_id, replicas in (info.partitions if moves else ())
@@ -231,7 +231,7 @@ class MetadataRequests:
         replicas = request.replicas if isinstance(request.replicas, int) else None
         settings_with(TopicSettings(), changes)  # checked before anything else
         down = self._env.unreachable_or_full_nodes()
-        known = self._env.table.topics.get(name)
+        known = self._env.metadata.topics.get(name)
         if partitions is not None and known is not None:
             more = partitions - len(known.partitions)
             self._require_files(name, more, known.replication_factor)
@@ -251,7 +251,7 @@ class MetadataRequests:
         )
 
     def _delete_topic(self, exchange: Exchange, request: messages.DeleteTopic) -> None:
-        topic = self._env.table.topics.get(request.name)
+        topic = self._env.metadata.topics.get(request.name)
         here = self._env.partitions
         logs = [each.log_id for each in topic.partitions] if topic else []
         term = max((here[log].replica.term for log in logs if log in here), default=0)
@@ -295,7 +295,7 @@ class MetadataRequests:
         """Raise `InvalidTopic` if this process can't open its share of the new files."""
         if partitions > TOPIC_PARTITIONS_MAX:
             return  # the controller refuses this number
-        nodes = max(1, len(self._env.table.nodes))
+        nodes = max(1, len(self._env.metadata.nodes))
         factor = min(nodes, controller.DEFAULT_REPLICATION if replicas is None else replicas)
         count = -(-partitions * factor // (nodes * self._env.context.shards))
         pending = self._controller.pending_logs() * factor // (nodes * self._env.context.shards)
@@ -314,7 +314,7 @@ class MetadataRequests:
         Raises `NotReady` until that is done.
         """
         # Whether the topic's name has to be shortened in the names of folders.
-        is_cut = controller.has_cut_folders(self._env.table, topic, first, count)
+        is_cut = controller.has_cut_folders(self._env.metadata, topic, first, count)
         wanted = versions.LONG_TOPICS
         if is_cut and self._finalizing.begins_for(str(wanted), wanted.since):
             raise NotReady(_FINALIZES)

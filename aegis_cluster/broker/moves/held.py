@@ -51,11 +51,11 @@ class LeaderReporter:
             ties += self._leaderships()
         free_bytes = env.store.space.free_bytes - env.store.limits.reserve_bytes
         free_bytes = 0 if env.store.space.is_full else max(0, free_bytes)
-        exchange.reply(ShardReplicaReport(env.table.index, free_bytes, chunks, ties))
+        exchange.reply(ShardReplicaReport(env.metadata.index, free_bytes, chunks, ties))
 
     def _led(self, partition: Partition) -> LeaderReport:
         replica = partition.replica
-        table = self._env.table
+        table = self._env.metadata
         size = partition.log.size
         if partition.log_id not in table.moves:
             return LeaderReport(partition.log_id, size, self._settled(partition), 0, "")
@@ -76,7 +76,7 @@ class LeaderReporter:
     def _why_stuck(self, partition: Partition, member: Member) -> str:
         env = self._env
         progress = partition.replica.progress.get(member)
-        name = name_of(env.table, member.node)
+        name = name_of(env.metadata, member.node)
         if progress is not None and progress.held:
             return f"the disk of {name} is full"
         if progress is not None and not env.links.is_up(
@@ -127,12 +127,12 @@ class LeaderReporter:
             for partition in env.partitions.values()
             if partition.leads
             and any(
-                voter != me and env.table.may_lead(voter.node)
+                voter != me and env.metadata.may_lead(voter.node)
                 for voter in partition.replica.membership.voters
             )
         ]
         kept = [str(p.name) for p in led if not self._leadership.is_passing_on(p)]
-        if kept and not env.table.may_lead(me.node):
+        if kept and not env.metadata.may_lead(me.node):
             why = f"it leads {listed(kept)}, where no other replica is up, in sync and has room"
             return [NodeDependency(me.node, why)]
         return (

@@ -70,7 +70,7 @@ class Mover:
         return partition is not None and partition.is_ready_leader
 
     def tick(self) -> None:
-        table = self._env.table
+        table = self._env.metadata
         joins = NodeState.JOINING in table.states.values()
         intent = self._intent_of(table) if table.is_moving or joins else None
         if self._is_busy:
@@ -107,7 +107,7 @@ class Mover:
 
     def _make_plan(self, reports: ShardReports) -> None:
         env = self._env
-        table = self._env.table
+        table = self._env.metadata
         if not reports.is_sure:  # some shard has neither answered nor been found down
             self._act(reports)
             return
@@ -132,7 +132,7 @@ class Mover:
 
     def _act(self, reports: ShardReports) -> None:
         self._is_busy = False
-        table = self._env.table
+        table = self._env.metadata
         self._note_progress(reports)
         self._submit(partial(self._advance, reports))
         for node in reports.empty:
@@ -156,7 +156,7 @@ class Mover:
 
     def _log_result(self, result: object, _index: LogIndex) -> None:
         if isinstance(result, RemoveNode):
-            log.info("%s is decommissioned.", moves.name_of(self._env.table, result.node))
+            log.info("%s is decommissioned.", moves.name_of(self._env.metadata, result.node))
 
     def _advance(self, reports: ShardReports, table: MetadataTable) -> Command | None:
         settled = {log_id: led.voters for log_id, led in reports.led.items()}
@@ -171,7 +171,7 @@ class Mover:
 
     def waits_of(self, node: NodeId, reports: ShardReports) -> list[str]:
         """Return what keeps a node from being removed or drained, apart from moves."""
-        table = self._env.table
+        table = self._env.metadata
         since = self._empty_since.get(node, 0)
         # Ties are the memberships and leaderships that still need the node.
         return reports.ties.get(node, []) + [
@@ -184,7 +184,7 @@ class Mover:
         now_ms = self._env.now_ms
         before = self._progress
         self._progress = {}
-        for log_id in self._env.table.moves.keys() & reports.led.keys():
+        for log_id in self._env.metadata.moves.keys() & reports.led.keys():
             left = reports.led[log_id].left
             known = before.get(log_id)
             self._progress[log_id] = known if known and known[0] == left else (left, now_ms)

@@ -30,10 +30,10 @@ def register(
     pace: MoveThrottle,
 ) -> None:
     def keep_pace() -> None:
-        rate = env.table.move_rate or MOVE_RATE_DEFAULT
+        rate = env.metadata.move_rate or MOVE_RATE_DEFAULT
         pace.tick(env.now_ms, max(1, rate // env.context.shards))
 
-    pace.moves = lambda log_id: log_id in env.table.moves
+    pace.moves = lambda log_id: log_id in env.metadata.moves
     env.registry.register(tick=keep_pace)
     LeaderReporter(env, leadership)
     collector = ReportCollector(env)

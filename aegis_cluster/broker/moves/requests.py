@@ -84,9 +84,9 @@ class MoveRequests:
             key = env.controller
             leader = None if key is None or key == env.own_peer_key else key.node
             raise NotLeader("This shard is not the controller.", leader=leader)
-        if env.table.release < self._finalizing.release:  # in a new cluster's first second
+        if env.metadata.release < self._finalizing.release:  # in a new cluster's first second
             raise NotReady("The controller is still recording the cluster's release.")
-        return env.table
+        return env.metadata
 
     # ---- intents
 
@@ -237,7 +237,7 @@ class MoveRequests:
             self._collector.ask(logs, _refusing(exchange, collected))
 
     def _moves(self, reports: ShardReports) -> Moves:
-        table = self._env.table
+        table = self._env.metadata
         plan = self._mover.plan
         rows = [self._running(reports, *move) for move in sorted(table.moves.items())]
         rows += _blocked(table, plan)
@@ -258,7 +258,7 @@ class MoveRequests:
         return Moves(nodes, rows[:ROWS_MAX], len(plan.steps), waiting, table.is_rebalancing, rate)
 
     def _running(self, reports: ShardReports, log_id: LogId, origin: tuple[Member, ...]) -> MoveRow:
-        table = self._env.table
+        table = self._env.metadata
         led = reports.led.get(log_id)
         row = _row(table, log_id, origin, moves.replicas_of(table, log_id))
         if led is None:
@@ -275,7 +275,7 @@ class MoveRequests:
         return row
 
     def _waits(self, node: NodeId, reports: ShardReports) -> list[str]:
-        table = self._env.table
+        table = self._env.metadata
         state = table.state_of(node)
         if state is NodeState.LEAVING and not moves.is_empty(table, node):
             return []

@@ -71,7 +71,7 @@ class ReportCollector:
     def ask(self, logs: list[LogId] | None, done: Callable[[ShardReports], None]) -> None:
         """Ask about these logs, or with None about all."""
         env = self._env
-        table = self._env.table
+        table = self._env.metadata
         drained = [
             node for node in sorted(table.states) if table.states[node] is NodeState.DRAINING
         ]

@@ -51,7 +51,7 @@ class QuotaReservations:
         env.call(key, request, answered, wait_ms=max(1, until_ms - env.now_ms))
 
     def _move_on(self, error: AegisError) -> None:
-        nodes = sorted(self._env.table.nodes)
+        nodes = sorted(self._env.metadata.nodes)
         named = error.details.get("leader")
         later = [node for node in nodes if node == named] or [n for n in nodes if n > self._node]
         self._node = NodeId((later or nodes or [self._node])[0])

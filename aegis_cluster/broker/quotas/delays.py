@@ -65,7 +65,7 @@ class QuotaThrottle:
         env.registry.register(tick=self._tick, on_metadata=self._quotas_changed)
 
     def budget(self, client: Client, direction: Direction) -> Budget | None:
-        quotas = self._env.table.quotas
+        quotas = self._env.metadata.quotas
         if not quotas or client.caller.is_trusted:
             return None
         return budget_of(quotas, client.caller.user, None, direction)
@@ -93,7 +93,7 @@ class QuotaThrottle:
         is_read = budget.direction is Direction.READ
         size = sum(map(len, message[1:] if is_read else exchange.parts))
         is_end = exchange.request.api == Api.TRANSACTION_END
-        is_free = not is_budget_current(env.table.quotas, budget)
+        is_free = not is_budget_current(env.metadata.quotas, budget)
         if not is_free and not is_end:
             is_free = not size or self.pacer.take(budget, size, env.now_ms)
         is_free = is_free or _stores_nothing(exchange.request.api, message)
@@ -140,7 +140,7 @@ class QuotaThrottle:
                 self.notify(client, held.requests)
 
     def _quotas_changed(self) -> None:
-        table = self._env.table
+        table = self._env.metadata
         if table.quotas_index != self._index:
             self._index = table.quotas_index
             self.pacer.keep_only(partial(is_budget_current, table.quotas))

@@ -66,13 +66,13 @@ class QuotaRequests:
         # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh:
             raise NotReady("This node has not caught up with the cluster's metadata.")
-        table = self._env.table
+        table = self._env.metadata
         is_known = request.known == table.quotas_index
         exchange.reply(Quotas(table.quotas_index, None if is_known else [*table.quotas.values()]))
 
     def _expire(self) -> None:
         self._tracker.keep_only(
-            partial(is_budget_current, self._env.table.quotas), self._env.now_ms
+            partial(is_budget_current, self._env.metadata.quotas), self._env.now_ms
         )
 
     def _usages(self, exchange: Exchange, _: AskUsages) -> None:

@@ -88,7 +88,7 @@ def is_elsewhere(env: Environment, log_id: LogId) -> bool:
     The log may still need the local replica until its members have changed.
     """
     if log_id == METADATA_LOG:
-        return is_left_out(env.table, env.context.me.node)
+        return is_left_out(env.metadata, env.context.me.node)
     replicas = env.replicas_of(log_id)
     # By node: a disk that has gone back in time keeps its logs until it is a member again.
     return bool(replicas) and all(member.node != env.own_peer_key.node for member in replicas)
@@ -104,7 +104,7 @@ def has_left(env: Environment, partition: Partition, members: Membership) -> boo
 
 def preferred_of(env: Environment, log_id: LogId) -> Member | None:
     """Return the first replica whose node is neither drained nor leaving."""
-    table = env.table
+    table = env.metadata
     return next((member for member in env.replicas_of(log_id) if table.may_lead(member.node)), None)
 
 
@@ -119,7 +119,7 @@ def is_first_successor(env: Environment, partition: Partition, lost: Member) -> 
     If all nodes did so at once, they would split the votes of hundreds of partitions.
     """
     others = [member for member in env.replicas_of(partition.log_id) if member != lost]
-    others.sort(key=lambda member: not env.table.may_lead(member.node))
+    others.sort(key=lambda member: not env.metadata.may_lead(member.node))
     return others[:1] == [env.context.me]
 
 
@@ -144,16 +144,16 @@ class MemberReconciler:
         env = self._env
         partitions = env.partitions
         self._unregistered_ms = 0 if self._is_registered else self._unregistered_ms + EVERY_MS
-        changed = self._follower.take(env.table.changed_logs)
+        changed = self._follower.take(env.metadata.changed_logs)
         urgent = {*self._moving, *(changed or ())}
-        if env.table.index != self._seen_index:
-            self._seen_index = env.table.index
+        if env.metadata.index != self._seen_index:
+            self._seen_index = env.metadata.index
             urgent.add(METADATA_LOG)  # its members follow the nodes
         if env.now_ms < self._look_at_ms and changed is not None:
             looked_at = [partitions[log_id] for log_id in sorted(urgent) if log_id in partitions]
         else:
             self._look_at_ms = env.now_ms + LOOK_EVERY_MS
-            urgent.update(self._logged, env.table.moves)  # a move may have a new leader here
+            urgent.update(self._logged, env.metadata.moves)  # a move may have a new leader here
             looked_at = self._rotation.due(everyone=changed is None, also=urgent)
             self._log_problems(looked_at)
         self._moving = {
@@ -166,7 +166,7 @@ class MemberReconciler:
         """Propose the next change if possible. Returns whether the members still differ."""
         replica = partition.replica
         now = replica.membership
-        wanted = wanted_members(partition, self._env.table)
+        wanted = wanted_members(partition, self._env.metadata)
         if not now.learners and set(now.voters) == set(wanted):
             return False
         following = next_step(
@@ -198,7 +198,7 @@ class MemberReconciler:
         trip, and none is left in doubt."""
         env = self._env
         replica = partition.replica
-        if env.context.me in following.voters or partition.log_id not in env.table.moves:
+        if env.context.me in following.voters or partition.log_id not in env.metadata.moves:
             return False
         for member in env.replicas_of(partition.log_id):
             is_able = replica.is_caught_up(member) and replica.progress[member].takes_entries
@@ -210,7 +210,7 @@ class MemberReconciler:
 
     def _is_replaced(self, member: Member) -> bool:
         """Whether the member's node is registered with a new data directory."""
-        known = self._env.table.nodes.get(member.node)
+        known = self._env.metadata.nodes.get(member.node)
         return known is not None and known.incarnation != member.incarnation
 
     # ---- problems that can't be repaired
@@ -247,8 +247,8 @@ class MemberReconciler:
     @property
     def _is_registered(self) -> bool:
         me = self._env.context.me
-        known = self._env.table.nodes.get(me.node)
-        return me.node in self._env.table.removed or (known is not None and known.member == me)
+        known = self._env.metadata.nodes.get(me.node)
+        return me.node in self._env.metadata.removed or (known is not None and known.member == me)
 
     def _why_unregistered(self) -> str | None:
         if self._is_registered or self._unregistered_ms < UNREGISTERED_MS:
@@ -263,7 +263,7 @@ class MemberReconciler:
     def _lost_with_our_disk(self) -> dict[LogId, tuple[str, str]]:
         """Return the partitions whose only replica was in an older data directory of this node."""
         me = self._env.context.me
-        table = self._env.table
+        table = self._env.metadata
         if not any(member.node == me.node and member != me for member in table.holds):
             return {}
         return {

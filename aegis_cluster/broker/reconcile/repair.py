@@ -408,7 +408,7 @@ def _last_gap(frames: list[bytes]) -> int:
 
 def _is_planned(env: Environment, partition: Partition) -> bool:
     """Whether the replica copies its log because it is new here, and has lost nothing."""
-    origin = env.table.moves.get(partition.log_id)
+    origin = env.metadata.moves.get(partition.log_id)
     return partition.integrity.damage in (COPYING_AS_NEW_MEMBER, REPLICA_REMOVED) or (
         partition.integrity.damage == REBUILD_INTERRUPTED
         and origin is not None

@@ -71,7 +71,7 @@ class ReplicaReconciler:
         """Find the replicas to open and to remove. `turn` then removes a few at a time."""
         if not is_fresh:
             return
-        table = self._env.table
+        table = self._env.metadata
         self._newest_index = max(self._newest_index, table.index)
         changed = self._follower.take(table.changed_logs)
         if changed is None:
@@ -119,7 +119,7 @@ class ReplicaReconciler:
 
     def _is_gone(self, log_id: LogId) -> bool:
         """Whether the log's topic was deleted."""
-        table = self._env.table
+        table = self._env.metadata
         return METADATA_LOG < log_id < table.next_log_id and table.partition_of(log_id) is None
 
     def look_for_removed(self) -> None:
@@ -151,12 +151,12 @@ class ReplicaReconciler:
         replicas = env.replicas_of(log_id)
         if not replicas or not self._belongs_here(log_id):
             return False
-        return me in replicas or me in env.table.initial_members_of(log_id)
+        return me in replicas or me in env.metadata.initial_members_of(log_id)
 
     def _prepare(self) -> None:
         """Prepare the directories of the next replicas in a helper thread."""
         store = self._env.store
-        table = self._env.table
+        table = self._env.metadata
         if self._preparing or not self._to_open or store.space.is_exhausted:
             return
         if table.index < self._newest_index:  # while damaged metadata is read again
@@ -202,11 +202,11 @@ class ReplicaReconciler:
         if env.context.shard != 0 or env.now_ms < self._register_at_ms:
             return
         self._register_at_ms = env.now_ms + REGISTER_EVERY_MS
-        if env.context.me.node in env.table.removed:
+        if env.context.me.node in env.metadata.removed:
             return
         # Asks for no more than the controller may store, or it would ask for ever.
         # `finalized` is the release that this node's data has irreversibly upgraded to.
-        change = register_node(env.table, env.context.node_info, env.context.finalized)
+        change = register_node(env.metadata, env.context.node_info, env.context.finalized)
         if change is not None:
             request = RegisterNode(node_to_fields(change.info))
             env.call_controller(request, self._registered, wait_ms=REGISTER_TIMEOUT_MS)

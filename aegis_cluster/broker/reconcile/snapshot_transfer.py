@@ -141,7 +141,7 @@ class SnapshotServer:
     def begin(self, partition: Partition, exchange: Exchange) -> None:
         """Capture the current state, and send chunk 0."""
         package, slices = partition.capture()
-        if not versions.supports_feature(versions.AGREED_COMPACTION, self._env.table.release):
+        if not versions.supports_feature(versions.AGREED_COMPACTION, self._env.metadata.release):
             # Older releases cannot read the settings of the log's clock.
             package = package._replace(marks=None)
         self._count += 1
@@ -411,7 +411,7 @@ class SnapshotCopies:
             return
         self._installing.add(log_id)
         is_empty = not partition.log.last_index
-        members = Membership.of(env.table.initial_members_of(log_id))
+        members = Membership.of(env.metadata.initial_members_of(log_id))
         body = SnapshotBody(LOG_BEGIN.index, 0, members, rebuilding=not is_empty).to_values()
         ticket = env.store.snapshots.begin_install(log_id, LOG_BEGIN, body)
         slices = enumerate(self._replicas.state_of(partition.name).slices())

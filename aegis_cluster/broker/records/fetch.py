@@ -145,7 +145,7 @@ class Fetches:
 
     def _follow_acls(self) -> None:
         """Look at all waiting fetches again after a change of the rules."""
-        version = self._env.table.acls.version
+        version = self._env.metadata.acls.version
         if version != self._acl_version:
             self._acl_version = version
             for log_id in self._env.partitions:

@@ -248,7 +248,7 @@ class Produce:
         _check_kind(settings)
         # `NAMED` has the reserved topic names, such as the audit topic's.
         if partition.name.topic in NAMED and not partition.is_internal:
-            check_takes_messages(self._env.table.topics[partition.name.topic])
+            check_takes_messages(self._env.metadata.topics[partition.name.topic])
         return settings
 
 

@@ -44,7 +44,7 @@ def restore_batches(
     if not is_plain or role.forbids_removal or not role.is_writable:
         raise InvalidTopic(f"Only a topic of messages can be restored, and not {partition.name}.")
     # The release whose formats the cluster has irreversibly upgraded to ("finalized").
-    release = max(env.table.release, env.context.finalized)
+    release = max(env.metadata.release, env.context.finalized)
     if not versions.supports_feature(versions.RESTORED_TOPICS, release):
         raise versions.not_finalized("Restored topics", release)
     if len(exchange.parts) > BATCHES_MAX:

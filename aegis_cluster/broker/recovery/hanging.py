@@ -72,7 +72,7 @@ class HangingTransactions:
         before = self._open
         self._open = {}
         # `lost_ms` is the time of a recovery that may have lost entries, or 0.
-        if not any(recovery.lost_ms for recovery in env.table.recoveries.values()):
+        if not any(recovery.lost_ms for recovery in env.metadata.recoveries.values()):
             return
         for log_id, partition in env.partitions.items():
             if partition.is_ready_leader and (now := _open_in(partition)):
@@ -81,7 +81,7 @@ class HangingTransactions:
                     self._ask(partition, lasting)
 
     def _ask(self, partition: Partition, lasting: Open) -> None:
-        topic = self._env.table.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._env.metadata.topics.get(TRANSACTIONS_TOPIC)
         waiting = {} if topic is None else {log: number for number, log, _ in topic.partitions}
         fates: dict[ProducerIdAndEpoch, KnownOutcome] = {}
         until_ms = self._env.now_ms + EVERY_MS

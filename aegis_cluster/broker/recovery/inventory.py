@@ -66,7 +66,7 @@ class InventoryRequests:
         exchange.reply(
             ShardInventory(
                 node_to_fields(env.context.node_info),
-                env.table.index,
+                env.metadata.index,
                 self.is_ready(),
                 [_inventory_of(env, partition) for partition in env.partitions.values()],
                 packed,
@@ -96,10 +96,10 @@ def whole_table(env: Environment) -> MetadataTable:
     """Return the newest metadata that this shard (broker process) can make. Raises `Corruption`."""
     partition = env.partitions.get(METADATA_LOG)
     if partition is None or not is_intact(partition):
-        return env.table
+        return env.metadata
     state_machine = _with_tail(partition)
     assert isinstance(state_machine, MetadataStateMachine)
-    return state_machine.table if state_machine.table.index > env.table.index else env.table
+    return state_machine.table if state_machine.table.index > env.metadata.index else env.metadata
 
 
 def _inventory_of(env: Environment, partition: Partition) -> ReplicaInventory:

@@ -73,7 +73,7 @@ class RecoveryRequests:
             self._start(exchange, request, request.start)
             return
         now_ms = self._replicas.clock.wall_ms()
-        command = recovery.recover(self._env.table, request.choices, now_ms)
+        command = recovery.recover(self._env.metadata, request.choices, now_ms)
         if command:
             for log_id, *_ in command.recoveries:
                 partition = self._env.partitions.get(log_id)
@@ -90,9 +90,9 @@ class RecoveryRequests:
     def _regrow(self) -> None:
         env = self._env
         # `factors` has the replication factors that topics had before they lost nodes.
-        if env.table.factors and env.controller == env.own_peer_key:
+        if env.metadata.factors and env.controller == env.own_peer_key:
             down = env.unreachable_or_full_nodes()
-            for name in list(env.table.factors):
+            for name in list(env.metadata.factors):
                 decide = partial(recovery.restore_replication, name=name, down=down)
                 self._controller.submit(decide, lambda *_: None)
 
@@ -105,7 +105,7 @@ class RecoveryRequests:
             raise NotReady("This node is recovering the cluster's metadata already.")
         partition = env.partitions.get(METADATA_LOG)
         if partition is not None and partition.log.last_term >= start.term:
-            exchange.reply([env.table.index])  # a repeat
+            exchange.reply([env.metadata.index])  # a repeat
             return
         # The metadata including entries that are not known to be committed.
         old = whole_table(env)

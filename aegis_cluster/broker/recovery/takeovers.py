@@ -46,14 +46,14 @@ class Takeovers:
 
     def _metadata_changed(self) -> None:
         """Fence at once, but leave the takeover to `look`: a replica may be in a step now."""
-        recoveries = self._env.table.recoveries
+        recoveries = self._env.metadata.recoveries
         if len(recoveries) != self._seen:
             self._seen = len(recoveries)
             self.look(may_take_over=False)
 
     def look(self, *, may_take_over: bool = True) -> None:
         env = self._env
-        for log_id, recovery in env.table.recoveries.items():
+        for log_id, recovery in env.metadata.recoveries.items():
             partition = env.partitions.get(log_id)
             if partition is None:
                 continue

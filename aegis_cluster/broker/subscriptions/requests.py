@@ -104,7 +104,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             now_ms=self._env.now_ms,
             consumers_are_dead=clients_are_gone,
             is_deleted=self._is_deleted,
-            release=lambda: self._env.table.release,
+            release=lambda: self._env.metadata.release,
         )
 
     def _topics_changed(self) -> None:
@@ -114,12 +114,12 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     def _is_deleted(self, log: LogId) -> bool:
         """Whether a log is deleted. Numbers of logs only rise, so old metadata knows which ones it
         cannot judge."""
-        table = self._env.table
+        table = self._env.metadata
         return log < table.next_log_id and table.partition_of(log) is None
 
     def _logs_of(self, topic: str) -> dict[LogId, int]:
         """Return the logs of a topic with their partition numbers, as this shard knows them."""
-        info = self._env.table.topics.get(topic)
+        info = self._env.metadata.topics.get(topic)
         if info is None:
             return {}
         known = self._logs.get(topic)
@@ -141,7 +141,9 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             raise PeerViolation(f"There is no strategy {rules.strategy[:40]!r}.")
         if request.rules is not None and request.rules.needs_tasks:
             self._check_limits(request.rules)
-        has_controls = versions.supports_feature(versions.QUEUE_CONTROLS, self._env.table.release)
+        has_controls = versions.supports_feature(
+            versions.QUEUE_CONTROLS, self._env.metadata.release
+        )
         if request.rules is not None and request.rules.needs_controls and not has_controls:
             raise NotReady("This node has not heard yet that the cluster is finalized.")
         # "look" needs an existing subscription, and "have" creates a missing one.
@@ -159,7 +161,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 raise PeerViolation(f"To {request.mode} a subscription takes its options.")
 
     def _check_limits(self, rules: messages.QueueSettings) -> None:
-        if not versions.supports_feature(versions.TASKS, self._env.table.release):
+        if not versions.supports_feature(versions.TASKS, self._env.metadata.release):
             raise NotReady("This node has not heard yet that the cluster is finalized.")
         try:
             for rate in filter(None, (rules.rate_limit, rules.rate_limit_per_key)):
@@ -177,7 +179,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 
     def _reset(self, exchange: Exchange, request: subscription_admin.ResetSubscription) -> None:
         coordinator = self.of(request)
-        release = self._env.table.release
+        release = self._env.metadata.release
         if request.keeps_others is True and not versions.supports_feature(
             versions.SHARE_GROUPS, release
         ):

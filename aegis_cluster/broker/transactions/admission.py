@@ -72,7 +72,7 @@ class TransactionVerifier:
 
     def _is_unconfirmed(self, claim: Claim) -> bool:
         """Whether an open transaction may have another id than was authorized."""
-        return self._env.table.acls.mode is Mode.ENFORCE and claim not in self._confirmed
+        return self._env.metadata.acls.mode is Mode.ENFORCE and claim not in self._confirmed
 
     def _settle(self, key: Claim, error: AegisError | None) -> None:
         if error is None and self._is_unconfirmed(key):
@@ -91,7 +91,7 @@ class TransactionVerifier:
         if name is None:
             done(InvalidBatch("A transaction's batch comes with its transactional id."))
             return
-        info = env.table.topics.get(TRANSACTIONS_TOPIC)
+        info = env.metadata.topics.get(TRANSACTIONS_TOPIC)
         if info is None:
             done(NotReady("This node does not know of any transactions yet."))
             return

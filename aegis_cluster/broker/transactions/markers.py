@@ -71,7 +71,7 @@ class MarkerSender:
 
         A log that this node does not know yet may be new, because its metadata may lag.
         """
-        table = self._env.table
+        table = self._env.metadata
         return participant.log < table.next_log_id and table.partition_of(participant.log) is None
 
     def _call(self, key: PeerKey, markers: list[MarkerToSend]) -> None:

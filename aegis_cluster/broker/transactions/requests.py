@@ -71,7 +71,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
 
     def _join(self, exchange: Exchange, request: messages.JoinTransaction) -> None:
         coordinator = self.of(request)
-        if self._env.table.index < request.least_index:
+        if self._env.metadata.index < request.least_index:
             raise NotReady("This node does not know the newest topics yet; ask again.")
         participants = [self._participant(*partition) for partition in request.partitions]
         coordinator.join(exchange, request, participants)
@@ -81,7 +81,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         if request.joins is not True:
             coordinator.verify(exchange, request)
             return
-        topic, partition = self._env.table.partition_of(request.log) or (None, None)
+        topic, partition = self._env.metadata.partition_of(request.log) or (None, None)
         if topic is None or partition is None:
             raise NotReady("The coordinator's node does not know this partition; ask again.")
         coordinator.join(exchange, request, [self._participant(topic.name, partition.partition)])
@@ -95,12 +95,12 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             fresh_id=self._fresh_id,
             now_ms=self._env.now_ms,
             producers_are_dead=clients_are_gone,
-            recoveries=lambda: self._env.table.recoveries,
+            recoveries=lambda: self._env.metadata.recoveries,
         )
 
     def _fresh_id(self) -> ProducerId:
         """Return an unused producer id. Raises `NotReady` until one is available."""
-        recoveries = self._env.table.recoveries.values()
+        recoveries = self._env.metadata.recoveries.values()
         # A recovery that may have lost entries fences the producer ids below `first_producer`.
         least = max((recovery.first_producer for recovery in recoveries), default=0)
         self._spare_ids = [spare for spare in self._spare_ids if spare >= least]
@@ -123,7 +123,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
     def _participant(self, topic: str, number: int) -> Participant:
         if not role_by_name(topic).is_transactional:
             raise InvalidTopic(f"{topic} belongs to the cluster; transactions cannot write to it.")
-        info = self._env.table.topics.get(topic)
+        info = self._env.metadata.topics.get(topic)
         if info is None or number >= len(info.partitions):
             raise TopicNotFound(f"There is no partition {topic}/{number}.", topic=topic)
         return Participant(topic, number, info.partitions[number].log_id)

@@ -40,8 +40,8 @@ SILENT_S: Final = 25
 """The timeout of a silent server, in seconds. Its log has heartbeats more often."""
 HEARTBEAT_NS: Final = 50_000_000
 """An idle server sends a heartbeat after this time, so waiting for an event takes no longer."""
-CATALOGUE_WAIT_S: Final = 20
-"""The longest wait for a table that is being altered, while the catalogue is read."""
+CATALOG_WAIT_S: Final = 20
+"""The longest wait for a table that is being altered, while the catalog is read."""
 SESSION: Final = (
     "SET SESSION sql_mode = 'ALLOW_INVALID_DATES', time_zone = '+00:00', net_write_timeout = 86400,"
     " wait_timeout = 2147483, lock_wait_timeout = 1, innodb_lock_wait_timeout = 1, autocommit = 1,"

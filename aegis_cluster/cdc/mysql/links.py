@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.cdc.mysql.catalogue import MERGE
 from aegis_cluster.cdc.mysql.connection import (
     FORBIDDEN,
     NO_SUCH_TABLE,
@@ -20,11 +19,12 @@ from aegis_cluster.cdc.mysql.connection import (
     quoted,
     variables,
 )
+from aegis_cluster.cdc.mysql.system_catalog import MERGE
 from aegis_cluster.cdc.mysql.tokens import Dialect, Name, TokenCursor, tokens
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mysql.catalogue import CatalogueTable
     from aegis_cluster.cdc.mysql.scope import Scope
+    from aegis_cluster.cdc.mysql.system_catalog import TableDefinition
 
 KEY = "key"
 INTO_PART = "into part"
@@ -73,7 +73,7 @@ def _list(sql: TokenCursor) -> Iterator[TokenCursor]:
 
 
 def links_of(
-    connection: Any, scope: Scope, tables: Iterable[CatalogueTable]
+    connection: Any, scope: Scope, tables: Iterable[TableDefinition]
 ) -> tuple[set[CascadeLink], set[Name]]:
     """Return the links that lead to captured tables, and the parents whose own keys the user may
     not see.

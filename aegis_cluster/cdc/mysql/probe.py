@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange
 from aegis_cluster.cdc.mysql.connection import (
     BUSY,
-    CATALOGUE_WAIT_S,
+    CATALOG_WAIT_S,
     NO_SUCH_TABLE,
     connect,
     drop,
@@ -48,7 +48,7 @@ class MySQLInspector(SourceInspector):
     ) -> None:
         self._control = connect(address)
         opened.callback(drop, self._control)
-        fetch_rows(self._control, f"SET SESSION lock_wait_timeout = {CATALOGUE_WAIT_S}")
+        fetch_rows(self._control, f"SET SESSION lock_wait_timeout = {CATALOG_WAIT_S}")
         reading = connect(address)
         locking = connect(address)
         opened.callback(drop, reading)

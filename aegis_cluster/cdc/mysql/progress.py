@@ -94,7 +94,7 @@ class Notes(msgspec.Struct, omit_defaults=True):
     cascades: bool = False
     """Whether there may be foreign keys that change rows."""
     has_written: bool = False
-    """Whether rows were changed that may have had such keys, unseen in the catalogue."""
+    """Whether rows were changed that may have had such keys, unseen in the catalog."""
     merges: bool = False
     """Whether there may be MERGE tables."""
     tables: list[str] | None = None

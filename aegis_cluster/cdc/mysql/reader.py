@@ -5,7 +5,7 @@ transactions, it writes marks (`output`) and lets rows of tables be read (`snaps
 
 A mark is the resume state that the feed stores with its changes. The `overlap` is the part of a new
 server's log that the feed already has. The schema is settled once the stream has reached the place
-at which the catalogue was read, and its `needs` are the tables to read again.
+at which the catalog was read, and its `needs` are the tables to read again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from aegis_cluster.cdc import consistency
 from aegis_cluster.cdc.mysql import binlog
 from aegis_cluster.cdc.mysql.connection import (
     BUSY,
-    CATALOGUE_WAIT_S,
+    CATALOG_WAIT_S,
     HEARTBEAT_NS,
     NO_SUCH_TABLE,
     Address,
@@ -95,7 +95,7 @@ STUCK_S: Final = 0.5
 WATCH_S: Final = 1.0
 """The interval between checks that the server still logs to where the stream reads."""
 LOOK_S: Final = 30.0
-"""The interval between looks at a quiet server's catalogue, for changes that it did not log."""
+"""The interval between looks at a quiet server's catalog, for changes that it did not log."""
 
 log = logging.getLogger(__name__)
 
@@ -128,7 +128,7 @@ class MySQLReader:
         self._server_id = zlib.crc32(feed.encode()) | 1 << 31
         self._connections: list[Any] = []
         self._control = self._connect()
-        fetch_rows(self._control, f"SET SESSION lock_wait_timeout = {CATALOGUE_WAIT_S}")
+        fetch_rows(self._control, f"SET SESSION lock_wait_timeout = {CATALOG_WAIT_S}")
         self._sets = CharacterSets(self._control)
         self._scope = scope_of(self._control, address, name, tables)
         self._schema = Schema(self._control, self._scope, on_tables)

@@ -1,11 +1,11 @@
-"""Follows the server's catalogue along its log, and finds the tables that have to be read again.
+"""Follows the server's catalog along its log, and finds the tables that have to be read again.
 
-The catalogue is always that of now, and the stream may be far behind. So each statement is judged
-by its text, and by the catalogue as it was *settled*: as it was read at the stream's own place.
-Each time the stream gets there, the two catalogues are compared. A difference that no statement has
+The catalog is always that of now, and the stream may be far behind. So each statement is judged
+by its text, and by the catalog as it was *settled*: as it was read at the stream's own place.
+Each time the stream gets there, the two catalogs are compared. A difference that no statement has
 explained has its table read again.
 
-A look is one reading of the catalogue. A link is a cascading foreign key or a MERGE table, by which
+A look is one reading of the catalog. A link is a cascading foreign key or a MERGE table, by which
 a write changes another table without the log. A mark is the connector's stored resume state.
 """
 
@@ -19,14 +19,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cdc.mysql import catalogue
-from aegis_cluster.cdc.mysql.catalogue import CatalogueTable, keeps_values
+from aegis_cluster.cdc.mysql import system_catalog
 from aegis_cluster.cdc.mysql.connection import FORBIDDEN, error_of, quoted
 from aegis_cluster.cdc.mysql.links import KEY, CascadeLink, links_of, logs_cascades, reached
 from aegis_cluster.cdc.mysql.programs import StoredPrograms
 from aegis_cluster.cdc.mysql.progress import NAMES_MAX, LogPosition, Notes
 from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.mysql.statements import ALL_COLUMNS
+from aegis_cluster.cdc.mysql.system_catalog import TableDefinition, keeps_values
 from aegis_cluster.cdc.mysql.tokens import Name
 from aegis_cluster.cdc.mysql.values import named
 from aegis_cluster.cdc.names import Tables, hint
@@ -68,13 +68,13 @@ class Schema:
     def __init__(self, connection: Any, scope: Scope, on_tables: Callable[[Tables], None]) -> None:
         self.scope = scope
         self.needs = PendingTableWork()
-        self.tables: dict[str, CatalogueTable] = {}
+        self.tables: dict[str, TableDefinition] = {}
         """All tables at the last look."""
-        self.captured: dict[str, CatalogueTable] = {}
+        self.captured: dict[str, TableDefinition] = {}
         self.children: set[str] = set()
         """The captured tables that links lead to."""
         self.doubted: set[str] = set()
-        """Tables whose changes had another key than the catalogue has."""
+        """Tables whose changes had another key than the catalog has."""
         self.warnings: dict[str, str] = {}
         self.is_settled = False
         self._connection = connection
@@ -82,7 +82,7 @@ class Schema:
         self._programs = StoredPrograms(connection)
         self._since = self._until = LogPosition(0, 0)
         """The ends of the log before and after the last look."""
-        self._settled: dict[str, CatalogueTable] = {}
+        self._settled: dict[str, TableDefinition] = {}
         self._is_whole = False
         """Whether `_settled` has all tables. After a start, it may have none."""
         self._notes = Notes()
@@ -95,7 +95,7 @@ class Schema:
         self._renamed: dict[str, str] = {}
         self._links: set[CascadeLink] = set()
         self._links_by_parent: dict[Name, list[CascadeLink]] = {}
-        """The foreign keys of all looks since the catalogue was settled."""
+        """The foreign keys of all looks since the catalog was settled."""
         self._written: set[Name] = set()
         """Tables whose changes since then may have had links that no look has seen."""
         self._partly_seen: list[str] = []
@@ -117,7 +117,7 @@ class Schema:
     # ---- looking and comparing
 
     def begin(self, notes: Notes | None) -> None:
-        """Look at the catalogue for the first time.
+        """Look at the catalog for the first time.
 
         notes: those of the feed's mark; None: all tables are about to be read.
         """
@@ -137,7 +137,7 @@ class Schema:
             self._is_whole = True
 
     def look(self) -> None:
-        """Read the catalogue. Raises `SourceError` and `ConfigError` if it does not fit the
+        """Read the catalog. Raises `SourceError` and `ConfigError` if it does not fit the
         settings."""
         connection = self._connection
         scope = self.scope
@@ -146,11 +146,11 @@ class Schema:
         self.tables = {
             scope.spell(Name(table.database, table.name)): table
             for database in scope.databases
-            for table in catalogue.tables_of(connection, database).values()
+            for table in system_catalog.tables_of(connection, database).values()
         }
         self._links, hidden = links_of(connection, scope, self.tables.values())
         self._partly_seen = [
-            name for name in scope.databases if not catalogue.may_read_all(connection, name)
+            name for name in scope.databases if not system_catalog.may_read_all(connection, name)
         ]
         self._until = log_end(connection)
         self.is_settled = False
@@ -179,16 +179,18 @@ class Schema:
     def _has_merges(self) -> bool:
         return any(link.kind != KEY for link in self._links)
 
-    def _check_permissions(self, before: dict[str, CatalogueTable]) -> None:
+    def _check_permissions(self, before: dict[str, TableDefinition]) -> None:
         """A table that the user may not read any more must not pass for a dropped one."""
         for name in self.scope.wanted(before.keys() - self.captured.keys()):
             now = self.tables.get(name)
             if not before[name].refusal and (
-                now.refusal == catalogue.UNREADABLE
+                now.refusal == system_catalog.UNREADABLE
                 if now
                 else self._is_forbidden(self.scope.table(name))
             ):
-                raise SourceError(f"The table {name} {catalogue.UNREADABLE}, or is to be excluded.")
+                raise SourceError(
+                    f"The table {name} {system_catalog.UNREADABLE}, or is to be excluded."
+                )
 
     def _is_forbidden(self, table: Name) -> bool:
         sql = f"SELECT 1 FROM {quoted(table.database)}.{quoted(table.name)} LIMIT 0"
@@ -209,7 +211,7 @@ class Schema:
         if is_new and not self.tables:
             raise SourceError(f"The database {database} has no table that could be captured.")
 
-    def _warn(self, wanted: dict[str, CatalogueTable], hidden: set[Name]) -> None:
+    def _warn(self, wanted: dict[str, TableDefinition], hidden: set[Name]) -> None:
         self.warnings = {
             f"table {name}": f"The table {name} is not captured: it {wanted[name].refusal}."
             for name in self._skipped()
@@ -244,7 +246,7 @@ class Schema:
 
     def _skipped(self) -> list[str]:
         refusals = ((name, self.tables[name].refusal) for name in self.scope.wanted(self.tables))
-        return [name for name, refusal in refusals if refusal not in ("", catalogue.SEQUENCE)]
+        return [name for name, refusal in refusals if refusal not in ("", system_catalog.SEQUENCE)]
 
     def _report(self, before: dict[str, tuple[str, ...]]) -> None:
         source = self.scope.source
@@ -271,7 +273,7 @@ class Schema:
         return zlib.crc32(ascii(shapes).encode()) or 1
 
     def settle(self, at: LogPosition) -> None:
-        """Compare the catalogue with the settled one, if the stream has got as far."""
+        """Compare the catalog with the settled one, if the stream has got as far."""
         if self.is_settled or at < self._until:
             return
         if self._is_whole:
@@ -293,7 +295,7 @@ class Schema:
         self._links_by_parent.clear()
         self._note_links()
 
-    def _compare(self, name: str, old: CatalogueTable | None, new: CatalogueTable | None) -> None:
+    def _compare(self, name: str, old: TableDefinition | None, new: TableDefinition | None) -> None:
         old, new = (None if table is None or table.refusal else table for table in (old, new))
         if old is None and new is None:
             return
@@ -310,16 +312,16 @@ class Schema:
         self.needs.rebuilt += sorted(self._fed - self.captured.keys())  # dropped without the log
         if self._notes.catalogue:
             log.warning(
-                "All tables are read again: the catalogue differs from what the log has shown."
+                "All tables are read again: the catalog differs from what the log has shown."
             )
             self.needs.read += self.captured
 
-    def _read_again(self, name: str, table: CatalogueTable, columns: Iterable[str]) -> None:
+    def _read_again(self, name: str, table: TableDefinition, columns: Iterable[str]) -> None:
         """Have a table read again, some of whose columns have other values."""
         (self.needs.rebuilt if {*columns} & {*table.key} else self.needs.read).append(name)
 
     def note(self, notes: Notes) -> None:
-        """Put what the next connector has to know about the catalogue into the notes of a mark."""
+        """Put what the next connector has to know about the catalog into the notes of a mark."""
         notes.catalogue = self._notes.catalogue
         notes.cascades = self._notes.cascades
         notes.skipped = self._notes.skipped
@@ -383,7 +385,7 @@ class Schema:
         self.look()
 
     def _accept(self, name: str) -> None:
-        """Take a table as the catalogue has it, since the feed has none of its older rows."""
+        """Take a table as the catalog has it, since the feed has none of its older rows."""
         self._settled.pop(name, None)
         self._touched.add((name, ALL_COLUMNS))
         if name in self.tables:
@@ -393,7 +395,7 @@ class Schema:
         if self._is_whole and name not in self._settled:
             self.needs.created.append(name)
             self._accept(name)
-        if name in self.tables and self.tables[name].engine.lower() == catalogue.MERGE:
+        if name in self.tables and self.tables[name].engine.lower() == system_catalog.MERGE:
             self.needs.read.append(name)
 
     def _follow_altered(self, name: str, effect: StatementEffect, *, is_strict: bool) -> None:
@@ -446,11 +448,11 @@ class Schema:
         plain = self.scope.plain
         self._notes.cascades |= effect.cascades
         if effect.cascades and not logs_cascades(self._connection):
-            # A new key that the catalogue does not have is gone again, after any number of changes.
+            # A new key that the catalog does not have is gone again, after any number of changes.
             self.needs.stale |= {*self.scope.captured(*effect.altered)} - self.children
         self._notes.merges |= effect.merges
         if was_ahead and self._notes.merges and (effect.emptied or effect.engine):
-            # It may have been a MERGE table, whose parts the catalogue does not name any more.
+            # It may have been a MERGE table, whose parts the catalog does not name any more.
             self.needs.stale.update(
                 name for name, table in self.captured.items() if "myisam" in table.engine.lower()
             )
@@ -504,7 +506,7 @@ class Schema:
         return name if self.scope.wanted([name]) else None
 
     def mapped(self, name: str, table: TableMap, at: LogPosition) -> TableMap:
-        """Compare a table map with the catalogue, and return it with the catalogue's precise types
+        """Compare a table map with the catalog, and return it with the catalog's precise types
         and order of the key. Raises `SourceError` if the two differ for good."""
         now = self.tables.get(name)
         kinds = {} if now is None else dict(now.columns)
@@ -533,14 +535,14 @@ class Schema:
         now = self.tables.get(name)
         if now is not None and ({*now.names}, {*now.key}) == ({*columns}, {*key}):
             return
-        # The table was altered without the log, or the catalogue is wrong. A table that the last
+        # The table was altered without the log, or the catalog is wrong. A table that the last
         # look lacks may also have been created while that look went on.
         if at >= (self._since if now is None else self._until):
             self.look()
             if now is not None and self.tables.get(name) == now:
                 raise SourceError(
                     f"The server's log has the table {name} with the columns {columns} and the key"
-                    f" {key}, and its catalogue with {now.names} and {now.key}. Exclude the table."
+                    f" {key}, and its catalog with {now.names} and {now.key}. Exclude the table."
                 )
         self._report({name: columns})
         if name in self.tables and {*self.tables[name].key} != {*key}:
@@ -548,20 +550,20 @@ class Schema:
 
 
 def changes_identity(
-    old: CatalogueTable | None, new: CatalogueTable, effect: StatementEffect
+    old: TableDefinition | None, new: TableDefinition, effect: StatementEffect
 ) -> bool:
     """Whether a statement that keeps a table's rows may have given them other keys, or has moved
     them to an engine that cannot be captured.
 
     old: None: the earlier definition is unknown.
     """
-    if effect.engine and effect.engine.lower() not in catalogue.ENGINES:
+    if effect.engine and effect.engine.lower() not in system_catalog.ENGINES:
         return True
     return effect.may_change_key and (not new.has_primary if old is None else old.key != new.key)
 
 
 def _changed(
-    old: CatalogueTable | None, new: CatalogueTable, columns: Iterable[str], *, is_strict: bool
+    old: TableDefinition | None, new: TableDefinition, columns: Iterable[str], *, is_strict: bool
 ) -> list[str]:
     """Return those of the columns that may have other values in the new table."""
     before = {} if old is None else old.definitions

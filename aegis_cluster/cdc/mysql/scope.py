@@ -58,7 +58,7 @@ class Scope:
         return Name(self.normalized(table.database), self.normalized(table.name))
 
     def spell(self, table: Name) -> str:
-        """Note how the catalogue spells a table of a captured database. Returns its name."""
+        """Note how the catalog spells a table of a captured database. Returns its name."""
         name = self._joined(table)
         if self.ignores_case:  # with the value 2 of its setting, the server keeps capitals
             self._spellings[name.lower()] = name

@@ -7,7 +7,7 @@ start these are unknown, so a first pass only learns them. A table that is stale
 emptied and gets a snapshot.
 
 Such changes come from cascading foreign keys, whose tables are the schema's `children`. Its
-`doubted` tables had another key in the log than in the catalogue.
+`doubted` tables had another key in the log than in the catalog.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from aegis_cluster.cdc.source import CHUNK_BYTES, CHUNK_ROWS_MAX
 from aegis_cluster.host import system
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mysql.catalogue import CatalogueTable
     from aegis_cluster.cdc.mysql.output import Output
     from aegis_cluster.cdc.mysql.progress import CaptureProgress, LogPosition
     from aegis_cluster.cdc.mysql.schema import Schema
+    from aegis_cluster.cdc.mysql.system_catalog import TableDefinition
     from aegis_cluster.cdc.mysql.tables import TableReader
 
 ROWS_AT_FIRST: Final = 200
@@ -62,7 +62,7 @@ class _PendingChunk:
     """
 
     name: str
-    table: CatalogueTable
+    table: TableDefinition
     position: LogPosition
     rows: list[dict[str, Any]] = field(default_factory=list)
     chunk: SentChunk | None = None
@@ -365,7 +365,7 @@ class Snapshots:
     def _read(
         self,
         name: str,
-        table: CatalogueTable,
+        table: TableDefinition,
         after: list[str] | None,
         upto: list[str] | None = None,
     ) -> _PendingChunk | None:
@@ -400,7 +400,7 @@ class Snapshots:
         changed = None if known else set[Any]()
         return _PendingChunk(name, table, position, rows, chunk, is_last, only, changed)
 
-    def _read_whole(self, name: str, table: CatalogueTable) -> Generator[None]:
+    def _read_whole(self, name: str, table: TableDefinition) -> Generator[None]:
         """Read all rows of a table without a key, as they were at one place in the log. They are
         stored in a file, so that the server's snapshot is short even if the feed is slow."""
         with self._reader.snapshot(table) as position:

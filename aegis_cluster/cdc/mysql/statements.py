@@ -79,7 +79,7 @@ class StatementEffect:
     renamed: list[tuple[Name, Name]] = field(default_factory=list)
     """New and old names."""
     altered: list[Name] = field(default_factory=list)
-    """Tables whose definition may have changed in a way that only the catalogue shows."""
+    """Tables whose definition may have changed in a way that only the catalog shows."""
     retyped: list[str] = field(default_factory=list)
     """Columns of the altered table that were defined anew."""
     engine: str = ""

@@ -347,7 +347,7 @@ class ChangeStream:
             else:
                 if target.name is not None:
                     mapped = schema.mapped(target.name, mapped, self._begun)
-                    # That may have looked at the catalogue, which may show a sequence, for one.
+                    # That may have looked at the catalog, which may show a sequence, for one.
                     target = target._replace(name=schema.name_of(table))
                 target = target._replace(map=mapped)
         self._targets[binlog.table_id(event)] = target

@@ -32,7 +32,7 @@ from aegis_cluster.cdc.mysql.values import selected, text_parser
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mysql.catalogue import CatalogueTable
+    from aegis_cluster.cdc.mysql.system_catalog import TableDefinition
 
 _NUMBERS: Final = frozenset({
     "tinyint", "smallint", "mediumint", "int", "bigint", "decimal", "float", "double", "bit",
@@ -45,7 +45,7 @@ _BY_NUMBER: Final = ("enum", "set", "bit")
 class ColumnTypeMismatch(SourceError):
     """A value does not fit its column's type in `table`, which was probably altered since."""
 
-    def __init__(self, table: CatalogueTable, error: Exception) -> None:
+    def __init__(self, table: TableDefinition, error: Exception) -> None:
         super().__init__(
             f"A value in the table {table.name} does not fit its column's type: {error}. Correct"
             " it, or exclude the table."
@@ -63,7 +63,7 @@ class TableReader:
 
     @contextmanager
     def reading_chunk(
-        self, table: CatalogueTable, gtids: str
+        self, table: TableDefinition, gtids: str
     ) -> Iterator[tuple[LogPosition | None, str]]:
         """Prepare to read some rows of a table. Yields a place in the log and the end for the
         query.
@@ -98,7 +98,7 @@ class TableReader:
         return log_end(self._locking)
 
     @contextmanager
-    def snapshot(self, table: CatalogueTable) -> Iterator[LogPosition]:
+    def snapshot(self, table: TableDefinition) -> Iterator[LogPosition]:
         """Begin a consistent snapshot for reading a table. Yields its place in the log."""
         is_locked = False
         try:
@@ -125,7 +125,7 @@ class TableReader:
 
     def rows(
         self,
-        table: CatalogueTable,
+        table: TableDefinition,
         *,
         after: Sequence[str] | None = None,
         upto: Sequence[str] | None = None,
@@ -179,7 +179,7 @@ class TableReader:
                 yield row, last_key
 
 
-def _computed(table: CatalogueTable) -> bool:
+def _computed(table: TableDefinition) -> bool:
     """Whether the table has no index for the order in which its rows are read."""
     kinds = dict(table.columns)
     return any(_sorted_by(name, kinds[name]) != quoted(name) for name in table.key)
@@ -191,18 +191,18 @@ def _sorted_by(name: str, kind: str) -> str:
     return f"CAST({quoted(name)} AS UNSIGNED)" if kind in _BY_NUMBER else quoted(name)
 
 
-def _charset(table: CatalogueTable, name: str) -> str:
+def _charset(table: TableDefinition, name: str) -> str:
     """Return the character set of a column that is sorted as text, otherwise ""."""
     definition = table.definitions.get(name)
     return "" if definition is None or definition.kind in _NUMBERS else definition.charset
 
 
-def _is_literal(table: CatalogueTable, name: str) -> bool:
+def _is_literal(table: TableDefinition, name: str) -> bool:
     """Whether the value of `_key_in_sql` can stand in a query as it is."""
     return dict(table.columns)[name] in _NUMBERS or bool(_charset(table, name))
 
 
-def _key_in_sql(key: str, table: CatalogueTable, name: str) -> str:
+def _key_in_sql(key: str, table: TableDefinition, name: str) -> str:
     """Return the expression that selects a column of the key. A text stays in its character set,
     since a conversion to Unicode and back may give another one."""
     charset = _charset(table, name)

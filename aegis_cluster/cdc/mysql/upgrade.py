@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster.cdc.mysql.catalogue import SEQUENCE
+from aegis_cluster.cdc.mysql.system_catalog import SEQUENCE
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.schema import Schema

@@ -340,7 +340,7 @@ def named(read: Read, data_type: str) -> Read:
 
     def converted(data: bytes, at: int) -> tuple[Any, int]:
         value, end = read(data, at)
-        # The catalogue is today's: when the row was logged, its column may have had another type.
+        # The catalog is today's: when the row was logged, its column may have had another type.
         return convert(value) if type(value) is bytes and len(value) == size else value, end
 
     return converted

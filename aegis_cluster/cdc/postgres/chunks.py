@@ -41,12 +41,12 @@ from aegis_cluster.host import system
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.postgres.basis import Name
-    from aegis_cluster.cdc.postgres.catalogue import Catalogue
     from aegis_cluster.cdc.postgres.connection import RunQuery
     from aegis_cluster.cdc.postgres.output import Output
     from aegis_cluster.cdc.postgres.publication import Publication
     from aegis_cluster.cdc.postgres.snapshot import SnapshotTable
     from aegis_cluster.cdc.postgres.stream import ChangeStream
+    from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 
 IN_USE: Final = Backoff(1.0, 1.0)
 """The pause before another attempt to publish or read a table that is in use."""
@@ -59,7 +59,7 @@ class Snapshots:
 
     # Runs an SQL statement, and returns its rows.
     _ask: RunQuery
-    _catalogue: Catalogue
+    _system_catalog: SystemCatalog
     _publication: Publication
     _output: Output
     _stream: ChangeStream
@@ -84,7 +84,7 @@ class Snapshots:
 
         connection: the connection that reads them.
         """
-        self._reader = TableReader(connection, self._ask, self._catalogue, rows_max)
+        self._reader = TableReader(connection, self._ask, self._system_catalog, rows_max)
 
     @property
     def is_busy(self) -> bool:
@@ -111,7 +111,7 @@ class Snapshots:
         ):
             meant = others[0]
         if meant is None:
-            raise not_captured(self._catalogue.database, table, table_hint(table, published))
+            raise not_captured(self._system_catalog.database, table, table_hint(table, published))
         asked = RequestedTable(*meant, READ, number=-1)
         self._requests.append(asked)
         return asked
@@ -206,7 +206,7 @@ class Snapshots:
         if name not in publication.tables:
             if system.monotonic() < self._alter_at:
                 return
-            table = self._catalogue.look().get(name)
+            table = self._system_catalog.look().get(name)
             if table is not None and name not in publication.tables:
                 if not publication.add(table):
                     self._alter_at = system.monotonic() + IN_USE.pause_s(0)
@@ -256,7 +256,9 @@ class Snapshots:
                     self._whole = whole
         except Altered:  # the next comparison of the tables finds the reason
             log.warning(
-                "Table %s.%s of %s has changed while it was read.", *name, self._catalogue.database
+                "Table %s.%s of %s has changed while it was read.",
+                *name,
+                self._system_catalog.database,
             )
             self._finish(name)
 

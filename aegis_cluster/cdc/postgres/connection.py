@@ -17,7 +17,7 @@ LOCK_MS: Final = 200
 """The connector's timeout for a lock, in ms. It is short because other sessions wait behind the
 connector."""
 _GONE: Final = ("42P01", "42703", "3F000")
-"""The codes for an unknown table, column and schema, whose names the catalogue had just before."""
+"""The codes for an unknown table, column and schema, whose names the catalog had just before."""
 _READER_OPTIONS: Final = (
     "-c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0"
     " -c row_security=off -c synchronous_commit=local"

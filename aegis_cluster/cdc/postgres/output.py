@@ -19,7 +19,7 @@ from aegis_cluster.cdc.source import SourceBatch
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.postgres.basis import Name
-    from aegis_cluster.cdc.postgres.catalogue import Catalogue
+    from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 
 
 class MarkToken(NamedTuple):
@@ -32,7 +32,7 @@ class MarkToken(NamedTuple):
 class Output:
     """Holds the batches that wait to be read."""
 
-    _catalogue: Catalogue
+    _system_catalog: SystemCatalog
     batches: deque[SourceBatch] = field(default_factory=deque)
     position: tuple[int, int] = (0, 0)
     """The highest position that was used, or that the feed has."""
@@ -73,7 +73,7 @@ class Output:
     def truncated(self, names: Iterable[Name]) -> SourceBatch:
         """Return truncates, which remove the feed's earlier rows of these tables."""
         changes = [
-            self._catalogue.rows(name).truncate(self.next(), self.moment()).as_last()
+            self._system_catalog.rows(name).truncate(self.next(), self.moment()).as_last()
             for name in names
         ]
         return SourceBatch(changes)

@@ -12,11 +12,11 @@ from collections.abc import Generator, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP
-from aegis_cluster.cdc.postgres.catalogue import Catalogue
 from aegis_cluster.cdc.postgres.connection import connect_reader, query_runner
 from aegis_cluster.cdc.postgres.publication import Publication
 from aegis_cluster.cdc.postgres.rows import TransactionFields, parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import unseen
+from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 from aegis_cluster.cdc.postgres.table_reader import Altered, TableReader, key_of
 from aegis_cluster.cdc.verify.probe import ALTERED, SourceInspector, SourceTable, Unreadable
 
@@ -36,7 +36,7 @@ class PostgresInspector(SourceInspector):
             opened.enter_context(contextlib.closing(connect_reader(options.dsn))) for _ in range(2)
         )
         self._ask = query_runner(control)
-        self._catalogue = Catalogue(
+        self._system_catalog = SystemCatalog(
             self._ask, options.database, options.feed, options.tables,
             Publication(self._ask, options.slot), {},
         )  # fmt: skip
@@ -44,12 +44,12 @@ class PostgresInspector(SourceInspector):
 
     def tables(self) -> list[SourceTable]:
         """See `SourceInspector`."""
-        tables = self._catalogue.look()
+        tables = self._system_catalog.look()
         self._oids = {name: table.basis.oid for name, table in tables.items()}
         estimates = dict(self._ask("SELECT oid, reltuples::int8 FROM pg_class WHERE reltuples > 0"))
         return [
             SourceTable(
-                self._catalogue.source(name), tuple(table.basis.named), table.basis.key,
+                self._system_catalog.source(name), tuple(table.basis.named), table.basis.key,
                 estimates.get(table.basis.oid),
             )
             for name, table in tables.items()
@@ -57,7 +57,7 @@ class PostgresInspector(SourceInspector):
 
     def wants(self, source: ChangeSource) -> bool:
         """See `SourceInspector`."""
-        return self._catalogue.is_wanted((source.schema, source.table))
+        return self._system_catalog.is_wanted((source.schema, source.table))
 
     def sees(self, table: SourceTable, given: str, *, insist: bool) -> bool:
         """See `SourceInspector`."""
@@ -66,7 +66,7 @@ class PostgresInspector(SourceInspector):
 
     def chunks(self, table: SourceTable, rows_max: int) -> Generator[Sequence[Change] | None]:
         """See `SourceInspector`."""
-        reader = TableReader(self._reading, self._ask, self._catalogue, rows_max)
+        reader = TableReader(self._reading, self._ask, self._system_catalog, rows_max)
         target = reader.target(self._oids.get(table.name, 0), table.name, None)
         try:
             for lines in (_chunks if target.key else _whole)(reader, target):

@@ -6,7 +6,7 @@ the end of the server's log while tables are quiet, so that the server keeps no 
 needed.
 
 A mark is the numbered resume state that the change feed stores with its records. The output is
-settled once the stream is past all that the feed has. The table watch compares the catalogue with
+settled once the stream is past all that the feed has. The table watch compares the catalog with
 the `basis`, the definitions that the feed's rows match. `PutBack` means a restored server.
 """
 
@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.cdc.consistency import ALL_TABLES, ConsistentPoint
 from aegis_cluster.cdc.pace import AdaptiveLinger
-from aegis_cluster.cdc.postgres.catalogue import Catalogue
 from aegis_cluster.cdc.postgres.chunks import Snapshots
 from aegis_cluster.cdc.postgres.confirming import SlotConfirmer
 from aegis_cluster.cdc.postgres.connection import (
@@ -50,6 +49,7 @@ from aegis_cluster.cdc.postgres.snapshot import (
     unseen,
 )
 from aegis_cluster.cdc.postgres.stream import PREFIX, ChangeStream, PutBack
+from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 from aegis_cluster.cdc.postgres.table_watch import TableWatch
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
@@ -130,16 +130,16 @@ class PostgresReader:
         self._slot_stream: SlotStream | None = None
         self._stream = ChangeStream(lambda relation: self._watch.described(relation))
         self._publication = Publication(self._ask, options.slot)
-        catalogue = Catalogue(
+        system_catalog = SystemCatalog(
             self._ask, options.database, options.feed, options.tables, self._publication, warnings
         )
-        self._output = Output(catalogue)
+        self._output = Output(system_catalog)
         self._watch = TableWatch(
-            catalogue, self._publication, self._output, self._stream, on_tables
+            system_catalog, self._publication, self._output, self._stream, on_tables
         )
         self._snapshots = Snapshots(
             self._ask,
-            catalogue,
+            system_catalog,
             self._publication,
             self._output,
             self._stream,

@@ -230,7 +230,7 @@ class SnapshotTable:
     after: the key of the last row that was read.
     key: the key's columns with the names of their types, in the order of the key; empty if there is
         no key.
-    columns: see `Catalogue.columns`.
+    columns: see `SystemCatalog.columns`.
     done: the number of rows that were read.
     """
 

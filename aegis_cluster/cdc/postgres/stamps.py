@@ -1,6 +1,6 @@
-"""Finds changes of a table's rows that PostgreSQL does not send, by their traces in its catalogue.
+"""Finds changes of a table's rows that PostgreSQL does not send, by their traces in its catalog.
 
-A setting that was changed and changed back looks as before. But its row in the catalogue has
+A setting that was changed and changed back looks as before. But its row in the catalog has
 another id, or was written by another transaction (`xmin`). A table's `CatalogFingerprint` has these
 numbers, so it also shows what has happened between two comparisons, or while no connector ran.
 """
@@ -101,7 +101,7 @@ class MissedChanges(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CatalogFingerprint:
-    """The traces in the catalogue of one table.
+    """The traces in the catalog of one table.
 
     published: identifies the rows by which it is published; empty: it is not.
     is_listed: whether the publication names the table itself.

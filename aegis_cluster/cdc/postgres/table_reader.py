@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc.names import quoted
-from aegis_cluster.cdc.postgres.catalogue import HIDDEN
 from aegis_cluster.cdc.postgres.connection import import_driver, rows_encoding
 from aegis_cluster.cdc.postgres.rows import parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import SnapshotTable, XidSnapshot
+from aegis_cluster.cdc.postgres.system_catalog import HIDDEN
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.basis import Name
-    from aegis_cluster.cdc.postgres.catalogue import Catalogue
     from aegis_cluster.cdc.postgres.connection import RunQuery
+    from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 
 UNSEEN: Final = Backoff(0.02, 0.02)
 """The pause before a chunk is read again, if it did not see a transaction that the feed has."""
@@ -42,10 +42,12 @@ class TableReader:
     ask: runs a statement on another connection, outside of the snapshot.
     """
 
-    def __init__(self, connection: Any, ask: RunQuery, catalogue: Catalogue, rows_max: int) -> None:
+    def __init__(
+        self, connection: Any, ask: RunQuery, system_catalog: SystemCatalog, rows_max: int
+    ) -> None:
         self._connection = connection
         self._ask = ask
-        self._catalogue = catalogue
+        self._system_catalog = system_catalog
         self._rows_max = rows_max
         self.rows_next = ROWS_AT_FIRST
         connection.set_session(isolation_level="REPEATABLE READ", readonly=True, autocommit=False)
@@ -58,18 +60,18 @@ class TableReader:
         statistics = self._ask("SELECT reltuples::int8 FROM pg_class WHERE oid = %s", oid)
         self.rows_next = min(ROWS_AT_FIRST, self._rows_max)
         estimate = int(statistics[0][0]) if statistics else -1
-        target = SnapshotTable(oid, *name, self._catalogue.rows(name), estimate, after)
+        target = SnapshotTable(oid, *name, self._system_catalog.rows(name), estimate, after)
         self._describe(target)
         return target
 
     def _describe(self, target: SnapshotTable) -> None:
         """Read the table's current key and columns."""
-        key = self._catalogue.key(target.oid)
-        columns = self._catalogue.columns(target.oid)
+        key = self._system_catalog.key(target.oid)
+        columns = self._system_catalog.columns(target.oid)
         if (key, columns) != (target.key, target.columns):
             target.key = key
             target.columns = columns
-            target.rows = self._catalogue.rows(target.name, columns, [name for name, _ in key])
+            target.rows = self._system_catalog.rows(target.name, columns, [name for name, _ in key])
 
     @contextlib.contextmanager
     def locked(self, target: SnapshotTable, given: Iterable[int]) -> Iterator[XidSnapshot | None]:
@@ -185,7 +187,7 @@ class TableReader:
         bytes_max: see `_Lines`.
         """
         columns = ", ".join(quoted(name) for name, *_ in target.columns)
-        published = self._catalogue.row_filter(target.oid)
+        published = self._system_catalog.row_filter(target.oid)
         query = f"SELECT {columns} FROM ONLY {target.quoted} WHERE ({published}){rest}"
         lines = _Lines(bytes_max)
         with self._connection.cursor() as cursor:

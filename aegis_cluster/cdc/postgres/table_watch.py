@@ -1,6 +1,6 @@
 """Finds tables that were created, dropped, renamed or altered, and requests new snapshots of them.
 
-The stream has only changes of rows. So the catalogue is compared with each table's `TableVersion`
+The stream has only changes of rows. So the catalog is compared with each table's `TableVersion`
 from time to time, and at the start with the one that the last connector saved.
 
 A basis is the oid, key and columns that the change feed's rows match. It is void if those rows have
@@ -31,16 +31,16 @@ from aegis_cluster.host import system
 if TYPE_CHECKING:
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.postgres.basis import CapturedTable, Name, TableVersion
-    from aegis_cluster.cdc.postgres.catalogue import Catalogue
     from aegis_cluster.cdc.postgres.output import Output
     from aegis_cluster.cdc.postgres.pgoutput import Relation
     from aegis_cluster.cdc.postgres.publication import Publication
     from aegis_cluster.cdc.postgres.rows import TableRows
     from aegis_cluster.cdc.postgres.stream import ChangeStream
+    from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
     from aegis_cluster.schemas.catalog import Catalog
 
 LOOK_S: Final = 5.0
-"""The interval between comparisons with the catalogue, in seconds."""
+"""The interval between comparisons with the catalog, in seconds."""
 SLOW_LOOK_S: Final = 0.25
 """A comparison that takes longer is not repeated before its time."""
 log = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 class TableWatch:
     """Compares the tables of the database with the feed's rows."""
 
-    _catalogue: Catalogue
+    _system_catalog: SystemCatalog
     _publication: Publication
     _output: Output
     _stream: ChangeStream
@@ -68,7 +68,7 @@ class TableWatch:
     id."""
     _unsaved: int | None = None
     """The number of the mark that has to be in the feed before `basis` is saved."""
-    _catalog: Catalog | None = None
+    _reported_schema: Catalog | None = None
     _traces: object = None
     """A checksum of partitions and enums before the last comparison; None: the database
     has neither."""
@@ -76,14 +76,14 @@ class TableWatch:
     def start(self) -> None:
         """Create the publication if it does not exist, and load the basis that it stores."""
         publication = self._publication
-        catalogue = self._catalogue
+        system_catalog = self._system_catalog
         tables = self._report(publication.saved)
-        self._number, missing = publication.number(), catalogue.missing()
+        self._number, missing = publication.number(), system_catalog.missing()
         if self._number is not None:
             if missing:
-                log.warning("%s has no table %s yet.", catalogue.database, ", ".join(missing))
+                log.warning("%s has no table %s yet.", system_catalog.database, ", ".join(missing))
         elif missing or not tables:
-            raise catalogue.nothing(missing)
+            raise system_catalog.nothing(missing)
         else:
             publication.create(tables.values())
             publication.look()
@@ -93,37 +93,38 @@ class TableWatch:
 
     def _report(self, known: Mapping[Name, TableVersion]) -> dict[Name, CapturedTable]:
         """Read the tables, and notify the connector if they differ from the known ones."""
-        catalogue = self._catalogue
-        traces = self._catalogue.traces()
-        tables = catalogue.look()
+        system_catalog = self._system_catalog
+        traces = self._system_catalog.traces()
+        tables = system_catalog.look()
         self._check_publication()
-        catalog = catalogue.catalog()
+        catalog = system_catalog.catalog()
         # `there` has all tables of the database, as last read.
-        if catalog != self._catalog or catalogue.there != known:
-            self._on_tables(catalogue.since(known, catalog))
+        if catalog != self._reported_schema or system_catalog.there != known:
+            self._on_tables(system_catalog.since(known, catalog))
         has_some = any(
             table.parents or table.is_partitioned or any(column.members for column in table.columns)
             for table in catalog.tables
         )
-        self._catalog = catalog
+        self._reported_schema = catalog
         self._traces = traces if has_some else None
         return tables
 
     def reset(self) -> None:
         """Reset the basis to the current tables, before all rows are read."""
-        tables = self._catalogue.look()
+        tables = self._system_catalog.look()
         self._publish_only(tables)
         self.basis = {name: tables[name].basis for name in self._publication.tables}
         self._save(self.basis)
 
     def published(self, name: Name) -> None:
         """Note that the connector has published a table, which it reads next."""
-        tables = self._catalogue.look()
+        tables = self._system_catalog.look()
         self._publish_only(tables)
         have = self.basis.get(name)
         saved = self._publication.saved
         now = tables[name].basis.stamp if name in tables else None
         if now and have and have.stamp and not have.stamp.published:
+            # A table is listed if the publication names it, and not only its schema.
             stamp = replace(have.stamp, published=now.published, is_listed=now.is_listed)
             self.basis[name] = have._replace(stamp=stamp)
             if saved.get(name) == have:
@@ -160,12 +161,12 @@ class TableWatch:
             for called, columns in self._described.get(have.oid, ())
         )
 
-    # ---- comparisons with the catalogue
+    # ---- comparisons with the catalog
 
     def doubt(self) -> None:
         """Notice a new partition or member of an enum, before a point counts as consistent."""
         if self.is_sure and self._traces is not None:
-            self.is_sure = self._catalogue.traces() == self._traces
+            self.is_sure = self._system_catalog.traces() == self._traces
 
     def make_sure(self) -> None:
         """Compare the tables now if one may have been altered."""
@@ -174,7 +175,7 @@ class TableWatch:
             self.look()
 
     def look(self) -> None:
-        """Compare the tables with the catalogue if it is time. The feed gets requests for snapshots
+        """Compare the tables with the catalog if it is time. The feed gets requests for snapshots
         once the stream has passed all earlier changes."""
         output = self._output
         publication = self._publication
@@ -189,7 +190,7 @@ class TableWatch:
             return
         begun = system.monotonic()
         self.look_at = begun + LOOK_S
-        tables = self._report(self._catalogue.there)
+        tables = self._report(self._system_catalog.there)
         self._publish_only(tables)
         before = dict(self.basis)
         for name in sorted(before.keys() | tables.keys()):
@@ -206,9 +207,9 @@ class TableWatch:
     def _compare(self, name: Name, have: TableVersion | None, table: CapturedTable | None) -> bool:
         """Compare one table with the feed's rows. Returns False if too many tables already wait for
         snapshots."""
-        catalogue = self._catalogue
+        system_catalog = self._system_catalog
         asked = self._output.progress.asked
-        if table is None and (name in catalogue.present or not catalogue.is_wanted(name)):
+        if table is None and (name in system_catalog.present or not system_catalog.is_wanted(name)):
             if have is not None:
                 self.basis[name] = OUTDATED  # the table exists, but is no longer captured
             return True
@@ -224,14 +225,14 @@ class TableWatch:
             table and have and table.still_fits(have) and self._covers(name, have, table.basis)
         )
         # A gap describes changes of rows that replication has not sent.
-        gap = table and have and have.oid == table.basis.oid and catalogue.gap(table, have)
+        gap = table and have and have.oid == table.basis.oid and system_catalog.gap(table, have)
         if table and have and still_fits and not gap and (waits or is_published):
             self.basis[name] = table.basis.after(have)
             return True
         if len(asked) >= QUEUED_MAX:
             return False
         if table is None:
-            log.warning("Table %s.%s of %s was dropped.", *name, catalogue.database)
+            log.warning("Table %s.%s of %s was dropped.", *name, system_catalog.database)
             del self.basis[name]
             self._output.ask_for(RequestedTable(*name, FORGET))
             return True
@@ -240,9 +241,9 @@ class TableWatch:
         if gap:
             is_void = is_void or gap.is_void
             text = "Table %s.%s of %s %s, so its rows are read again."
-            log.warning(text, *name, catalogue.database, gap.reason)
+            log.warning(text, *name, system_catalog.database, gap.reason)
         else:
-            log.info("Table %s.%s of %s is new or was altered.", *name, catalogue.database)
+            log.info("Table %s.%s of %s is new or was altered.", *name, system_catalog.database)
         self._output.ask_for(RequestedTable(*name, EMPTY if is_void else READ))
         return True
 
@@ -255,7 +256,7 @@ class TableWatch:
         name = (relation.schema, relation.table)
         identity = tuple(column.name for column in relation.columns if column.is_key)
         is_full = relation.identity == "f"
-        is_wanted = self._catalogue.is_wanted(name)
+        is_wanted = self._system_catalog.is_wanted(name)
         is_kept = (is_full or identity) and relation.oid not in self._publication.left_out
         if is_wanted and is_kept:
             self._stream.unwanted.discard(relation.oid)
@@ -266,11 +267,13 @@ class TableWatch:
         self._note(relation.oid, name, names, is_wanted=is_wanted)
         # The columns are in the key's own order, as in a snapshot. The stream has them in the
         # table's order.
-        key = tuple(column for column, _ in self._catalogue.key(relation.oid) if column in names)
+        key = tuple(
+            column for column, _ in self._system_catalog.key(relation.oid) if column in names
+        )
         if not is_full and {*key} != {*identity}:
             key = identity  # the table had another key at that time
         self._void_others(relation.oid, name, key if is_kept else None)
-        return self._catalogue.rows(name, columns, key, identity)
+        return self._system_catalog.rows(name, columns, key, identity)
 
     def _void_others(self, oid: int, name: Name, key: tuple[str, ...] | None) -> None:
         """Note that the stream has changes of a table under another name or key than its basis, or

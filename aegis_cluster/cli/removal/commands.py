@@ -255,7 +255,7 @@ async def reset_views(engine: StreamingEngine, given: GivenViews, name: str | No
     app = given.application_id(name)
     removal = Removal(f"the feed and the state of the views of {app!r}")
     consumers = await ConsumerIndex.of(engine)
-    consumers.claim(removal, consumers.where(lambda c: c.subject == ("processor", "", app)))
+    consumers.claim(removal, consumers.where(lambda c: c.consumer_id == ("processor", "", app)))
     await plan_feed(removal, engine, consumers, source_at(given.source, name=feed_of(app)))
     if not removal.obstacles:
         with suppress(GroupNotFound):

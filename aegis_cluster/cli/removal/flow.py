@@ -59,13 +59,13 @@ def removal_command(plan: Callable[..., Awaitable[Removal]]) -> Callable[..., No
 
         removal = asyncio.run(visit(None))
         if removal.artifacts and not (yes or dry_run):
-            _ask(f"Remove {removal.subject}?")
+            _ask(f"Remove {removal.target}?")
             removal = asyncio.run(visit(removal))  # the answer may have taken long
         if as_json:
             deleted = [artifact._asdict() for artifact in removal.artifacts]
             write_json({"dry_run": dry_run, "deleted": deleted, "notes": removal.notes})
         elif removal.artifacts and not dry_run:
-            say(f"Removed {removal.subject}.")
+            say(f"Removed {removal.target}.")
 
     dry_run_option = click.option(
         "--dry-run", is_flag=True, help="Only list what would be deleted."
@@ -80,9 +80,9 @@ def _show(removal: Removal, *, is_preview: bool, err: bool) -> None:
     if removal.artifacts:
         verb = "would delete" if is_preview or removal.obstacles else "deletes"
         lines = (f"  {artifact}" for artifact in removal.artifacts)
-        say(f"Removing {removal.subject} {verb}:", *lines, err=err)
+        say(f"Removing {removal.target} {verb}:", *lines, err=err)
     elif not removal.obstacles:
-        say(f"Nothing is left of {removal.subject}.", err=err)
+        say(f"Nothing is left of {removal.target}.", err=err)
     if removal.notes:
         say(*removal.notes, err=err)
 

@@ -69,7 +69,7 @@ def after_fork(in_child: Callable[[], object]) -> None:
 
 def notice_fork() -> None:
     """Call the functions of `after_fork`, if that is due. Python does so at a fork, but a server
-    that forks in C may not notify it, like uWSGI. So each engine calls this before it opens."""
+    that forks in C may not notify it, like uWSGI. So each client calls this before it opens."""
     if _Forks.process != _real_pid():
         _Forks.process = _real_pid()
         with ExitStack() as steps:  # one that fails leaves out no other

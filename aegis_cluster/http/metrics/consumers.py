@@ -42,7 +42,11 @@ def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
     )
     for observed in found.observed:
         consumer = summary_of(observed)
-        labels = {"kind": consumer.kind, "consumer": consumer.name, **_resources(observed.subject)}
+        labels = {
+            "kind": consumer.kind,
+            "consumer": consumer.name,
+            **_resources(observed.consumer_id),
+        }
         for name in STATES:
             state.add(int(name == consumer.state), **labels, state=name)
         unknown.add(int(consumer.unknown is not None), **labels)
@@ -69,8 +73,8 @@ def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
     yield listed
 
 
-def _resources(subject: ConsumerIdentity) -> dict[str, str]:
-    kind, topic, name = subject
+def _resources(consumer_id: ConsumerIdentity) -> dict[str, str]:
+    kind, topic, name = consumer_id
     labels = {"topic": topic} if topic else {}
     if kind in GROUP_BASED_KINDS or kind == "queue":
         labels["queue" if kind == "queue" else "consumergroup"] = name

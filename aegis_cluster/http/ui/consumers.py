@@ -30,7 +30,7 @@ async def visible_with(watch: ClusterMonitor, call: HttpCall, name: str) -> Cons
     """Return the visible consumers, asking for the named one if the cached list has skipped it."""
     found = await visible(watch, call)
     if any(
-        observed.unknown == NOT_ASKED and observed.subject.name == name
+        observed.unknown == NOT_ASKED and observed.consumer_id.name == name
         for observed in found.observed
     ):
         # The watch's engine is the gateway's own client of the cluster.

@@ -84,7 +84,7 @@ class SimulatedGateway:
         """Serve once the new cluster has all its nodes, for which `aegis cluster up` waits too."""
         node = self._node
         is_whole = any(
-            len(shard.env.table.nodes) >= len(self._arguments.nodes) for shard in node.running()
+            len(shard.table.nodes) >= len(self._arguments.nodes) for shard in node.running()
         )
         if not is_whole and node.scheduler.now_us < FORMING_US:
             node.scheduler.after(10 * MS, self._begin, program)

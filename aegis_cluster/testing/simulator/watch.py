@@ -107,7 +107,7 @@ class _Log:
         while self.young and self.young[0][0] < self.log_start:
             offset, born_ms = self.young.popleft()
             if now_ms is None or self.retention_ms is None:
-                continue  # the leader died before the time was noted
+                continue  # the leader died before the time was annotation_states
             if now_ms - born_ms < self.retention_ms:
                 self.broken.append(f"offset {offset} went after {now_ms - born_ms} ms")
 
@@ -125,7 +125,7 @@ class ReplicaWatch:
         self.tables: set[LogId] = set()
         """The logs that keep the last value of each key for ever; only for lookups."""
         self.deleted: set[LogId] = set()
-        """The deleted logs, which are not checked. A node that starts with an older table may
+        """The deleted logs, which are not checked. A node that starts with older metadata may
         create an empty replica of one, until it learns of the deletion again. Only for lookups."""
         self.elections = 0
         self._real_ms = real_ms
@@ -472,11 +472,14 @@ def applied_state(partition: Partition) -> tuple[object, ...]:
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
         for producer, state in producers.known()
     ]
-    noted = [_content(name, table) for name, table in partition.state.annotation_machines.items()]
+    # These state machines apply what data entries carry beside their batch: its annotation.
+    annotation_states = [
+        _content(name, table) for name, table in partition.state.annotation_machines.items()
+    ]
     state_machine = partition.state.state_machine
     slices = [] if state_machine is None else list(state_machine.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
-    states = msgspec.msgpack.encode((noted, slices), order="deterministic")
+    states = msgspec.msgpack.encode((annotation_states, slices), order="deterministic")
     return table, producers.open_transactions, producers.aborted_ranges, states
 
 

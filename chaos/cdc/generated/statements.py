@@ -1,6 +1,6 @@
 """Chooses the statements of a run.
 
-The idea: the generator keeps no model of the database. Each move looks at the server's catalogue
+The idea: the generator keeps no model of the database. Each move looks at the server's catalog
 and yields statements; one that the server refuses is part of the story, too. A run uses only a few
 of all features, so that these meet each other often (swarm testing).
 """
@@ -32,7 +32,7 @@ ODD_NAMES: Final = (
 
 
 class Column(NamedTuple):
-    """type: its name in the catalogue. is_computed: whether the server sets its values."""
+    """type: its name in the catalog. is_computed: whether the server sets its values."""
 
     name: str
     type: str
@@ -157,7 +157,7 @@ class Story:
             yield from self.pick(self.moves.writes)(self)
 
     def look(self) -> None:
-        """Read the catalogue again."""
+        """Read the catalog again."""
         self.tables = self.database.tables()
 
     def chance(self, share: float) -> bool:

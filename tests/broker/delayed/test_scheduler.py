@@ -389,7 +389,7 @@ def test_nothing_counts_that_was_read_from_a_replica_that_is_replaced_meanwhile(
 
 def test_the_timetable_goes_once_its_replica_has_left_the_node(site, tmp_path):
     later, env, old = site.shard.later, site.shard.env, site.scheduler.follower
-    later._env = closed = Mock(table=env.table, partitions={}, context=env.context)
+    later._env = closed = Mock(metadata=env.metadata, partitions={}, context=env.context)
     closed.transport.read_later.side_effect = lambda work, _: work()
     later._follow()
     assert old.timetable.targets()
@@ -423,14 +423,14 @@ def test_a_node_checks_each_batch_itself(site, monkeypatch):
         return batch_of([good, SCHEDULE.encode(message(key=key, **fields))], topic)
 
     headers = [("é", b"vv"), ("n", None)]
-    largest = batch(value=bytes(most - 6), headers=headers, log=env.table.next_log_id - 1)
-    target = env.table.topics["table"].partitions[0].log_id
+    largest = batch(value=bytes(most - 6), headers=headers, log=env.metadata.next_log_id - 1)
+    target = env.metadata.topics["table"].partitions[0].log_id
     assert checks.admit(env, partition, largest) == DelayAnnotation(target=target, topic="table")
     for error, wrong in [
         (errors.MessageTooLarge, batch(value=bytes(most - 5), headers=headers)),
         (errors.Refused, batch(b"mail", headers=[("h", b"")] * 70_000)),
         (errors.KeyRequired, batch(key=None)),
-        (errors.NotReady, batch(log=env.table.next_log_id)),
+        (errors.NotReady, batch(log=env.metadata.next_log_id)),
         (errors.TopicNotFound, batch(b"absent")),
         (errors.TopicNotFound, batch(None)),
         (errors.Refused, batch(b"events")),

@@ -21,7 +21,7 @@ def tables(world):
     """The table with the group, on each node."""
     found = []
     for (shard,) in (node.running() for node in world.nodes):
-        placed = shard.env.table.topics["__groups"].partitions
+        placed = shard.env.metadata.topics["__groups"].partitions
         log = placed[partition_for(b"g", len(placed))].log_id
         found.append(shard.env.partitions[log].state.state_machine.table)
     return found

@@ -110,7 +110,7 @@ def test_a_marker_that_overtakes_the_consent_excludes_the_batch(cluster, logs, p
     held = []
 
     class Slow:
-        table = shard.env.table
+        table = shard.env.metadata
 
         def __getattr__(self, name):
             return getattr(shard.env, name)

@@ -59,7 +59,7 @@ async def leaders_of(host):
 
 
 def tables(world):
-    return [shard.env.table for node in world.nodes for shard in node.running()]
+    return [shard.env.metadata for node in world.nodes for shard in node.running()]
 
 
 def registered(world):

@@ -103,7 +103,7 @@ class TaskRequests:
         self, request: messages.TaskRequest[Any]
     ) -> tuple[SubscriptionCoordinator, TaskManager]:
         coordinator = self._subscriptions.of(request)
-        table = self._env.table
+        table = self._env.metadata
         topic = table.topics.get(request.topic)
         if not versions.supports_feature(versions.TASKS, table.release):
             raise NotReady("This node has not heard yet that the cluster is finalized.")
@@ -230,7 +230,7 @@ class TaskRequests:
         return blobs
 
     def _check_schedules(self, name: str, schedules: Sequence[bytes]) -> None:
-        topic = self._env.table.topics[name]
+        topic = self._env.metadata.topics[name]
         check_takes_messages(topic)
         try:
             for schedule in schedules:

@@ -85,7 +85,7 @@ class RowStore:
 
     def log_for(self, topic: str) -> LogId | None:
         """Return the log that has a topic's rows; None if there is none yet."""
-        later = self._env.table.topics.get(DELAYED_TOPIC)
+        later = self._env.metadata.topics.get(DELAYED_TOPIC)
         if later is None:
             return None
         return later.partitions[partition_for(topic.encode(), len(later.partitions))].log_id

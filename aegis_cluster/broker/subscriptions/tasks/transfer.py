@@ -63,7 +63,7 @@ def send(
     request = TransferTable(
         manager.key.topic, ownership.holder, ownership.log, ownership.generation + 1, False
     )
-    placed = env.table.topics[SUBSCRIPTIONS_TOPIC].partitions
+    placed = env.metadata.topics[SUBSCRIPTIONS_TOPIC].partitions
     log = placed[request.partition_of(len(placed))].log_id
     pages = manager.table.pages()
 

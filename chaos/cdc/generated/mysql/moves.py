@@ -368,7 +368,7 @@ def alter_columns(story: Story) -> Statements:
 
 @MOVES.of("columns")
 def alter_and_back(story: Story) -> Statements:
-    """The values change, and the catalogue is as before."""
+    """The values change, and the catalog is as before."""
     table = story.table("n")
     for change in story.one_of(
         ("MODIFY n BIT(2)", "MODIFY n INT"),

@@ -257,7 +257,7 @@ def alter_columns(story: Story) -> Statements:
 
 @MOVES.of("columns")
 def alter_and_back(story: Story) -> Statements:
-    """The values change, and little of it stays in the catalogue."""
+    """The values change, and little of it stays in the catalog."""
     table, new = story.table("n"), quoted(story.new_name("c"))
     for change in story.one_of(
         ("ALTER n TYPE bool USING n > 9", "ALTER n TYPE int USING n::int"),

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlglot import exp
 
 from aegis_cluster.cdc.mysql import connection as mysql
-from aegis_cluster.cdc.mysql.catalogue import ColumnDefinition
 from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
 from aegis_cluster.cdc.mysql.settings import log_end
+from aegis_cluster.cdc.mysql.system_catalog import ColumnDefinition
 from aegis_cluster.cdc.values import exact_document, or_text
 from aegis_cluster.cdc.verify.holds import SnapshotPosition
 from aegis_cluster.databases.errors import is_unavailable

@@ -38,7 +38,7 @@ _BROKEN: Final = "has a definition that the server does not show whole"
 _MEMBER: Final = re.compile(r"'((?:[^']|'')*)'")
 _ATTEMPTS: Final = 5
 _BUSY: Final = ("1205", "1684")
-"""Warnings with which MariaDB leaves a locked table out of its catalogue."""
+"""Warnings with which MariaDB leaves a locked table out of its catalog."""
 
 
 class ColumnDefinition(NamedTuple):
@@ -71,7 +71,7 @@ class ColumnDefinition(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class CatalogueTable:
+class TableDefinition:
     """A table.
 
     rows: the estimated number of rows.
@@ -125,9 +125,9 @@ class CatalogueTable:
         return self.engine.lower() in TRANSACTIONAL
 
 
-def tables_of(connection: Any, database: str) -> dict[str, CatalogueTable]:
+def tables_of(connection: Any, database: str) -> dict[str, TableDefinition]:
     """Return all tables of a database that the user sees, by name."""
-    # The catalogue has no snapshot: a table may be created or altered between two of its queries.
+    # The catalog has no snapshot: a table may be created or altered between two of its queries.
     for _ in range(_ATTEMPTS):
         tables = _tables_of(connection, database)
         if all(table.is_whole for table in tables.values()):
@@ -138,7 +138,7 @@ def tables_of(connection: Any, database: str) -> dict[str, CatalogueTable]:
     }
 
 
-def _tables_of(connection: Any, database: str) -> dict[str, CatalogueTable]:
+def _tables_of(connection: Any, database: str) -> dict[str, TableDefinition]:
     def listed(view: str, columns: str, rest: str = "") -> list[Any]:
         where = f"TABLE_SCHEMA = {literal(database)}"
         rows = fetch_rows(
@@ -178,13 +178,13 @@ def _tables_of(connection: Any, database: str) -> dict[str, CatalogueTable]:
     ):  # fmt: skip
         columns = definitions.get(name, {})
         unique = indexes.get(name, {})
-        table = CatalogueTable(
+        table = TableDefinition(
             name, engine or "", int(rows or 0),
             tuple((column, definition.kind) for column, definition in columns.items()),
             key_of(unique, primary.get(name, set())), schema, "PRIMARY" in unique, columns,
             refusal_of(kind, engine or "unknown"),
         )  # fmt: skip
-        # With permissions for single columns, the catalogue lacks the others and this is refused.
+        # With permissions for single columns, the catalog lacks the others and this is refused.
         if not sees_all and (
             name in unreadable
             or error_of(connection, f"SHOW CREATE TABLE {table.sql}") in FORBIDDEN

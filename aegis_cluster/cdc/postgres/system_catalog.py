@@ -105,8 +105,8 @@ class _Listed(NamedTuple):
     is_logged: bool
 
 
-class Catalogue:
-    """Reads PostgreSQL's catalogue for the tables of one database.
+class SystemCatalog:
+    """Reads PostgreSQL's catalog for the tables of one database.
 
     wanted: the tables to capture.
     warnings: gets those about tables.
