@@ -138,7 +138,7 @@ class EventStoreClient:
         group: AppendGroup,
         partition: int,
         deadline: float,
-        within: AppendTransaction | None = None,
+        txn: AppendTransaction | None = None,
     ) -> Appended:
         """Append a group's events of one partition, all of them or none. Raises
         `WrongExpectedVersion`, `StreamDeleted`, …; `RequestTimeout`, `OutcomeUnknown`."""
@@ -148,14 +148,14 @@ class EventStoreClient:
         # Ranks keep the order of the streams within an append to several.
         ranks = tuple(part.ranks) if group.has_ranks else ()
         append = Append(LogId(0), tuple(part.streams), None, self._seen, ranks)
-        if within is None:
+        if txn is None:
             batch = builder.build()
         else:
-            batch = builder.build(*within.identity, 0, attributes=TRANSACTIONAL_BIT)
-            append.transactional_id = within.name
-            if within.reserved.get(partition):
-                append.after = max(within.reserved.values())
-                append.reserved = within.reserved[partition]
+            batch = builder.build(*txn.identity, 0, attributes=TRANSACTIONAL_BIT)
+            append.transactional_id = txn.name
+            if txn.reserved.get(partition):
+                append.after = max(txn.reserved.values())
+                append.reserved = txn.reserved[partition]
         size = NAME_BYTES * len(part.streams) + 16 * len(part.records)
         # `StreamHeld` means that an open transaction locks a stream. Only an append that is sent
         # alone retries then.
@@ -175,7 +175,7 @@ class EventStoreClient:
             if not isinstance(error, StreamHeld):
                 self.failing.add(partition)
             for call in group.calls:
-                call.may_be_stored |= within is None and isinstance(error, OutcomeUnknown)
+                call.may_be_stored |= txn is None and isinstance(error, OutcomeUnknown)
 
         count = group.calls[0].partitions
         answer = await self._ask_leader(partition, ask, deadline, count, failed)

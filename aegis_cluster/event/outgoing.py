@@ -66,13 +66,11 @@ def encoded(messages: Outgoing | Iterable[Outgoing]) -> list[Encoded]:
 class Outbox:
     """The messages of one transaction."""
 
-    def __init__(
-        self, session: Session, messages: Sequence[Encoded], within: InTransaction
-    ) -> None:
+    def __init__(self, session: Session, messages: Sequence[Encoded], txn: InTransaction) -> None:
         self._session = session
         self._messages = messages
         options = ProducerConfig(acks="quorum").options(session.settings)
-        self._accumulator = Accumulator(session.cluster, options, within=within)
+        self._accumulator = Accumulator(session.cluster, options, txn=txn)
 
     def partitions(self) -> set[TopicPartition]:
         """Where the messages go, as far as it is known; these join together with the events."""

@@ -185,8 +185,8 @@ class EventTransactions:
                 joined.update(added)
 
         messages = [message for call in group.calls for message in call.messages]
-        within = InTransaction(writer.name, *identity, join, self._sticky)
-        outbox = Outbox(self._session, messages, within)
+        txn = InTransaction(writer.name, *identity, join, self._sticky)
+        outbox = Outbox(self._session, messages, txn)
         try:
             store_partitions = {
                 TopicPartition(self._link.topic, partition) for partition in group.parts
@@ -236,7 +236,7 @@ class EventTransactions:
         return dict(zip(parts, stamps, strict=True))
 
     async def _prepare(
-        self, group: AppendGroup, within: AppendTransaction, deadline: float
+        self, group: AppendGroup, txn: AppendTransaction, deadline: float
     ) -> dict[int, Appended]:
         """Append to all partitions. A failed condition is ignored if all events are stored already,
         because it was true then."""
@@ -245,7 +245,7 @@ class EventTransactions:
 
         async def prepare(partition: int) -> None:
             try:
-                written[partition] = await self._link.append(group, partition, deadline, within)
+                written[partition] = await self._link.append(group, partition, deadline, txn)
             except (WrongExpectedVersion, StreamHeld, StreamDeleted) as error:
                 errors.append(error)
 

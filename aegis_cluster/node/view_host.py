@@ -232,7 +232,7 @@ class ViewHost:
 
     # ---- requests of shards
 
-    def _answer(self, shard_line: int, packet: bytes) -> None:
+    def _answer(self, shard_connection: int, packet: bytes) -> None:
         try:
             request = decode_request([packet])
         except PeerViolation as error:
@@ -242,7 +242,7 @@ class ViewHost:
         def answer(result: Sequence[Any] | AegisError) -> None:
             # If the buffer is full, the shard's own timeout answers its client.
             with contextlib.suppress(OSError):
-                self._line.send(numbered(shard_line, answer_to(request, result)))
+                self._line.send(numbered(shard_connection, answer_to(request, result)))
 
         try:
             if self._view is None:

@@ -15,7 +15,7 @@ from aegis_cluster.basics.topic_roles import CDC_TOPIC
 from aegis_cluster.cdc import control_topic
 from aegis_cluster.cdc.connector import identity_of
 from aegis_cluster.cdc.installation import Installer, without_connector
-from aegis_cluster.cdc.mirror.owners import OWNER_PSEUDO_PARTITION
+from aegis_cluster.cdc.mirror.owners import OWNER_PARTITION
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import GroupNotFound
 from aegis_cluster.host.loop_thread import in_thread_to_end
@@ -120,7 +120,8 @@ async def plan_mirror(
         return key == feed or key.startswith(f"{feed}/")
 
     def table_of(key: str, partition: int) -> str | None:
-        return key.partition("/")[2] if partition == OWNER_PSEUDO_PARTITION else None
+        # A row with this reserved partition number records that a mirror writes a table.
+        return key.partition("/")[2] if partition == OWNER_PARTITION else None
 
     def keeps(_: str) -> str | None:
         return None if drops_tables else "--drop-tables would drop it"

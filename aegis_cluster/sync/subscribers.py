@@ -83,7 +83,7 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
             return
         for portal in filter(None, (reference() for reference in _READING.keyrefs())):
             its_group, outer, inner = _READING[portal]
-            if its_group == group and outer() is None and getattr(inner(), "acks_by_asking", 0):
+            if its_group == group and outer() is None and getattr(inner(), "acks_on_next_read", 0):
                 portal.drop()
         _READING[self._current_portal] = group, weakref.ref(self), weakref.ref(self._inner.consumer)
 

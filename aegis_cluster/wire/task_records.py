@@ -5,6 +5,7 @@ fields of a `TaskRow` a record is kept.
 
 A task's key is its position in the topic, or a name if it first waits in `__later+`, the internal
 topic of delayed messages. The same rows also hold values and counters that programs store by ID.
+A unique name is a deduplication key, which at most one waiting task has.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class Departure(TaskRecord, gc=False):
 
 
 class Placement(TaskRecord, gc=False):
-    """A named task goes on under another key: its position, or the task that has absorbed it."""
+    """A named task goes on under another key: its position, or the task that it duplicates."""
 
     target: str
 
@@ -200,8 +201,11 @@ class ValueKind(StrEnum):
     """Whether a value is final, and whether it may be replaced."""
 
     OPEN = "open"
+    """Readers that wait for a result go on waiting."""
     FINAL = "final"
+    """A result, which a later write may replace."""
     SEALED = "sealed"
+    """A result that later writes do not replace."""
     DELETED = "delete"
 
 

@@ -47,7 +47,7 @@ RENAMED: Final = {
     b".holders()": b".hosting_nodes()",
     b"def holders(self)": b"def hosting_nodes(self)",
     b"LATER_TOPIC": b"DELAYED_TOPIC",
-    b"self.noted: Mapping[str, Fold] = ": b"self.noted = self.annotation_machines = ",
+    b"self.noted: Mapping[str, Fold] = ": b"self.noted = self.auxiliary_machines = ",
     b".serving": b".is_ready_leader",
     b"def serving(self": b"def is_ready_leader(self",
     b"patience_doublings_max": b"timeout_doublings_max",

@@ -20,7 +20,7 @@ from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource, SQLiteTarget, 
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.connector import Connector
 from aegis_cluster.cdc.events import ChangeSource
-from aegis_cluster.cdc.mirror.owners import OWNER_PSEUDO_PARTITION, schema_number
+from aegis_cluster.cdc.mirror.owners import OWNER_PARTITION, schema_number
 from aegis_cluster.cdc.sqlite import source as sqlite_source
 from aegis_cluster.cdc.verify import comparison, probe, repair, requests, schedule
 from aegis_cluster.cdc.verify.checkpoints import Checkpoints
@@ -424,7 +424,7 @@ def test_rows_that_a_mirror_has_of_a_table_with_the_same_name_are_not_extra(tmp_
                 owner = schema_number(ChangeSource("shop", "billing", "orders", "mysql"))
                 target.execute(
                     "INSERT INTO aegis_cdc_offsets VALUES ('shop/orders', ?, ?)",
-                    (OWNER_PSEUDO_PARTITION, owner),
+                    (OWNER_PARTITION, owner),
                 )
                 assert (await cdc.verify(mirrors=mirror, repair=True)).verdict == "equal"
                 assert target.execute("SELECT * FROM orders").fetchall() == [(1, 1, 1)]

@@ -118,7 +118,7 @@ def a_commit_waits_for_nothing(patch: pytest.MonkeyPatch) -> None:
     start = Sender.start
 
     async def forgetful(self: Sender, deadline: float) -> None:
-        if self._within is not None:
+        if self._txn is not None:
             self.buffer.under_way = Nothing()
         await start(self, deadline)
 

@@ -221,7 +221,7 @@ def a_group_never_joins_the_transaction(patch):
 
 
 def offsets_are_committed_outside_their_transaction(patch):
-    edit(patch, group_offsets._admit, ", *within or ()", "")
+    edit(patch, group_offsets._admit, ", *txn or ()", "")
 
 
 def pending_offsets_are_not_waited_for(patch):

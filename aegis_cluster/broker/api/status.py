@@ -74,6 +74,7 @@ class StatusRequests:
             "scrub": self.scrub.report() if logs is None else None,
             "no_majority": missing_majority(env),
             "machine": context.machine() if logs is None else None,
+            # The numbers of entries in the caches and maps in memory.
             "tables": table_sizes(env) if logs is None else None,
             "gateway_tables": self.gateway.tables if logs is None else None,
             "rules": env.metadata.acls.mode.value,
@@ -162,7 +163,7 @@ def _limits(partition: Partition) -> list[str]:
         reached.append("transactions")
     if any(
         isinstance(state_machine, EventStateMachine) and state_machine.is_full
-        for state_machine in state.annotation_machines.values()
+        for state_machine in state.auxiliary_machines.values()
     ):
         reached.append("streams")
     return reached

@@ -72,7 +72,7 @@ def _count(state: PartitionState, sizes: Counter[str]) -> None:
     sizes["producers_in_memory"] += state.producers.in_memory
     sizes["producers_on_disk"] += state.producers.archived
     sizes["aborted_transactions"] += len(state.producers.aborted_ranges)
-    for events in state.annotation_machines.values():
+    for events in state.auxiliary_machines.values():
         if isinstance(events, EventStateMachine) and not events.is_empty:
             sizes["event_rows_in_memory"] += events.rows_in_memory
             sizes["event_rows_on_disk"] += events.rows_on_disk

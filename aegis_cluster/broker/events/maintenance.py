@@ -49,7 +49,7 @@ class TableMaintenance:
     def attach(self, partition: Partition) -> None:
         """Connect a replica to its files, before its snapshot is loaded."""
         store = self._env.store
-        for state_machine in partition.state.annotation_machines.values():
+        for state_machine in partition.state.auxiliary_machines.values():
             if isinstance(state_machine, EventStateMachine):
                 files = store.logs.get(partition.log_id).runs
                 backing = TableStorage(

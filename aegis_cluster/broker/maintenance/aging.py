@@ -95,7 +95,7 @@ class IdleEviction:
         if self._env.store.space.is_full:
             return
         has_written = False
-        for events in partition.state.annotation_machines.values():
+        for events in partition.state.auxiliary_machines.values():
             if isinstance(events, EventStateMachine):
                 with suppress(Corruption):  # it was reported, and the replica will be rebuilt
                     has_written = events.free_memory()

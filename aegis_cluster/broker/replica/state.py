@@ -53,13 +53,13 @@ class PartitionState:
         self.state_machine = state_machine
         # Tracks how far all replicas are compacted.
         self.settled = CompactionStateMachine(self.producers)
-        self.annotation_machines: Mapping[str, StateMachine] = (
+        self.auxiliary_machines: Mapping[str, StateMachine] = (
             {**noted, SETTLED: self.settled} if noted else {}
         )
         self.state_machines = (
-            {**self.annotation_machines, MAIN_STATE: state_machine}
+            {**self.auxiliary_machines, MAIN_STATE: state_machine}
             if state_machine is not None
-            else self.annotation_machines
+            else self.auxiliary_machines
         )
         """All state machines, in the order of a snapshot."""
         self.may_end_with_marker = True
@@ -98,7 +98,7 @@ class PartitionState:
         self, header: FrameHeader, batch: BatchHeader | None, annotation: memoryview
     ) -> None:
         """Apply the annotation of a frame, or the payload of a frame without records."""
-        for state_machine in self.annotation_machines.values():
+        for state_machine in self.auxiliary_machines.values():
             state_machine.apply(header, batch, annotation)
 
     def _end_transaction(

@@ -62,7 +62,7 @@ class StateMachine(Protocol):
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
         """Apply one committed frame.
 
-        data: its batch or, for those in `PartitionState.annotation_machines`, its annotation.
+        data: its batch or, for those in `PartitionState.auxiliary_machines`, its annotation.
         batch: None for a frame without records.
         """
 

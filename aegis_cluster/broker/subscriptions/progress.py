@@ -231,7 +231,7 @@ class LogProgress:
         is_ours = command.spill_set == self.spill_set.name
         return [m for m in command.messages if is_ours and self.is_settled(m.offset)]
 
-    def take_return(self, command: ReopenSpilled, time_ms: int) -> None:
+    def reopen_spilled(self, command: ReopenSpilled, time_ms: int) -> None:
         for offset, count, not_counted, key, is_replayed in self.returning(command):
             self.open[offset] = Delivery(count, not_counted, time_ms, key)
             if offset in self.spilled:

@@ -228,12 +228,13 @@ class Subscription:
                 failed = filter(progress.open.__contains__, command.offsets)
                 progress.failures.update(dict.fromkeys(failed, command.failure))
             # Messages with long retry delays are spilled to disk, and `ReopenSpilled` when due.
+            # Tracked ones keep their offsets in `spilled`; `spill_set` only counts the others.
             case Spill(is_tracked=True):
                 self.of(command.log).spill_tracked(command.offsets, self.token)
             case Spill():
                 self.of(command.log).spill(command.offsets, self.token)
             case ReopenSpilled() if command.log in self.progress:
-                self.of(command.log).take_return(command, time_ms)
+                self.of(command.log).reopen_spilled(command, time_ms)
             case ClearSpillSets():
                 for progress in self.progress.values():
                     if progress.spill_set.messages:

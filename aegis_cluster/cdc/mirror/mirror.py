@@ -32,12 +32,7 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
 from aegis_cluster.cdc.feed_follower import FeedFollower
 from aegis_cluster.cdc.mirror import offsets
-from aegis_cluster.cdc.mirror.owners import (
-    NOBODY,
-    OWNER_PSEUDO_PARTITION,
-    other_owner,
-    schema_number,
-)
+from aegis_cluster.cdc.mirror.owners import NOBODY, OWNER_PARTITION, other_owner, schema_number
 from aegis_cluster.cdc.names import is_table, quoted
 from aegis_cluster.cdc.source_order import SourceOrder
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
@@ -496,8 +491,8 @@ class Mirror(FeedFollower):
             if isinstance(change, Truncate) and change.position > known.get(table, START):
                 if other_owner(self._target, self._feed, change.source) is not None:
                     continue  # the target has none of its rows
-                # `OWNER_PSEUDO_PARTITION` stores which source schema owns the target's table.
-                self._target.move_offset(self._key(table), OWNER_PSEUDO_PARTITION, NOBODY)
+                # `OWNER_PARTITION` stores which source schema owns the target's table.
+                self._target.move_offset(self._key(table), OWNER_PARTITION, NOBODY)
                 self._written.discard(change.source)
                 known[table] = new[table] = change.position
         self._target.empty([*new])
@@ -542,11 +537,9 @@ class Mirror(FeedFollower):
                 f"The target's table {taken} already has the rows of another source table."
                 f" Mirror each separately: '{source.full_name}', into another schema or file. If it"
                 " was renamed, empty the target's table, and run there: DELETE FROM"
-                f" {OFFSETS} WHERE partition = {OWNER_PSEUDO_PARTITION}."
+                f" {OFFSETS} WHERE partition = {OWNER_PARTITION}."
             )
-        self._target.move_offset(
-            self._key(source.table), OWNER_PSEUDO_PARTITION, schema_number(source)
-        )
+        self._target.move_offset(self._key(source.table), OWNER_PARTITION, schema_number(source))
         self._written.add(source)
 
     def _change(self, change: ChangeEvent) -> None:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.targets.target import Target
 
-OWNER_PSEUDO_PARTITION: Final = -4
+OWNER_PARTITION: Final = -4
 """A number that replaces a partition's number in the table of offsets. It stores the CRC-32 of the
 schema whose table of this name has rows in the target."""
 NOBODY: Final = -1
@@ -32,10 +32,6 @@ def other_owner(target: Target, feed: str, source: ChangeSource) -> str | None:
     same = target.spelled if normalize_case(source, "A") == "A" else str
     for (key, number), schema in target.offsets(feed).items():
         table = key[len(feed) + 1 :] or "*"
-        if (
-            number == OWNER_PSEUDO_PARTITION
-            and schema != NOBODY
-            and same(table) == same(source.table)
-        ):
+        if number == OWNER_PARTITION and schema != NOBODY and same(table) == same(source.table):
             return None if (table, schema) == (source.table, schema_number(source)) else table
     return None

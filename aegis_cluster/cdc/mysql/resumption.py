@@ -1,7 +1,7 @@
 """Compares the tables that a restarted MySQL connector captures with those of its last run.
 
 The `notes` are a part of that run's stored progress. They have a digest of the table definitions
-(`system_catalog`), and the `stale` tables, whose rows changed without the binary log. Tables in
+(`catalogue`), and the `stale` tables, whose rows changed without the binary log. Tables in
 `needs.rebuilt` are truncated in the change feed, and get a new snapshot.
 """
 

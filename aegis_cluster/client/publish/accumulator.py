@@ -39,7 +39,7 @@ _KEY: Final = itemgetter(1)
 class Accumulator:
     """The batches of one public producer, or of one transaction. Belongs to one event loop.
 
-    within: the transaction to which all records belong.
+    txn: the transaction to which all records belong.
     """
 
     def __init__(
@@ -47,9 +47,9 @@ class Accumulator:
         cluster: ClusterClient,
         options: ProducerOptions,
         *,
-        within: InTransaction | None = None,
+        txn: InTransaction | None = None,
     ) -> None:
-        self.sender = Sender(cluster, options, within)
+        self.sender = Sender(cluster, options, txn)
         self.buffer = self.sender.buffer
         self.posts = Posts(self.sender, self._put_posted)
         self._cluster = cluster
@@ -57,7 +57,7 @@ class Accumulator:
         self._partitions: dict[tuple[str, int], PartitionBuffer] = {}
         self._deletions = cluster.metadata.deletions
         """The deletions of topics whose partitions are dropped."""
-        self._sticky: dict[str, int] = {} if within is None else within.sticky
+        self._sticky: dict[str, int] = {} if txn is None else txn.sticky
         self._has_full_batch = False
 
     # ---- records one by one

@@ -116,7 +116,7 @@ class Sender:
     """Sends the batches of one producer, or of one transaction. Belongs to one event loop."""
 
     def __init__(
-        self, cluster: ClusterClient, options: ProducerOptions, within: InTransaction | None
+        self, cluster: ClusterClient, options: ProducerOptions, txn: InTransaction | None
     ) -> None:
         self.cluster = cluster
         self.options = options
@@ -134,9 +134,9 @@ class Sender:
         self.stalled_s = 0.0
         """The total time by which deadlines were moved."""
         self._delayed_s = cluster.delays.total_s
-        self.producer_id: int | None = None if within is None else within.producer_id
-        self.first_epoch = 0 if within is None else within.epoch
-        self._within = within
+        self.producer_id: int | None = None if txn is None else txn.producer_id
+        self.first_epoch = 0 if txn is None else txn.epoch
+        self._txn = txn
         self._taking_id = asyncio.Lock()
         self._in_flight: defaultdict[str, dict[int, _Attempt]] = defaultdict(dict)
         """The requests in flight, by address and number."""
@@ -194,7 +194,7 @@ class Sender:
     def new_queue(self) -> PartitionQueue:
         """The queue for a partition that this producer has not used yet."""
         producer_id = -1 if self.producer_id is None else self.producer_id
-        return PartitionQueue(producer_id, self.first_epoch, self._within is not None)
+        return PartitionQueue(producer_id, self.first_epoch, self._txn is not None)
 
     def stop(self, why: AegisError | None) -> None:
         """Send no more.
@@ -393,9 +393,9 @@ class Sender:
             deadline = max(deadline, batch.deadline)
             size += len(batch.data)
         request = Produce(named)
-        if self._within is not None:
+        if self._txn is not None:
             request.acks = Acks.QUORUM
-            request.transactional_id = self._within.transactional_id
+            request.transactional_id = self._txn.transactional_id
         elif self.options.acks is not Acks.QUORUM:
             request.acks = self.options.acks
         self._requests += 1
@@ -514,8 +514,8 @@ class Sender:
         targets = [target for target in self.busy.values() if not target.is_joined]
         stalled_s = self.stalled_s
         try:
-            if self._within is not None:
-                await self._within.join([target.name for target in targets])
+            if self._txn is not None:
+                await self._txn.join([target.name for target in targets])
             for target in targets:
                 target.is_joined = True
         except AegisError as error:

@@ -154,8 +154,8 @@ class Transaction(LoopPostMixin, LegacyMethods):
             await owner.ready(deadline)
             assert owner.identity is not None
             self._identity = owner.identity
-            within = InTransaction(owner.name, *owner.identity, self._use, owner.sticky)
-            self._accumulator = Accumulator(owner.cluster, owner.options, within=within)
+            txn = InTransaction(owner.name, *owner.identity, self._use, owner.sticky)
+            self._accumulator = Accumulator(owner.cluster, owner.options, txn=txn)
             await self._accumulator.sender.start(deadline)
         except BaseException:
             owner.ended(owner.identity, None)

@@ -110,7 +110,7 @@ class TopicConsumer:
         self.membership: Membership | None = None
         self._starting = asyncio.Lock()
         self.is_closed = False
-        self.acks_by_asking = False
+        self.acks_on_next_read = False
         self.is_start_chosen = False
         """Whether the program has named its `start`, and so knows what a new group skips."""
         self._subscribed_ms: int | None = now_ms()
@@ -467,7 +467,7 @@ class TopicConsumer:
                     self._warn_of_missing_transactions()
                 if self.transactional.must_rewind:
                     await self.transactional.go_back(membership, self._now() + self.timeout)
-            if self.acks_by_asking:
+            if self.acks_on_next_read:
                 self.buffer.asked_by = caller()
                 membership.positions.all_handled()
             if self.buffer.claims:
@@ -496,7 +496,7 @@ class TopicConsumer:
         """Mark as handled the finished messages and batches that the program does not
         acknowledge."""
         unfinished = self.buffer.unfinished()
-        if self.acks_by_asking:
+        if self.acks_on_next_read:
             membership.positions.all_handled(except_for=unfinished)
         else:
             membership.positions.batches_handled(except_for=unfinished)
@@ -637,8 +637,8 @@ class TopicConsumer:
         config = self.config
         defaults = self.session.settings.consumer
         ack_mode = config.ack_mode or (AckMode.AUTO if defaults.auto_commit else AckMode.MANUAL)
-        self.acks_by_asking = ack_mode is AckMode.AUTO and not self.transactional.is_on
-        self.has_runs = self.acks_by_asking and not self.buffer.claims and self.filter is None
+        self.acks_on_next_read = ack_mode is AckMode.AUTO and not self.transactional.is_on
+        self.has_runs = self.acks_on_next_read and not self.buffer.claims and self.filter is None
         self.buffer.fetcher = Fetcher(self.session.cluster, required=(), isolation=config.sees)
         self.buffer.fetcher.on_crash = self.failure.report
         self.membership = self.buffer.membership = membership = Membership(

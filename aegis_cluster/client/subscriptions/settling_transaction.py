@@ -73,12 +73,12 @@ async def _joined(partitions: list[TopicPartition]) -> None:
 
 async def _write(
     calls: SubscriptionCalls,
-    within: InTransaction,
+    txn: InTransaction,
     info: TopicInfo,
     rows: Sequence[tuple[int, Row]],
     deadline: float,
 ) -> None:
-    accumulator = Accumulator(calls.cluster, ProducerOptions(), within=within)
+    accumulator = Accumulator(calls.cluster, ProducerOptions(), txn=txn)
     try:
         await accumulator.sender.start(deadline)
         stored = {

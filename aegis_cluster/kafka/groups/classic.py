@@ -10,7 +10,7 @@ The rule it protects: a generation begins only when each member of the one befor
 is removed, or is static and silent. Nobody gets an assignment of a generation that is over.
 
 The group is stored as one `HostedMember` row for each member, and a `GroupHeader` with the group's
-own fields. A commit `within` a transaction is checked less strictly.
+own fields. A commit `in_transaction` a transaction is checked less strictly.
 """
 
 from __future__ import annotations
@@ -170,12 +170,17 @@ class ClassicGroup(GroupBase[ClassicMember]):
         return ErrorCode.NONE
 
     def check_commit(
-        self, sender: Sender, partitions: Iterable[TopicPartition], now_ms: int, *, within: bool
+        self,
+        sender: Sender,
+        partitions: Iterable[TopicPartition],
+        now_ms: int,
+        *,
+        in_transaction: bool,
     ) -> int:
         member = self._current(*sender)
-        if self._phase == COMPLETING and not within:
+        if self._phase == COMPLETING and not in_transaction:
             raise Refusal(ErrorCode.REBALANCE_IN_PROGRESS)
-        if not within:
+        if not in_transaction:
             self._heard(member, now_ms)
         return member.generation
 

@@ -217,7 +217,12 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         )
 
     def check_commit(
-        self, sender: Sender, partitions: Iterable[TopicPartition], now_ms: int, *, within: bool
+        self,
+        sender: Sender,
+        partitions: Iterable[TopicPartition],
+        now_ms: int,
+        *,
+        in_transaction: bool,
     ) -> int:
         """An earlier epoch counts for partitions that the member has held ever since (KIP-1251): a
         transaction's producer does not hear of the heartbeats that raise it."""
@@ -230,7 +235,9 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
             is_earlier and frozenset().union(*held).issuperset(partitions)
         ):
             return member.epoch
-        raise Refusal(ErrorCode.ILLEGAL_GENERATION if within else ErrorCode.STALE_MEMBER_EPOCH)
+        raise Refusal(
+            ErrorCode.ILLEGAL_GENERATION if in_transaction else ErrorCode.STALE_MEMBER_EPOCH
+        )
 
     def outdated(self, name: str, topics: Topics) -> set[str]:
         member = self.members[name]

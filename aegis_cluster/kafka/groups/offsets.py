@@ -4,7 +4,7 @@ The rule it protects: a member's commit names its epoch and its host (the gatewa
 group's protocol), and the coordinator checks both when it appends. So a commit that was under way
 during a rebalance or a failover is not stored on a decision that no longer holds.
 
-An offset's note is Kafka's commit metadata. `within` names a transaction by producer id, epoch and
+An offset's note is Kafka's commit metadata. `txn` names a transaction by producer id, epoch and
 serial, its number within that epoch. Natives are members that are not Kafka clients.
 """
 
@@ -178,7 +178,7 @@ async def _commit_as(
     group: str,
     sender: Sender,
     offsets: Mapping[TopicPartition, Offset],
-    within: Within | None = None,
+    txn: Within | None = None,
 ) -> Codes:
     """Commit for a member or an outsider, and return the code of each offset. If the member's epoch
     ends before they are stored, the group decides on them again."""
@@ -186,7 +186,7 @@ async def _commit_as(
     try:
         await _renew_topics(gateway)
         for _ in range(TRIES_MAX):
-            commit, outdated = await _admit(gateway, group, sender, offsets, within)
+            commit, outdated = await _admit(gateway, group, sender, offsets, txn)
             codes |= {at: _DELETED for at in offsets if at.topic in outdated}
             offsets = {at: offset for at, offset in offsets.items() if at.topic not in outdated}
             codes |= await _commit(gateway, commit, offsets)
@@ -218,7 +218,7 @@ async def _admit(
     group: str,
     sender: Sender,
     partitions: Iterable[TopicPartition],
-    within: Within | None,
+    txn: Within | None,
 ) -> tuple[CommitHosted, set[str]]:
     """Return a commit of this sender, without offsets. Raises `Refusal`.
 
@@ -232,12 +232,12 @@ async def _admit(
         for name, number in partitions
         if name in known and 0 <= number < known[name][1]
     )
-    commit = CommitHosted(group, "", "", 0, 0, (), *within or ())
+    commit = CommitHosted(group, "", "", 0, 0, (), *txn or ())
 
     def check(host: GroupHost, _: object) -> tuple[CommitHosted, set[str]]:
         if sender.epoch < 0 and not host.group.members:
             return commit, set()  # a client of KIP-848 has a name before it joins
-        epoch = host.group.check_commit(sender, keys, host.now_ms, within=within is not None)
+        epoch = host.group.check_commit(sender, keys, host.now_ms, in_transaction=txn is not None)
         number = next(host.numbers)
         admitted = replace(commit, host=host.token, member=sender.name, epoch=epoch, number=number)
         return admitted, host.group.outdated(sender.name, known)

@@ -107,12 +107,17 @@ class GroupBase(Generic[M]):
         raise NotImplementedError
 
     def check_commit(
-        self, sender: Sender, partitions: Iterable[TopicPartition], now_ms: int, *, within: bool
+        self,
+        sender: Sender,
+        partitions: Iterable[TopicPartition],
+        now_ms: int,
+        *,
+        in_transaction: bool,
     ) -> int:
         """Return the member's present epoch, if it may commit. Raises `Refusal`.
 
         partitions: by `consumer.topic_key`.
-        within: the commit is a part of a transaction.
+        in_transaction: the commit is a part of a transaction.
         """
         raise NotImplementedError
 

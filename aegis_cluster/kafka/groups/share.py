@@ -71,7 +71,12 @@ class ShareGroup(ConsumerGroup):
         return True
 
     def check_commit(
-        self, sender: Sender, partitions: Iterable[TopicPartition], now_ms: int, *, within: bool
+        self,
+        sender: Sender,
+        partitions: Iterable[TopicPartition],
+        now_ms: int,
+        *,
+        in_transaction: bool,
     ) -> int:
         raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND, "A share group has no committed offsets.")
 

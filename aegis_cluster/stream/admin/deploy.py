@@ -111,7 +111,8 @@ async def deployed(
     needs += [
         Permission(Operation.WRITE, Kind.TOPIC, t) for t in (*sinks, *dead, topology.topology_topic)
     ]
-    await report(engine.cluster, needs)  # an audit may end before the first failure or result
+    # ACLs in audit mode only log denials, and may be enforced before these writes first happen.
+    await report(engine.cluster, needs)
     # A permission error in this block gets advice on the ACL preset for processors.
     async with with_acl_hint(
         engine.cluster, "processor", name, topic=sources, output=sinks, dead_letter=dead

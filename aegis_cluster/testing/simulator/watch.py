@@ -107,7 +107,7 @@ class _Log:
         while self.young and self.young[0][0] < self.log_start:
             offset, born_ms = self.young.popleft()
             if now_ms is None or self.retention_ms is None:
-                continue  # the leader died before the time was annotation_states
+                continue  # the leader died before the time was auxiliary_states
             if now_ms - born_ms < self.retention_ms:
                 self.broken.append(f"offset {offset} went after {now_ms - born_ms} ms")
 
@@ -472,14 +472,13 @@ def applied_state(partition: Partition) -> tuple[object, ...]:
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
         for producer, state in producers.known()
     ]
-    # These state machines apply what data entries carry beside their batch: its annotation.
-    annotation_states = [
-        _content(name, table) for name, table in partition.state.annotation_machines.items()
+    auxiliary_states = [
+        _content(name, table) for name, table in partition.state.auxiliary_machines.items()
     ]
     state_machine = partition.state.state_machine
     slices = [] if state_machine is None else list(state_machine.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
-    states = msgspec.msgpack.encode((annotation_states, slices), order="deterministic")
+    states = msgspec.msgpack.encode((auxiliary_states, slices), order="deterministic")
     return table, producers.open_transactions, producers.aborted_ranges, states
 
 

@@ -189,7 +189,7 @@ class GroupModel:
     def may_commit(self, process: Process) -> bool:
         try:
             self.group.check_commit(
-                Sender(process.name, None, process.generation), (), 0, within=True
+                Sender(process.name, None, process.generation), (), 0, in_transaction=True
             )
         except Refusal:
             return False

@@ -163,7 +163,9 @@ def test_an_earlier_epoch_counts_only_since_a_partition_was_last_given():
             for number in range(count):
                 place = TopicPartition(topic_key(topic, topic_id), number)
                 with suppress(Refusal):
-                    group.check_commit(Sender("first", None, epoch), [place], 0, within=True)
+                    group.check_commit(
+                        Sender("first", None, epoch), [place], 0, in_transaction=True
+                    )
                     found.add((topic_id, number))
         return found
 

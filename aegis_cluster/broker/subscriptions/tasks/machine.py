@@ -241,7 +241,7 @@ class TaskMachine:
                 answers.append((task.name, False))
             elif (other := self._duplicate_of(task, added)) is not None:
                 answers.append((name_in(other), False))
-                # The duplicate's name then leads to the task that has absorbed it.
+                # The duplicate's name then leads to the original task.
                 if task.keeps_alias:
                     added.add(key)
                     keep_ms = self._name_kept_ms(task.keep_ms)

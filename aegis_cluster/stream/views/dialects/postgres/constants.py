@@ -33,7 +33,7 @@ def constant_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> Term:
             return Term(text_literal(text.rstrip(" ")) + "::VARCHAR", name, length=len(text))
         return Term(text_literal(text) + "::VARCHAR", "text", constant=text)
     if name == "anyenum":
-        label = text_literal(objects.label(trees.whole_in(datum, 4) % 2**32))
+        label = text_literal(objects.label(trees.decode_int(datum, 4) % 2**32))
         return Term(f"{label}::VARCHAR", name, members=kind.members)
     if name == "interval":
         micros, days, months = struct.unpack("<qii", datum)
@@ -42,7 +42,7 @@ def constant_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> Term:
             raise Unsupported("an infinite interval")
         return Term(sql, name, constant=(months, days, micros))
     if name in (*INTEGERS, "bool"):
-        number = trees.whole_in(datum, kind.size)
+        number = trees.decode_int(datum, kind.size)
         return Term(f"CAST({number} AS {KINDS[name]})", name, constant=number)
     return Term(f"CAST('{_text_of(datum, kind)}' AS {_kind_of(kind)})", name)
 
@@ -71,7 +71,7 @@ def _text_of(datum: bytes, kind: PgType) -> str:
         return "".join(f"\\x{byte:02X}" for byte in trees.content_of(datum))
     if kind.name not in ("date", "time", "timestamp", "timestamptz"):
         raise Unsupported(f"a constant of the type {kind.title}")
-    count = trees.whole_in(datum, kind.size)
+    count = trees.decode_int(datum, kind.size)
     if abs(count) >= 2 ** (8 * kind.size - 1) - 1:
         return "infinity" if count > 0 else "-infinity"
     if kind.name == "time" and count == _DAY_US:

@@ -72,7 +72,7 @@ def results_of(query: PgNode) -> list[PgNode]:
 # ---- constants, as a little-endian server has them in memory
 
 
-def whole_in(datum: bytes, size: int) -> int:
+def decode_int(datum: bytes, size: int) -> int:
     return int.from_bytes(datum[:size], "little", signed=True)
 
 
@@ -82,7 +82,7 @@ def content_of(datum: bytes) -> bytes:
         return datum[1 : datum[0] >> 1]
     if datum[0] & 2:
         raise Unsupported("a compressed constant")
-    return datum[4 : whole_in(datum, 4) >> 2]
+    return datum[4 : decode_int(datum, 4) >> 2]
 
 
 def numeric_in(datum: bytes) -> Decimal:
@@ -98,7 +98,7 @@ def numeric_in(datum: bytes) -> Decimal:
     else:
         is_negative = head >> 14
         places = head & 0x3FFF
-        weight = whole_in(data[2:], 2)
+        weight = decode_int(data[2:], 2)
         data = data[4:]
     digits = "".join(f"{group:04}" for (group,) in struct.iter_unpack("<H", data))
     number = Decimal(f"{'-' * is_negative}0.{digits or 0}e{4 * (weight + 1)}")
@@ -116,8 +116,8 @@ def items_in(datum: bytes, size: int) -> list[bytes]:
         raise Unsupported("an array with nulls or several dimensions")
     items = []
     at = 20
-    for _ in range(whole_in(data[12:], 4) if dimensions else 0):
-        length = size if size > 0 else whole_in(data[at:], 4) >> 2
+    for _ in range(decode_int(data[12:], 4) if dimensions else 0):
+        length = size if size > 0 else decode_int(data[at:], 4) >> 2
         items.append(data[at : at + length])
         at += length if size > 0 else -(-length // 4) * 4
     return items
