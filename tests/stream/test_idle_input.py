@@ -35,7 +35,12 @@ def timer(stream):
         state.value = (state.value or 0) + 1
         state.set_timer("9s")
 
-    return stream.process(note, on_timer=lambda _, state: [state.value])
+    def emit(_timer, state):
+        count = state.value
+        state.value = 0
+        return [count]
+
+    return stream.process(note, on_timer=emit)
 
 
 def unpaired(stream):

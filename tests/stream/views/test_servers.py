@@ -242,6 +242,7 @@ def source(request, tmp_path):
         (None, 8),
         pytest.param(postgres, 1, marks=needs_postgres()),
         pytest.param(postgres, 8, marks=needs_postgres()),
+        pytest.param(mariadb, 1, marks=needs_mariadb),
         pytest.param(mariadb, 2, marks=needs_mariadb),
     ],
     indirect=["source"],

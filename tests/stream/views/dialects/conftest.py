@@ -49,3 +49,9 @@ def new_database(servers, tmp_path):
         return f"{server.rpartition('/')[0]}/{name}"
 
     return create
+
+
+@pytest.fixture(autouse=True)
+def _without_certificates(monkeypatch):
+    """PyMySQL loads all certificates of the system for each connection, and then checks none."""
+    monkeypatch.setattr("ssl.SSLContext.load_default_certs", lambda *_: None)
