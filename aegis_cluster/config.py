@@ -116,8 +116,8 @@ GROUP_RETENTION: Final = or_unlimited(duration(1_000, 3_650 * 86_400_000))
 
 @dataclass(frozen=True, slots=True)
 class KafkaSettings:
-    """`[streaming.kafka]`: how an embedded engine serves Kafka clients. The keys mean what those
-    of a node's file do."""
+    """`[streaming.kafka]`: how an in-process broker serves Kafka clients. The keys mean what
+    those of a node's file do."""
 
     create_topics: bool = setting(BOOLEAN, default=True)
     partitions: int = setting(PARTITIONS, default=limits.KAFKA_PARTITIONS_DEFAULT)
@@ -244,7 +244,7 @@ _AUTH_SETTINGS: Final = {
     f"streaming.security.{name}": f"AEGIS_{name.upper()}"
     for name in ("credential", "credential_file", "secret", "secret_file")
 }
-"""The settings by which a client proves who it is, with their short variables."""
+"""The settings by which a client proves who it is, with their short environment variables."""
 _CREDENTIALS: Final = {"streaming.security.credential", "streaming.security.credential_file"}
 _KEY_FILES: Final = {"streaming.security.key", "streaming.security.servers"}
 

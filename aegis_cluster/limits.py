@@ -95,11 +95,11 @@ FIGURES_OLD_S_MAX: Final = 10.0
 down, which is when its result matters most."""
 REPORT_TEXT_CHARS_MAX: Final = 1_000
 REPORT_NAMES_MAX: Final = 100
-"""The topics that a consumer's report names as read, those as written, and its databases."""
+"""The topics that a consumer's status report names as read or as written, and its databases."""
 REPORT_BYTES_MAX: Final = 32 * KIB
 """A report without its offsets. Coordinators keep them in memory."""
 REPORTS_OF_ANCHOR_MAX: Final = 1_000
-"""The reporting consumers of one topic, so that its readers cannot crowd out all others."""
+"""The reporting consumers of one topic ("anchor"), so that they cannot crowd out all others."""
 REPORTS_OF_COORDINATOR_MAX: Final = 10_000
 GROUPS_DESCRIBED_MAX: Final = 250
 """Groups that one request asks about."""
@@ -174,7 +174,7 @@ SUBSCRIPTION_LANES_MAX = 100_000
 SUBSCRIPTION_BACKLOG_BYTES_MAX = 16 * MIB
 """The index of those messages, which mostly has two bytes for each."""
 SUBSCRIPTION_STARTS_MAX: Final = 500_000
-"""The starts within its period that a rate limit for keys remembers. Further messages wait."""
+"""The recent handler starts that a rate limit for keys remembers. Further messages wait."""
 
 # Tasks
 TASK_VALUE_BYTES_MAX: Final = 4_000_000
@@ -213,7 +213,7 @@ UNMARKED_BYTES_MAX: Final = 32 * KIB
 
 # Memory of a shard that clients use. Each kind has four limits: for one client, for all clients,
 # for the reserve that every client still has when others have used up the limit for all, and for
-# these reserves together.
+# these reserves together. The names of the reserves end in `_OWN`.
 CLIENT_IN_FLIGHT_BYTES_MAX: Final = 32 * MIB
 """Produce requests that wait for their commit. This also limits how long a write waits behind
 others. The only request of a client may exceed it."""
@@ -247,7 +247,7 @@ FETCHES_PER_TURN: Final = 256
 """Waiting fetches that one turn of the loop checks after new records. The next turn checks the
 rest."""
 TIMELINE_TERMS_MAX = 64
-"""The terms whose times a log remembers, for checkpoints at records that it no longer has."""
+"""The Raft terms whose times a log remembers, for checkpoints at records that it no longer has."""
 LOOK_UPS_PER_TURN: Final = 64
 """Searches for the offset of a time in one turn of the loop. Each reads a part of a file."""
 REQUESTS_WAITING_MAX: Final = 4_096
@@ -371,12 +371,12 @@ QUOTA_NAME_CHARS_MAX: Final = 255
 TOKENS_MAX: Final = 1_000
 TOKEN_NOTE_CHARS_MAX: Final = 100
 
-# Rules
+# ACLs ("rules")
 RULES_MAX: Final = 40_000
 RULES_AT_ONCE_MAX: Final = 400
 """The most ACLs in one request, command, or slice of a snapshot."""
 GRANT_BYTES_MAX: Final = 2_000
-"""The options of one recorded preset. Each topic has a record of its own."""
+"""The options of one recorded preset (a role's ACLs). Each topic has a record of its own."""
 REVOKED_KEYS_MAX: Final = 100_000
 RULE_NAME_BYTES_MAX: Final = 512
 RULE_PRINCIPAL_BYTES_MAX: Final = 256
@@ -409,7 +409,7 @@ STREAM_RESTORE_ROWS: Final = 200_000
 STREAM_CYCLE_RECORDS_MAX: Final = 20_000
 """Records that are processed between two commits, without those that windows absorb."""
 STREAM_TERMS_MAX: Final = 20_000
-"""Numbers that a step collects before it adds them to the states of their windows."""
+"""Summands ("terms") that a step collects before it adds them to the states of their windows."""
 STREAM_BATCH_TERMS_MAX: Final = 500_000
 """The limit on terms within one batch, whose records may each be in thousands of hopping
 windows."""

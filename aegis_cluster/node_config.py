@@ -184,7 +184,7 @@ class NodeConfig:
     )
     """How long a replica that is back must keep up before it leads again; None: 5 s."""
     log_format: str = setting(one_of("text", "json"), default="text")
-    secret: str | None = setting(HIDDEN, default=None)
+    secret: str | None = setting(HIDDEN, default=None)  # errors never show its value
     """The cluster's secret, from which all its keys follow; see `security.secret`."""
     secret_file: Path | None = setting(PATH, default=None)
     """A file with that secret, unless `secret` is set."""
@@ -338,6 +338,7 @@ def _meant_key(name: str) -> str | None:
 
     keys = {variable_of(key).removeprefix("AEGIS_"): key for key in kinds_of(NodeConfig, "node")}
     word = re.sub("^NODE_+", "", name.removeprefix("AEGIS_").upper())
+    # `MISSPELT` is the similarity from which a name counts as a typo.
     close = difflib.get_close_matches(word, keys, n=1, cutoff=MISSPELT)
     return keys[close[0]] if close else None
 

@@ -1,6 +1,7 @@
 """The kinds of work that a `Background` accepts, and how it runs an application's own functions.
 
-Each item of work is a *part*. A `Service` is the running form of one.
+Each item of work is a *part*. A `Service` is the running form of one. A `Background` is the
+async context manager that runs parts during its block.
 """
 
 from __future__ import annotations

@@ -94,7 +94,7 @@ class Supervisor(BackgroundActivity):
 
     async def _supervise(self) -> None:
         CURRENT_FUNCTION_NAME.set("")  # a function may have returned this part
-        stop_counting()
+        stop_counting()  # this task's requests, such as long polls, do not count as in flight
         with self._engine.session.work.having(self):
             await self._keep_running()
 
@@ -119,6 +119,7 @@ class Supervisor(BackgroundActivity):
                 return None
 
     async def _run_once(self) -> None:
+        # `block` is the exit stack for what `start` opens.
         async with self.service.block:
             await self.service.start(self._engine)
             self.has_started = True
@@ -149,6 +150,7 @@ class Supervisor(BackgroundActivity):
     async def _end(self, work: asyncio.Task[None]) -> None:
         """End the work, also if it swallows a cancellation."""
         now = work.get_loop().time
+        # A service `finishes` if `stop` ends its work without a cancellation.
         if self.service.finishes and not work.done():
             self.service.stop()
             await asyncio.wait([work], timeout=self._deadline - now())

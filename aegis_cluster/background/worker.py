@@ -101,7 +101,7 @@ class Worker(BackgroundPart, Generic[ModelT]):
 
 
 class _WorkerService(Service):
-    finishes = True
+    finishes = True  # `stop` lets `wait` return, so `wait` is not cancelled
     running: PersistentSubscription[Any]
 
     def __init__(

@@ -6,7 +6,7 @@ that compaction has removed.
 
 The idea: frames that an earlier backup has are not read again, even if the cluster has compacted
 them since. The copy is then like a replica that compacts late. But the cluster does not wait for
-it, as it does for its members, before it forgets tombstones and aborted transactions.
+it, as it does for real replicas, before it forgets tombstones and aborted transactions.
 
 The rule it protects: a copy never has a value without the tombstone that hides it, or an aborted
 record that its state does not know as one.

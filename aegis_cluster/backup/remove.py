@@ -6,7 +6,8 @@ The rules it protects: manifests go first, so a kill leaves only chunks that nob
 next removal takes them. Only files that a backup has written are removed. A removal works in an
 archive that is too full for any write.
 
-Running commands see each other by their `ArchiveLockFile`, a heartbeat file in the archive.
+Running commands see each other by their `ArchiveLockFile`, a heartbeat file in the archive. A
+command is announced if it could write that file, and has lapsed if others may take it for dead.
 """
 
 from __future__ import annotations

@@ -44,8 +44,8 @@ def subclass(value: object, base: type[Any], what: str) -> None:
 
 
 def engine(value: T, taker: str, otherwise: str = "") -> T:
-    """Return `value` if it is an engine of `aegis_cluster`, and not one of `aegis_cluster.sync`.
-    Raises `Misuse`.
+    """Return `value` if it is an asyncio client (`StreamingEngine`), and not a blocking one of
+    `aegis_cluster.sync`. Raises `Misuse`.
 
     taker: the class that needs it.
     otherwise: what else it takes.

@@ -125,6 +125,7 @@ async def publish_large(stage: Stage, seconds: float) -> Sample:
                 count += await _publish_for(stage, topic, values, round_s)
         await check_count(stage, topic, count + len(values))
     sample = sample_of(clock, count, _rates(count / clock.seconds, LARGE))
+    # The upper bound: the MB/s that the disk takes from each of three replicas.
     return replace(sample, limits={PER_REPLICA: statistics.mean(disk)})
 
 

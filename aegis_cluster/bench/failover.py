@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
 
 WHOLE_S: Final = 60.0
+"""The longest wait for writes to resume, or for all replicas to be in sync."""
 WRITES_AFTER: Final = 20
 """A trial ends after this number of acknowledged writes."""
 _POLL_S: Final = 0.02
@@ -80,10 +81,10 @@ async def _signal_trials(stage: Stage, trials: int, signal_name: str) -> list[fl
 
 def process_group(stage: Stage, name: str) -> int:
     (node,) = (node for node in stage.nodes if node.name == name)
-    mark = running_process(node.config.data)
-    if mark is None or mark.group != mark.pid:
+    process = running_process(node.config.data)
+    if process is None or process.group != process.pid:
         raise NotReady(f"{name} does not run in a process group of its own", node=name)
-    return mark.group
+    return process.group
 
 
 class _Writers:
@@ -147,7 +148,7 @@ async def leaders_when_in_sync(stage: Stage, topic: str) -> dict[int, str]:
 def _leaders_if_in_sync(view: dict[str, Any], topic: str) -> dict[int, str]:
     """The leader of each partition; empty unless all nodes are alive and all replicas in sync."""
     partitions = [p for each in view["topics"] if each["name"] == topic for p in each["partitions"]]
-    whole = all(node["alive"] for node in view["nodes"]) and all(
+    is_healthy = all(node["alive"] for node in view["nodes"]) and all(
         p["leader"] is not None and set(p["in_sync"]) == set(p["replicas"]) for p in partitions
     )
-    return {p["partition"]: p["leader"] for p in partitions} if whole else {}
+    return {p["partition"]: p["leader"] for p in partitions} if is_healthy else {}

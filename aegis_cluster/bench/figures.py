@@ -1,6 +1,7 @@
 """The benchmark's scenarios, their runs, and the figures that summarize several runs.
 
 A scenario runs on a `Stage`: a local cluster with a client. A shard is a node's worker process.
+A limit is the measured raw speed of the machine's disk, loopback or encoding.
 """
 
 from __future__ import annotations
@@ -109,7 +110,7 @@ class Scenario:
     apart: it takes minutes and disturbs the nodes. So it gets its own nodes, and runs once and only
         if it is named.
     kafka: these nodes serve Kafka clients too.
-    secure: they have keys.
+    secure: these nodes authenticate with CURVE keys.
     """
 
     name: str

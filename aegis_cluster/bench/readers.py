@@ -36,6 +36,7 @@ MESSAGES_PER_S: Final = 100
 QUIET_S: Final = 8.0
 """Time for new partitions to stop their heartbeats."""
 _BUSY: Final = 3
+"""The number of partitions that get messages."""
 _KEYS: Final = [key_for(partition, MANY) for partition in range(_BUSY)]
 """The keys of the messages. Among few partitions, too, each has one of its own."""
 

@@ -84,7 +84,8 @@ async def run(
 ) -> BenchReport:
     """Measure what the plan says, with all files in `directory`.
 
-    machine_limits: measured just before.
+    machine_limits: the best that this machine can do, measured just before.
+    probe: asks a node for the cluster's status.
     notify: is called with a sentence about each step.
 
     Raises `WrongCount` if records are missing.

@@ -68,6 +68,7 @@ async def scale(stage: Stage, seconds: float) -> Sample:
     figures[READY_S] = time.perf_counter() - start
     extra["processor s a node, to ready"] = stage.nodes_cpu_s() / NODES
     await asyncio.sleep(SETTLE_S)
+    # `RELED_S` is the time until every partition has a leader again.
     figures[RELED_S], extra["leaders lost"] = await _kill_one(stage)
     await asyncio.to_thread(stage.cluster.up, ClusterOptions())
     return Sample(PARTITIONS, 1.0, figures, extra=extra)

@@ -2,6 +2,9 @@
 
 A `Goal` has a unit, the machine's limit to compare with, a required value and a desired one. A
 scenario that runs `apart` gets its own cluster, and runs only if it is named.
+
+A limit is the measured raw speed of the disk, loopback or encoding. A unit is the label of a
+figure: `idle.WRITTEN` is "MB written a day". Goals are keyed by durability, `FSYNC` or `MEMORY`.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ TOPIC_SECONDS: Final = 60.0
 
 @dataclass(slots=True)
 class Stage:
-    """A running cluster and an engine of one client process."""
+    """A running cluster and its client (`engine`)."""
 
     engine: StreamingEngine
     cluster: LocalCluster
@@ -124,7 +124,8 @@ async def running_stage(
 ) -> AsyncIterator[Stage]:
     """Start nodes with their data in `directory`, and stop them at the end.
 
-    kafka: whether they serve Kafka clients, too.
+    probe: asks one node for the status of the cluster.
+    kafka: whether the nodes serve Kafka clients, too.
     secure: whether they have keys; the settings must then name those of the client.
     tls: the certificate and the key of their gateways.
     """
@@ -160,10 +161,10 @@ def family(node: LocalNode) -> list[psutil.Process]:
     """The processes of a node: its supervisor and its workers (shards). The list is empty if it
     does not run.
     """
-    mark = running_process(node.config.data)
-    if mark is None:
+    running_supervisor = running_process(node.config.data)
+    if running_supervisor is None:
         return []
-    supervisor = psutil.Process(mark.pid)
+    supervisor = psutil.Process(running_supervisor.pid)
     return [supervisor, *supervisor.children(recursive=True)]
 
 

@@ -99,7 +99,7 @@ class ShardContext:
     timeouts: Timeouts = field(default_factory=Timeouts)
     leader_return_ms: int | None = None
     memory_share: float = 1.0
-    """The factor for its caches and buffers; see `sizing`."""
+    """The factor that shrinks its caches and buffers under a memory limit; see `sizing`."""
 
     def first_book(self) -> AddressBook:
         """Where the nodes are, as far as this one knows at its start."""

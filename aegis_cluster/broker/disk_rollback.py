@@ -1,7 +1,7 @@
 """Detects that this shard's disk was restored from an old copy, and then ends the shard.
 
 A mark (`cluster.disk_marks`) is a stored counter that rises as a shard writes. Peers remember each
-other's marks, and show them in their greeting, which comes before any message of Raft.
+other's marks, and show them in their handshake (greeting), which comes before any Raft message.
 
 The rule it protects: a disk neither votes for, nor gets a vote from, a shard that has seen more of
 it.
@@ -48,7 +48,7 @@ class RollbackDetector:
         self._path = f"{env.store.node_dir}/{MARKS_NAME}-{env.context.shard}"
         self._marks = self._stored = self._read()
         self._syncs: int | None = None
-        """The shard's syncs at its last mark; None before the first one of this run."""
+        """The shard's count of fsyncs at its last mark; None before the first mark of this run."""
         self._due_ms = env.now_ms
         self._is_storing = False
         env.registry.register(

@@ -1,8 +1,8 @@
 """The state that all parts of a shard share: time, metadata, replicas, and calls to other shards.
 
 Every part receives this small object, and by name the few other parts that it works with. It
-registers its requests, jobs and report with `parts`. No part holds the whole shard: only `loop.py`
-knows `shard.py`, which makes the parts.
+registers its requests, jobs and report with `registry`. No part holds the whole shard: only
+`loop.py` knows `shard.py`, which makes the parts.
 
 A shard is one of a node's broker processes.
 """

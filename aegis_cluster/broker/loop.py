@@ -153,7 +153,7 @@ class ShardLoop:
             self._store.rounds.sync(self._unsynced)
 
     def _prepare_stop(self, *, maintains: bool) -> None:
-        """Go on serving for a limited time, while the parts have work for the next start."""
+        """Go on serving for a limited time, while components have work for the next start."""
         shard = self.shard
         begun_ms = monotonic_ms()
         has_worked = False

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.base import Request
 
     Methods = Mapping[Any, Callable[..., None]]
-    """By type of request, a method that gets the exchange and the decoded request. For peers
-    also by `Api`, one that gets only the exchange."""
+    """By type of request, a method that gets the exchange (the handle for the reply) and the
+    decoded request. For peers also by `Api`, one that gets only the exchange."""
 
 
 class Authorizes(Protocol):

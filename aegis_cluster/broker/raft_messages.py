@@ -48,7 +48,7 @@ _URGENT: Final = frozenset(
 class RaftMessages:
     """Sends and receives the Raft messages of one shard.
 
-    join_metadata: opens a replica of `__cluster/0`, if this shard may have one.
+    join_metadata: opens a replica of the metadata log `__cluster/0`, if this shard may have one.
     heard: notes a sign of life from another shard.
     """
 
@@ -86,7 +86,7 @@ class RaftMessages:
         )
 
     def receive(self, exchange: Exchange, request: SendRaft) -> None:
-        """Handle the Raft messages that another shard has sent in one turn."""
+        """Handle the Raft messages that another shard has sent in one turn of its event loop."""
         sender = exchange.client.member
         parts = exchange.request.parts
         partitions = self.env.partitions

@@ -121,7 +121,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import WireBuffer
 
 IDLE_MS: Final = 5_000
-"""A shard is idle if its replicas are quiet, and no record was committed or read for this time."""
+"""A shard is idle if no replica needs ticks, and no record was committed or read for this time."""
 IDLE_TICK_MS: Final = 3 * RAFT_TICK_MS
 """Waking up is most of what an idle shard costs. A longer pause would look like a stall."""
 
@@ -420,6 +420,7 @@ class Shard:
         return has_more or self.manager.snapshots.is_busy
 
     def _tick(self) -> None:
+        # Whether this node is the only one with packet loss.
         self.manager.campaigns.is_lossy = self.liveness.is_lossy_alone
         self.manager.tick(self.liveness.needs_longer_timeouts)
         self.links.expire(self.env.now_ms)
@@ -473,8 +474,8 @@ class Shard:
         self._advanced(partition)
 
     def _offered(self, partition: Partition, leader: Member, offer: InstallSnapshot) -> bool:
-        is_present = offer.term >= partition.replica.term
-        if is_present and members.has_left(self.env, partition, offer.membership):
+        has_current_term = offer.term >= partition.replica.term
+        if has_current_term and members.has_left(self.env, partition, offer.membership):
             self.snapshot_copies.drop_log(partition, offer.membership)
         elif partition.is_snapshot_useful(offer):
             self.snapshot_copies.offered(partition, leader, offer)

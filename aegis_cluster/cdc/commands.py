@@ -5,8 +5,8 @@ write them. The *status* and the *tables* of a feed have its name in their keys,
 the newest ones. Each *command* has its own key. The command `snapshot` waits until a connector
 runs, which carries it out and deletes it. The command `stop` stops all connectors that are running
 or waiting when it is sent. Its sender deletes it at once: these connectors still read it, and
-compaction removes it. The command `rows` (a `RowsRequest`) asks for a snapshot only if the feed
-lacks one; see `snapshot_notes`.
+compaction removes it. The command `rows` (a `RowsRequest`, or *wish*) asks for a snapshot only if
+the feed lacks one; see `snapshot_notes`.
 """
 
 from __future__ import annotations

@@ -10,9 +10,9 @@ Changes in memory are bounded: one batch is being sent while the next ones are r
 that lost its lease stops. If it has not noticed the loss, the feed refuses its changes.
 
 For verifications, batches pass through `checkpoints`, which finds the points at which the feed has
-caught up, and `holds`, which pauses the feed. The `ColumnFilter` filters and masks columns. A
-batch's `mark` or `tail` is the source's resume state, and a wish is a reader's request for a
-snapshot.
+caught up, and `holds`, which pauses the feed. The tracker, a `ColumnFilter`, filters and masks
+columns. A batch's `mark` or `tail` is the source's resume state, and a wish is a reader's request
+for a snapshot.
 """
 
 from __future__ import annotations
@@ -194,7 +194,7 @@ class Connector:
         return report
 
     def warn(self, subject: str, warning: str | None) -> None:
-        """Set the warning about a subject; None: it has ended."""
+        """Set the warning with the key `subject`, such as "log". None removes the warning."""
         if warning is None:
             self._warnings.pop(subject, None)
         else:
@@ -262,7 +262,7 @@ class Connector:
             self.on_change()
 
     async def _run_once(self) -> None:
-        # An exclusive engine shares its cluster with no other process.
+        # An exclusive client (engine) shares its cluster with no other process.
         if self._engine.is_exclusive:
             await self._hold(None)
             return

@@ -1,4 +1,4 @@
-"""Stores what connectors know about their feeds in small compacted topics.
+"""Stores what CDC connectors know about their feeds (change topics) in small compacted topics.
 
 Feeds share the topic `aegis.cdc`, until `separate` gives one its own, so that ACLs can keep their
 users apart. Programs of release 0.2 know only the shared one.
@@ -151,7 +151,7 @@ async def store(
 
 
 async def newest(engine: StreamingEngine, kind: str, feed: str) -> dict[str, Any]:
-    """Return a feed's newest messages of a kind, by their names; none if its topic is hidden."""
+    """Return a feed's newest messages of a kind, by their names; none if ACLs hide its topic."""
     topic = await topic_of(engine, feed)
     messages = await _read(engine, topic) if topic in engine.cluster.metadata.topics else {}
     return {
@@ -210,7 +210,7 @@ async def forget(engine: StreamingEngine, feed: str) -> None:
 
 
 async def _visible(engine: StreamingEngine) -> list[str]:
-    """Asks for the list, because a request for a name could be refused and audited."""
+    """List the visible control topics. Asking by name could put a refusal into the audit log."""
     await engine.cluster.catch_up(None, engine.deadline(None))
     return [*filter(is_control_topic, engine.cluster.metadata.topics)]
 

@@ -1,8 +1,10 @@
 """Captures a database into its feed, and subscribes to the feed.
 
 The feed is the topic with the database's changes. Its followers are mirrors, which apply it to
-another database, and publishers to other topics. A `ColumnFilter` filters and masks columns. An
-engine `is_exclusive` if no other process can use its cluster, so it needs no status or commands.
+another database, and publishers to other topics. A `ColumnFilter` filters and masks columns.
+
+`engine` is the client of the cluster, a `StreamingEngine`. The client `is_exclusive` if no other
+process can use its cluster, so that the connector needs no status or commands.
 """
 
 from __future__ import annotations
@@ -266,16 +268,18 @@ class CDCEngine(ScopedTask):
         targets = [target_of(getattr(mirror, "target", mirror), "A mirror") for mirror in listed]
         engine = self._engine
         source = self._source
-        tracker = ColumnFilter(self.feed, self._tables)
+        column_filter = ColumnFilter(self.feed, self._tables)
         link = ConnectorLink(
             engine, self.feed, self._connector, digest_of(self._tables), config.wait_s
         )
-        comparison = Comparison(engine, source, tracker, link, config, on_progress)
+        comparison = Comparison(engine, source, column_filter, link, config, on_progress)
         copied: dict[str, tuple[Target, list[str]]] = {}
         for mirror, target in zip(listed, targets, strict=True):
             _, patterns = copied.setdefault(target.name, (target, []))
             patterns += getattr(mirror, "tables", ["*"])
-        return await verification.verify(comparison, tracker.settings, names, [*copied.values()])
+        return await verification.verify(
+            comparison, column_filter.settings, names, [*copied.values()]
+        )
 
     def _verifying(self, connector: Connector) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield what a connector does for verifications."""
@@ -430,7 +434,10 @@ class CDCEngine(ScopedTask):
         return True
 
     def _watched(self, follower: Follower, subject: str) -> Follower:
-        """Show a follower's failure in `state`, until one with the same subject starts."""
+        """Show a follower's failure in `state`, until one with the same subject starts.
+
+        subject: the key of the warning, which names the follower.
+        """
         follower._failure.on_change = lambda changed: (
             self._connector.show(subject, changed) if self._connector else None
         )

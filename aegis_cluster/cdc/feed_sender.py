@@ -80,6 +80,7 @@ class FeedSender:
         if position is not None:
             numbers = range(len(self._positions))
             await asyncio.gather(*(self._move(number, position, batch.mark) for number in numbers))
+        # `COMPLETE` is a consistent point of all tables.
         if batch.consistency == COMPLETE and self._unmarked:
             ends = await feed_ends(self._engine, info.name)
             for number in sorted(self._unmarked):

@@ -57,6 +57,7 @@ class EarlierRows:
     """Reads the feed a second time, up to the newest snapshot, and keeps a digest of each existing
     row.
 
+    is_of: returns whether a change belongs to the outbox table.
     first: see `first_start`.
     """
 

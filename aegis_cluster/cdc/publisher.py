@@ -75,9 +75,8 @@ class FeedPublisher(FeedFollower):
     name: the name of the consumer group.
     """
 
-    # Another publisher has taken over, or a transaction took too long. Records are read again
-    # unless the transaction was committed.
-    # `_passing` lists further errors after which the publisher restarts.
+    # Further transient errors, after which the publisher restarts: another one has taken over, or a
+    # transaction took too long. Records are read again unless the transaction was committed.
     _passing = (MemberFenced, MemberInUse, ProducerFenced, TransactionAborted)
     _changes_keys = False
 

@@ -1,4 +1,7 @@
-"""Selects the changes that a subscription returns, and their columns."""
+"""Selects the changes that a subscription returns, and their columns.
+
+A subscription reads a feed, the CDC topic of one database.
+"""
 
 from __future__ import annotations
 

@@ -53,8 +53,8 @@ def notes_in(messages: Mapping[str, Any], feed: TopicInfo) -> dict[str, Snapshot
 
 
 class NotedSnapshots:
-    """The requested snapshots of one connector. It forgets a wish that fails, since wishes are
-    repeated until they have a whole note."""
+    """The requested snapshots of one connector. A `RowsRequest` ("wish") that fails is forgotten,
+    since its sender repeats it until the snapshot's note has an end."""
 
     def __init__(
         self, engine: StreamingEngine, source: Source, feed: TopicInfo, checkpoints: Checkpoints
@@ -160,6 +160,7 @@ class NotedSnapshots:
         return [part.full_name for part in catalog.parts(parent) if not part.obstacle]
 
     def _meant(self, table: str) -> list[Any]:
+        """Return the captured tables that a name refers to."""
         parts = self._parts(table)
         return [source for source in self._settings.tables if names.is_table(source, parts)]
 

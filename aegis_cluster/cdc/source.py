@@ -48,11 +48,11 @@ def table_names(tables: str | Sequence[str]) -> list[str]:
 
 def replace_warnings(warnings: dict[str, str], now: Mapping[str, str], log: Logger) -> None:
     """Make a source's lasting warnings equal to the current ones, and log those that are new."""
-    for subject, warning in now.items():
-        if warnings.get(subject) != warning:
+    for key, warning in now.items():
+        if warnings.get(key) != warning:
             log.warning("%s", warning)
-    for subject in warnings.keys() - now.keys():
-        del warnings[subject]
+    for key in warnings.keys() - now.keys():
+        del warnings[key]
     warnings.update(now)
 
 
@@ -89,6 +89,8 @@ class PartitionResumeState(NamedTuple):
 
 class BatchBoundary(NamedTuple):
     """A point between two batches, at which a source has returned all changes up to a `log_end`.
+
+    A `log_end` is the position at which the database's change log ended at some moment.
 
     position: the first of the positions that it has set aside for rows that are sent again.
     given: describes the transactions that it has returned, for its probe

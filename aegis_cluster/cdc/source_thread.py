@@ -1,4 +1,7 @@
-"""Runs a source's database calls in a thread of its own, so that no query blocks an event loop."""
+"""Runs a source's database calls in a thread of its own, so that no query blocks an event loop.
+
+A source captures a database's changes for a topic, the feed. Each change has a rising position.
+"""
 
 from __future__ import annotations
 

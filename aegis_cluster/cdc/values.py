@@ -47,7 +47,7 @@ def encode_value(value: Any) -> tuple[Any, str | None]:
         return _encode_list(value)
     if isinstance(value, JsonText):
         return str(value), "json"
-    if isinstance(value, datetime):  # feeds write UTC as +00:00
+    if isinstance(value, datetime):  # CDC topics have UTC as +00:00
         return value.isoformat(), "timestamp" if value.tzinfo is None else "timestamptz"
     # The entry for this type in the table of value types, with its text codec.
     row = type_of(value)

@@ -225,6 +225,7 @@ async def _until_read(
     `RequestTimeout` if none runs."""
     from aegis_cluster.cdc.commands import statuses
 
+    # `until()` is the deadline, extended by the time for which the client is throttled.
     until = engine.cluster.delays.moving(engine.deadline(None))
     while True:
         state = (await statuses(engine)).get(feed, {})

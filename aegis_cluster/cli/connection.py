@@ -1,7 +1,7 @@
 """Common parts of commands that use a cluster: options, the connection and the output.
 
-Such a command is a coroutine function under `@on_cluster()`: it gets the open engine and returns
-its `Output`, as a value for `--json` and as text for people.
+Such a command is a coroutine function under `@cluster_command()`: it gets the open engine (the
+cluster's client) and returns its `Output`, as a value for `--json` and as text for people.
 """
 
 from __future__ import annotations

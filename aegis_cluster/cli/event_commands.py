@@ -281,12 +281,13 @@ def skip(name: str, event_id: str, path: str | None, postgres: str | None) -> Ou
 
     if not re.fullmatch(r"(?s).+@[0-9]+", event_id):
         raise click.BadParameter(f"{event_id!r:.80} is not like account-7@3")
+    # The target is the database that has the projection's tables.
     with closing(own_target(projection_address(path, postgres))) as target:
         target.open()
         try:
             skips.add(target, name, event_id)
         finally:
-            target.undo_open()
+            target.undo_open()  # drops the table of positions if it is new and empty
     return {"projection": name, "skipped": event_id}, f"{name} skips {event_id}, if it still fails."
 
 

@@ -125,6 +125,7 @@ class Lease:
         if reply.outcome != "granted":
             self._ended.set()
             return False
+        # As a safety margin, the holder uses only this fraction of the TTL.
         self._until = max(self._until, asked_at + LEASE_HOLDER_SHARE * self.ttl)
         return True
 

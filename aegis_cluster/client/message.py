@@ -482,6 +482,7 @@ def to_row(
         message = message.payload
     tracer = tracing.tracer
     if timestamp is None and tracer is None:
+        # The fast path for built-in types, which returns None for any other message.
         row = codec.usual_row(now_ms, message, key, headers)
         if row is not None:
             return row
@@ -556,8 +557,8 @@ def from_columns(
     start: int = 0,
     kind: type[ReceivedMessage] = ReceivedMessage,
 ) -> Iterator[ReceivedMessage]:
-    """Decode records to messages, from an index on. A step raises `CorruptRecord` if its record
-    does not decode."""
+    """Decode records to messages, from an index on. The iterator raises `CorruptRecord` at a
+    record that does not decode."""
     decoders = Decoders(decode_key, decode_payload, READ_STORED.get())
     return codec.iter_messages(kind, (topic, partition, source), columns, start, decoders)
 

@@ -2,6 +2,7 @@
 
 The loop runs in a separate thread. A `Portal` runs a coroutine there and waits for its end;
 `blocking`, `blocking_wrapped` and the others turn a method of such an object into one that blocks.
+An engine is the application's cluster client, which creates the other objects.
 
 Whatever needs an object refers to its portal, so the end of the portal closes the object. A forked
 process has no such thread: there each object is made again, by the call that has made it.

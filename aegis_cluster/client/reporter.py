@@ -1,4 +1,4 @@
-"""Reports to the cluster what the consumers of one engine are doing; see `monitoring`.
+"""Reports to the cluster what the consumers of one engine (client) are doing; see `monitoring`.
 
 The idea: a consumer only registers a `Look`, a function that returns its status. One task of the
 engine calls it every second, and sends what has changed. So nothing is added to the handling of a
@@ -6,8 +6,8 @@ record.
 
 The rule it protects: no failure to report ever reaches a consumer, or makes it wait.
 
-A `ConsumerIdentity` names a consumer by kind, topic and name, and a `ReportedError` describes its
-last error.
+The subject of a report is a `ConsumerIdentity`, which names a consumer by kind, topic and name.
+A fault is a `ReportedError`, which describes the consumer's last error.
 """
 
 from __future__ import annotations

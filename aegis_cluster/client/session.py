@@ -36,7 +36,7 @@ CALLING_THREAD: Final[ContextVar[object]] = ContextVar("caller")
 IS_HANDLING_EXCEPTION: Final[ContextVar[bool]] = ContextVar("is_failing", default=False)
 """Whether the calling thread is handling an exception. The event loop's thread cannot see that."""
 CURRENT_FUNCTION_NAME: Final[ContextVar[str]] = ContextVar("function", default="")
-"""The name of the application's function that runs as a part of a `Background`."""
+"""The name of the application's function that runs as background work."""
 CLOSE_TIMEOUT_S: Final = 2.0
 """Seconds that a cancelled program, or one ended with Ctrl-C, waits for its messages."""
 _HURRIED: Final = (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit)
@@ -68,6 +68,7 @@ class OpenProducer(Protocol):
 
     async def close(self, *, timeout: Timeout = None) -> None: ...
 
+    # With `outwaits_quota`, the time for which a quota throttles the producer extends the wait.
     async def _close(self, wait_s: float, *, outwaits_quota: bool) -> None: ...
 
     def _abandon(self) -> None: ...
@@ -91,7 +92,7 @@ class BackgroundActivity(ABC):
         """The time after which it has work again without any new record."""
         return math.inf
 
-    async def end_idle_timeout(self) -> None:  # noqa: B027 - only processors have one
+    async def end_idle_timeout(self) -> None:  # noqa: B027 - only stream processors have one
         """Go on as if it had waited long enough for partitions without records."""
 
 
@@ -155,7 +156,8 @@ class Session:
         self.schemas: Any = None
         """The copy of the schema registry that all decoders share, once one has needed it."""
         self.isolation: Any = None
-        """The `Isolation` that all workers share, once one has run."""
+        """The `JobIsolation` of all workers, which lets a job that may kill its process run alone.
+        None until a worker has run."""
         self.append_queues: dict[str, Any] = {}
         """By topic, the queue that all `EventStore` objects of this engine share."""
         self.task_calls: dict[str, Any] = {}

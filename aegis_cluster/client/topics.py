@@ -175,7 +175,7 @@ async def create_named_topic(
 
 
 async def ensure_topic(session: Session, name: str) -> bool:
-    """Create a topic at its first use, and return whether it was missing. Only one that this engine
+    """Create a topic at its first use, and return whether it was missing. Only one that this client
     does not know costs a request."""
     cluster = session.cluster
     deadline = session.deadline(None)

@@ -219,7 +219,9 @@ def alter_topic(
             want=want,
         )
     moved = () if replicas is None else resize(table, info, factor, down)
-    if replicas is not None and name in table.factors:  # it replaces the one before a recovery
+    # `factors` has the former replication factors of topics that lost replicas in a recovery. A
+    # requested factor replaces that entry.
+    if replicas is not None and name in table.factors:
         moved = moved or info.partitions
     if settings == info.settings and want == have and not moved:
         return None

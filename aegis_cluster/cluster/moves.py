@@ -1,11 +1,14 @@
 """The controller's decisions about nodes that are drained or leave, and about moves of replicas.
 
 These are pure functions, like those of `controller`. An operator's request only stores an intent.
-The next command always follows from the table and the nodes' reports, so any controller can go
-on where another has ended.
+The next command always follows from the metadata table and the nodes' reports, so any controller
+can go on where another has ended.
 
 The rule it protects: a node is removed only when no partition is placed on it, every move away from
 it has ended, and no replica that answers still has it as a member.
+
+A member is a node together with the identity of its data directory (KIP-853). A node without a
+`boot_id` has never started.
 """
 
 from __future__ import annotations

@@ -80,11 +80,11 @@ def plan(table: MetadataTable, usage: DiskUsage) -> MovePlan:
     blocked: dict[LogId, str] = {}
     free_bytes = dict(usage.free_bytes)
     # Internal topics are planned separately, or a node's share could consist only of them.
-    for are_own in (False, True):
-        topics = [t for t in table.topics.values() if (t.role.replicas != "user") == are_own]
+    for are_internal in (False, True):
+        topics = [t for t in table.topics.values() if (t.role.replicas != "user") == are_internal]
         logs = {p.log_id: p.replicas for topic in topics for p in topic.partitions}
         layout = _Layout(table, topics, usage.sizes, free_bytes)
-        blocked |= layout.evacuate(may_shrink=are_own)
+        blocked |= layout.evacuate(may_shrink=are_internal)
         if table.is_rebalancing:
             layout.rebalance()
         steps += [
@@ -125,10 +125,13 @@ class _Layout:
         self._free_bytes = free_bytes
         self._racks = {node: rack_of(table, node) for node in table.nodes}
         self._members = {info.node: info.member for info in table.hosting_nodes()}
-        self._even = [node for node in self._members if node in free_bytes and table.may_lead(node)]
+        self._balanced_nodes = [
+            node for node in self._members if node in free_bytes and table.may_lead(node)
+        ]
         """The nodes that take part in a rebalance."""
         mean = sum(sizes.get(log_id, 0) for log_id in logs) / max(1, len(logs))
         small = max(SMALL_BYTES, SMALL_SHARE * mean)
+        # A log's weight is its size, or 0 if the log counts as empty.
         self._weights = {
             log_id: size if (size := sizes.get(log_id, 0)) >= small else 0 for log_id in logs
         }
@@ -245,7 +248,7 @@ class _Layout:
             for log_id in sorted(logs, key=lambda log_id: (-self._weights[log_id], log_id)):
                 if why := self._leave(log_id, node, may_shrink=may_shrink):
                     blocked[log_id] = why
-        if self._even:
+        if self._balanced_nodes:
             for topic in self._topics:
                 if moved := [log_id for log_id in topic.logs if self._moved[log_id]]:
                     self._spread_leaders(topic, moved)
@@ -260,7 +263,7 @@ class _Layout:
         if target is None and (free or not may_shrink or len(nodes) == 1):
             return self._why_not(free)
         self._move(log_id, node, target)
-        able = [other for other in self._nodes_of(log_id) if other in self._even]
+        able = [other for other in self._nodes_of(log_id) if other in self._balanced_nodes]
         if nodes[0] == node and able:
             self._count_leader(log_id, -1)
             leader = min(able, key=lambda n: (self._topic_of[log_id].leads[n], self._leads[n]))
@@ -279,7 +282,7 @@ class _Layout:
     # ---- balance
 
     def rebalance(self) -> None:
-        if len(self._even) < 2:
+        if len(self._balanced_nodes) < 2:
             return
         self._separate_racks()
         moves = -1
@@ -298,10 +301,10 @@ class _Layout:
             self._pass_on(path)
 
     def _separate_racks(self) -> None:
-        for node in sorted(self._even, key=lambda node: -self._bytes[node]):
+        for node in sorted(self._balanced_nodes, key=lambda node: -self._bytes[node]):
             for log_id in self._movable(node):
                 rack_count = self._rack_count(log_id, node, node)
-                target = self._best(log_id, node, self._even) if rack_count else None
+                target = self._best(log_id, node, self._balanced_nodes) if rack_count else None
                 if target is not None and self._rack_count(log_id, node, target) < rack_count:
                     self._move(log_id, node, target)
 
@@ -336,10 +339,12 @@ class _Layout:
         return max(1, TOLERANCE * self._mean(load))
 
     def _mean(self, load: Counter[NodeId]) -> float:
-        return sum(load[node] for node in self._even) / len(self._even)
+        return sum(load[node] for node in self._balanced_nodes) / len(self._balanced_nodes)
 
     def _uneven(self, load: Counter[NodeId], slack: float) -> Iterator[tuple[NodeId, NodeId]]:
-        ranked = sorted(self._even, key=lambda n: (load[n], self._bytes[n], self._counts[n]))
+        ranked = sorted(
+            self._balanced_nodes, key=lambda n: (load[n], self._bytes[n], self._counts[n])
+        )
         for full in reversed(ranked):
             for empty in ranked:
                 if load[full] - load[empty] <= slack:
@@ -423,7 +428,9 @@ class _Layout:
         """Even out the leaders of a topic, by changing those of these logs."""
         self._level(topic.leads, partial(self._led_by, logs), self._shift_leader, 1)
         # A chain of changes that takes one leadership from a fuller node to an emptier one.
-        while path := leveling_path(topic.leads, self._even, partial(self._other_leaders, logs)):
+        while path := leveling_path(
+            topic.leads, self._balanced_nodes, partial(self._other_leaders, logs)
+        ):
             self._pass_on(path)
 
     def _led_by(self, logs: list[LogId], node: NodeId) -> list[LogId]:
@@ -456,13 +463,15 @@ class _Layout:
         def harmless(node: NodeId) -> Iterator[Shift]:
             return filter(self._may_prefer, self._other_leaders(logs, node))
 
-        if path := leveling_path(self._leads, self._even, harmless, slack):
+        if path := leveling_path(self._leads, self._balanced_nodes, harmless, slack):
             return path
         for full, empty in self._uneven(self._leads, slack):
             for topic in self._topics:
                 if topic.leads[full] > topic.leads[empty]:
                     shifts = partial(self._other_leaders, self._with_leader(topic.logs))
-                    if path := leveling_path(Counter({full: 1, empty: -1}), self._even, shifts):
+                    if path := leveling_path(
+                        Counter({full: 1, empty: -1}), self._balanced_nodes, shifts
+                    ):
                         return path
         return []
 

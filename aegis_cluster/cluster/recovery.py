@@ -1,7 +1,7 @@
 """The metadata's part in a recovery from a lost majority, as pure functions.
 
 The idea: a recovery is one decision, which is stored before any replica acts on it. While there is
-a controller, it is a command. Otherwise a survivor makes a new table, with the same decision in it.
+a controller, it is a command. Otherwise a survivor makes a new metadata table with that decision.
 
 The rule it protects: whatever the lost nodes may have handed out is never handed out again. The
 index of the table, the ids of logs and those of producers all leap (jump far ahead), and so do

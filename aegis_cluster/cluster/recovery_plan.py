@@ -149,6 +149,7 @@ class Survivors:
 class RecoveryStep(NamedTuple):
     """How one partition goes on.
 
+    choice: the replica to go on from, with the new term and the next offset.
     end_offset, time_ms: of the chosen replica; see `ReplicaInventory`.
     is_empty: no replica with an entry is left.
     missing: the members that have no intact replica that answers.
@@ -166,7 +167,8 @@ class RecoveryStep(NamedTuple):
 class RecoveryPlan:
     """A plan of a recovery.
 
-    source, start: for `__cluster`, if it has lost its majority.
+    table, source: the newest cluster metadata, and the node that has it.
+    start: how the metadata log goes on, if it has lost its majority.
     left: partitions without a majority that cannot go on, each with the reason.
     forgotten: replicas of topics that the surviving metadata does not have.
     """

@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 
+# One of this package's errors, as opposed to a driver's.
 Own = TypeVar("Own", bound=AegisError)
 
 

@@ -72,7 +72,7 @@ def set_local_sql(settings: Mapping[str, str]) -> str:
 
 @cache
 def watched(base: type) -> type:
-    """Return a class of cursors that take all types of values, and notify a watch when they
+    """Return a class of cursors that take all types of values, and notify a watchdog when they
     wait."""
 
     class Cursor(base):  # type: ignore[misc]
@@ -99,7 +99,7 @@ def watched(base: type) -> type:
 
 
 class Postgres:
-    """One connection to a target, which is opened when a transaction needs it.
+    """One connection to a database that receives results, opened when a transaction needs it.
 
     settings: those of each transaction.
     name: the database for people, without a password.
@@ -149,7 +149,7 @@ class Postgres:
         return cursor
 
     def begin(self, first: str = "", *, writes: bool = True) -> None:
-        """Begin a transaction. A standby has old positions, so a writer does not even read it.
+        """Begin a transaction. A standby has stale offsets, so a writer does not even read it.
 
         first: a statement to send along, which saves a round trip.
         """

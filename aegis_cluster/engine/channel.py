@@ -88,7 +88,7 @@ class Channel(Generic[PayloadT]):
     describe = _on_topic(EngineCalls.describe_topic)
     delete = _on_topic(EngineCalls.delete_topic)
 
-    if TYPE_CHECKING:  # without `type`, readers have the channel's
+    if TYPE_CHECKING:  # without `type`, readers have the channel's payload type
 
         @overload
         def subscribe(

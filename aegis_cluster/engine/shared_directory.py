@@ -72,7 +72,7 @@ system.after_fork(_leave_in_child)
 
 
 class SharedDirectory:
-    """One engine's use of a shared directory. Belongs to one event loop."""
+    """The use of a shared directory by one engine (Aegis client). Belongs to one event loop."""
 
     def __init__(self, directory: Path) -> None:
         system.require_nodes()
@@ -188,7 +188,7 @@ class SharedDirectory:
             with self._joined() as (users, server, succession):
                 while not self._ends.is_set():
                     if not users.holds():  # a takeover would begin an empty directory
-                        raise StorageFailed(REMOVED)
+                        raise StorageFailed(REMOVED)  # the directory or its lock file is gone
                     succession.announce()
                     if self._takes_over(server, succession):
                         self._serve(users, server, succession)
@@ -267,6 +267,7 @@ class SharedDirectory:
             node.start()
             self._serves = True
             for name in _SOCKETS:
+                # If root has made the socket, hand it to the owner of its folder.
                 owners.give(self._folder / name)
             if node.is_new:
                 log_new_directory(self._given, self.path)

@@ -84,6 +84,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     """The connection of an application to its cluster, made by `open` or `connect`. An async
     context manager for one event loop."""
 
+    # Methods of earlier releases, which `LegacyMethods` forwards to these attributes.
     _EARLIER: ClassVar = {
         "background": "session.background",
         "forget": "session.users.discard",

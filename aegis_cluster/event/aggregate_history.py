@@ -65,8 +65,8 @@ def empty_aggregate(kind: type[A]) -> A:
 
 
 def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Event, bool]:
-    """Return the event that stores an aggregate's state, and whether it needs the addition
-    `versions.STORED_TYPES`."""
+    """Return the event that stores an aggregate's state, and whether it needs the format feature
+    `versions.STORED_TYPES`, which only newer releases can read."""
     kind = type(aggregate)
     data = {
         "kind": kind.__name__,
@@ -82,7 +82,6 @@ def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Ev
     else:
         data["state"] = b64encode(kept).decode()
         event = Event(PACKED_SNAPSHOT_TYPE, data, subject=aggregate.subject)
-    # An addition is a format feature that only newer releases can read.
     is_new = isinstance(kept, bytes) and feature_for(state) is versions.STORED_TYPES
     return event, is_new
 

@@ -45,7 +45,8 @@ class Write:
 class AppendCall:
     """One append, from its call until its result.
 
-    partitions: how many its store has.
+    messages: outgoing messages, which are published in one transaction with the events.
+    partitions: the number of partitions of the event store.
     """
 
     def __init__(

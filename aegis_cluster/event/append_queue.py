@@ -1,4 +1,4 @@
-"""The append queue keeps the order of an engine's appends to each stream, and sends them in groups.
+"""The append queue keeps the order of a client's appends to each stream, and sends them in groups.
 
 A few appends are sent immediately. While more are in flight, others wait, and then share batches
 and transactions. A group is stored whole or not at all. After a rejection, the appends that have
@@ -48,7 +48,7 @@ FIRST_STAMPS_S: Final = 1.0
 
 
 class AppendQueue:
-    """The appends of one engine to one topic; belongs to its event loop."""
+    """The appends of one `StreamingEngine` to one topic; belongs to its event loop."""
 
     def __init__(self, session: Session, link: EventStoreClient) -> None:
         # The link sends the requests to the partitions' leaders.

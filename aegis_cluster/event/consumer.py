@@ -153,8 +153,8 @@ class EventConsumer:
             events = await self._wanted(messages)
             if events or not messages or left == 0:
                 self.delivery.hand_over(_messages(events))
-                # `is_blocking`: threads read. Otherwise the list tracks how far a loop over it has
-                # come.
+                # `is_blocking`: threads read through the blocking API. Otherwise the list tracks
+                # how far a loop over it has come.
                 return events if self.delivery.is_blocking else self.delivery.tracked(events)
 
     @copies_args(events=shallow_copy)
@@ -186,7 +186,6 @@ class EventConsumer:
         """See `LeasedEvent.extend`."""
         await self.subscription.extend(_messages(events), timeout=timeout)
 
-    # Report that retention has removed the message's event.
     async def close(self) -> None:
         """End this consumer. Others get its unsettled events. The subscription itself stays."""
         await self.subscription.close()
@@ -233,6 +232,7 @@ class EventConsumer:
         if rest:
             put_back(self.subscription, rest)
         for message in lost:
+            # Report that retention has removed the message's event.
             lose(self.subscription, message)
         return events
 

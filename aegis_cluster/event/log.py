@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 
 class EventLog:
-    """Reads the events of one topic; belongs to the engine's event loop."""
+    """Reads the events of one topic; belongs to the event loop of its engine (client)."""
 
     def __init__(
         self,

@@ -56,7 +56,7 @@ class StreamPage(NamedTuple):
 class Decoded(NamedTuple):
     """The records of some frames.
 
-    scavenged: offsets that were hidden and then removed.
+    scavenged: offsets whose events were removed when their frame was rewritten.
     """
 
     records: dict[int, Record]

@@ -1,5 +1,7 @@
 """PostgreSQL as the target of projections: the database that holds their tables.
 
+A runner applies events to a projection, and stores its read position beside the tables.
+
 A rebuild creates the new tables in a *staging schema*, which comes first in its search path and has
 a position of its own. One transaction then gives the old tables the new rows, or replaces them.
 
@@ -8,7 +10,8 @@ And a rebuild writes nothing outside its schema, or events would be applied twic
 
 *Notes* are extra rows in the table of positions. The note "layout" describes the tables as the
 projection has created them, and "decoding" the upcasters and keys in use. `CannotPreserve` is
-raised if a rebuild would destroy something that others have added to the tables.
+raised if a rebuild would destroy something that others have added to the tables. `as_lost` turns
+the error of a failed statement into that exception.
 """
 
 from __future__ import annotations
@@ -132,8 +135,8 @@ class PostgresTarget(BuiltinTarget):
     the first schema of the search path.
 
     dsn: an address, as libpq takes it.
-    rebuild_in_place: a rebuild begins with `drop`, as in SQLite; for projections that write to
-        tables which they do not create.
+    rebuild_in_place: a rebuild begins with the projection's `drop`, as in SQLite; for projections
+        that write to tables which they do not create.
     """
 
     is_remote = True

@@ -100,7 +100,7 @@ log = logging.getLogger(__name__)
 
 
 class _Closed(Exception):
-    """The engine was closed during a rebuild, whose tables are not complete."""
+    """The cluster's client (engine) was closed during a rebuild, whose tables are not complete."""
 
 
 def _target_of(given: Any) -> Target:
@@ -167,7 +167,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         """Only once, or two running versions would take turns."""
         self._dead_topic = dead_letter or re.sub(r"[^A-Za-z0-9._-]", "-", projection.name) + ".dead"
         self._stamp: tuple[float, object] = (-math.inf, None)
-        """When `live` has last looked at the target, and what it has seen."""
+        """When `live` has last polled the target, and the result of `_last_commit` then."""
         self._warning = RepeatedWarning(log)
         self._news = asyncio.Event()
         """Set at the next commit, and then replaced by a new event."""
@@ -280,7 +280,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
                         await news.wait()
 
     async def _last_commit(self) -> object:
-        """Return a value that changes with the commits of all runners. Callers share one look."""
+        """Return a value that changes with the commits of all runners. Callers share one poll."""
         now = asyncio.get_running_loop().time()
         if self._is_open and now >= self._stamp[0] + LIVE_S:
             look = partial(self._target.progress, self._projection.name)
@@ -562,7 +562,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             await self._calls.retrying(self._writer.begin)
 
     async def _objection(self) -> Misuse | OffsetOutOfRange | None:
-        """Why this revision may not replace the stored one unasked."""
+        """The error, if this revision may not replace the stored one without a `rebuild`."""
         name = self._projection.name
         if (stored := await self._calls.retrying(self._target.progress, name)) is None:
             return None

@@ -1,8 +1,8 @@
 """The reader of a subscription gets the batches of partitions, and merges them if it is asked to.
 
-It catches up on a prefix through the leaders' indexes, and then follows the logs. The global order
-is that of the frames' stamps. It agrees with the order of each log, so one offset for each
-partition is a position in it.
+It catches up on a prefix of stream names through the leaders' indexes, and then follows the logs.
+The global order is that of the frames' stamps. It agrees with the order of each log, so one offset
+for each partition is a position in it.
 
 A *frame* is a log entry with one batch. Its metadata (*annotation*) has its *stamp*, a logical
 timestamp, and *ranks*, the order of the streams in an append to several. A quiet partition is

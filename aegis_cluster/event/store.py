@@ -4,7 +4,8 @@ The leader of a stream's partition assigns the versions. So all appends to a str
 and streams do not wait for each other.
 
 Deletions and retention limits are stored as events (*decisions*, whose values are *marks*) in a
-stream's companion settings stream. A *fingerprint* is a hash of an aggregate's code.
+stream's companion settings stream. An *adoption* records the hash of an aggregate's present code
+for the snapshots of an older release. A *subject* is the person whom an event is about.
 """
 
 from __future__ import annotations
@@ -90,7 +91,6 @@ DECISIONS_LOOKED_AT: Final = 10
 loading all events is not slower."""
 ADOPTION_TIMEOUT_S: Final = 2.0
 """How long a load may wait for a write that it does not need."""
-
 
 log = logging.getLogger(__name__)
 
@@ -220,7 +220,7 @@ class EventStore(EventLog):
         return Write(partition, append, records, checked_size(records, info))
 
     def _holding_conditions(self, writes: Sequence[Write], info: TopicInfo) -> list[Write]:
-        """An event for each partition that has only conditions, because a leader holds streams only
+        """An event for each partition that has only conditions, because a leader locks streams only
         for a batch with a record. Raises `MessageTooLarge`."""
         by_partition: defaultdict[int, list[Write]] = defaultdict(list)
         for write in writes:
@@ -461,7 +461,7 @@ class EventStore(EventLog):
             return AggregateHistory(None, [], range(0))
         if snapshot and not head.origin <= snapshot.version <= head.last:
             return await self._history(stream, None, deadline)
-        first = max(first, head.origin)
+        first = max(first, head.origin)  # `origin` is the first version since the last deletion
         events = [self.decode(stream, v, partition, record) for v, record in records if v >= first]
         return AggregateHistory(snapshot, events, missing_versions(events, first, head.last))
 
@@ -532,7 +532,7 @@ class EventStore(EventLog):
                 "UUIDs and times of day in a snapshot", cluster.metadata.release
             )
         head = await self._head(stream, deadline)
-        if version < head.before:
+        if version < head.before:  # the first visible version
             raise WrongExpectedVersion(
                 f"Version {version} of {stream!r} is not shown any more, so no snapshot of it is"
                 " kept. Load the aggregate again.",
@@ -553,9 +553,9 @@ class EventStore(EventLog):
         deadline = self._engine.deadline(ADOPTION_TIMEOUT_S)
         info = await self._queue.enter(partial(self._info, writes=True), deadline)
         partition = partition_for(ADOPTIONS_STREAM.encode(), len(info.partitions))
-        subject = Write(partition, StreamAppend(ADOPTIONS_STREAM, ANY, b""), [], 0)
+        adoptions = Write(partition, StreamAppend(ADOPTIONS_STREAM, ANY, b""), [], 0)
         records = to_rows(SETTINGS_PREFIX + ADOPTIONS_STREAM, [event], None)
-        write = _of_settings(subject, event, {}, records, info)
+        write = _of_settings(adoptions, event, {}, records, info)
         await self._queue.append([write], (), len(info.partitions), deadline)
 
     async def _decisions(

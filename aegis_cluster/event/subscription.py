@@ -469,7 +469,7 @@ class EventSubscription(BackgroundActivity):
         start = 0
         end = 0
         last = -1
-        behind = 0
+        next_offset = 0
         while not self._closed:
             page = await retry_transient(partial(self._store.page, name, start))
             if not end and last < 0:
@@ -483,12 +483,12 @@ class EventSubscription(BackgroundActivity):
             try:
                 for version, record in records:
                     events.append(self._store.decode(name, version, partition, record))
-                    behind = record.offset + 1
+                    next_offset = record.offset + 1
             except Exception as error:  # noqa: BLE001 - raised after the events before it
                 failure = error
             if events:
-                spans = [span for span in page.batches if span.first < behind]
-                spans[-1] = spans[-1]._replace(end=behind)
+                spans = [span for span in page.batches if span.first < next_offset]
+                spans[-1] = spans[-1]._replace(end=next_offset)
                 yield EventChunk(self._filter.of_types(events), {partition: spans})
             if failure is not None:
                 raise failure
@@ -497,7 +497,7 @@ class EventSubscription(BackgroundActivity):
                 break
             start = page.following
         # An open transaction on other streams may have begun before the newest event of this one.
-        at = Checkpoint.of({partition: max(end, behind)})
+        at = Checkpoint.of({partition: max(end, next_offset)})
         point = (await retry_transient(partial(self._checked, at))).points[partition]
         yield EventChunk([], {partition: [BatchSpan.before(point)]})
 
@@ -527,8 +527,8 @@ def _ends_of(spans: Mapping[int, Sequence[BatchSpan]]) -> dict[int, Point]:
 
 
 async def is_at_end(store: EventLog, chosen: Filter, checkpoint: Checkpoint) -> bool:
-    """Whether none of these events follows. Offsets do not show that, since markers have some
-    too."""
+    """Whether none of these events follows. Offsets do not show that, since transaction markers
+    have offsets too."""
     offsets = await store.engine.offsets(store.topic)
     if any(bounds.last_stable_offset < bounds.high_watermark for bounds in offsets.values()):
         return False

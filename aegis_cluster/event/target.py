@@ -3,8 +3,8 @@
 The results and the position of a projection are committed together or not at all. So projections
 get a connection on which they cannot end the transaction.
 
-`Lost` is raised if a rebuild would destroy something that others have added to the tables. The
-*layout* describes the tables as the projection's last `create` has made them.
+`CannotPreserve` is raised if a rebuild would destroy something that others have added to the
+tables. The *layout* describes the tables as the projection's last `create` has made them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from aegis_cluster.event.projections import sqlite_rebuild
 PROGRESS_TABLE: Final = "aegis_projection"
 SKIPS_NOTE: Final = "skips"
 NOTES: Final = ("decoding", "layout", "dead letters", "left revision", SKIPS_NOTE)
-"""The kinds of all notes about a projection."""
+"""The kinds of notes: metadata rows about a projection in `PROGRESS_TABLE`."""
 _WRONG_PATH: Final = ("SQLITE_CANTOPEN", "SQLITE_NOTADB", "SQLITE_READONLY")
 BUSY_S: Final = 30.0
 """Seconds that one writer of a file waits for another, which commits a thousand events at a
@@ -112,7 +112,7 @@ class BuiltinTarget(HasAddress):
         self.write_row(note_name(kind, self._holder(name)), revision, text)
 
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
-        """Give a projection new tables in the open transaction. Raises `Lost`."""
+        """Give a projection new tables in the open transaction. Raises `CannotPreserve`."""
         raise NotImplementedError
 
     def stamp(self) -> object:

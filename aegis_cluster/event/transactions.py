@@ -8,8 +8,7 @@ An append to several partitions first reserves its place in the global order, a 
 The rule it protects: the outcome is unknown only if the reply to the commit is lost. After any
 earlier failure the transaction is aborted, by us or by its timeout, and nothing is appended.
 
-An *identity* is a producer id with its epoch. *Obstacles* are the streams for which a leader has
-rejected an append.
+An *identity* is a producer id with its epoch. A *group* is several appends that are sent together.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ ABORT_S: Final = 5.0
 ABORT_WAIT_S: Final = 0.25
 """Seconds that a call waits for its abort, which then continues in the background."""
 RELEASE_S: Final = 1.0
-"""Seconds that a closing engine spends on releasing its ids. Those that are left expire."""
+"""Seconds that a closing client spends on releasing its ids. Those that are left expire."""
 WRITERS_MAX: Final = 32
 """The number of transactions that one store runs at a time. Others wait."""
 
@@ -118,8 +117,7 @@ class EventTransactions:
                 try:
                     return await self._append_as(writer, group, hold_ms, until())
                 except StreamHeld as error:
-                    # A group is several appends that are sent together. Only one that is sent alone
-                    # waits.
+                    # Only an append that is sent alone waits.
                     if not group.calls[0].is_alone:
                         raise
                     await self._wait_for_streams(group, error, until())
@@ -137,7 +135,7 @@ class EventTransactions:
                     self._idle.append(writer)
 
     async def close(self) -> None:
-        """Release the transactional ids, which no other engine will ever use."""
+        """Release the transactional ids, which no other client will ever use."""
         deadline = self._cluster.now() + RELEASE_S
         writers = self._idle
         self._idle = []

@@ -132,7 +132,7 @@ class LoopThread:
                 return self.loop.run_forever()
 
     def _run(self) -> None:
-        greenlets.adopt()
+        greenlets.adopt()  # under gevent, marks this thread and its greenlets as a client's
         try:
             self._run_until_stopped()
             self.loop.run_until_complete(self._last())

@@ -85,15 +85,15 @@ class DeclaredRoute(Route):
 
     async def _respond(self, request: Request) -> Response:
         method = "GET" if request.method == "HEAD" else request.method
-        entrance: GatewayListener = request.app.state.entrance
-        await entrance.admit(request, f"{method} {self.path}", self.needs[method])
+        listener: GatewayListener = request.app.state.entrance
+        await listener.admit(request, f"{method} {self.path}", self.needs[method])
         return await self.handlers[method](request)
 
 
 class RequestAccess(NamedTuple):
     """One request, by its method and route, and who has sent it.
 
-    need: the route's own.
+    need: the permission that the route requires.
     """
 
     authorizer: Authorizer
@@ -120,21 +120,21 @@ class RequestAccess(NamedTuple):
 
 
 def request_access(request: Request) -> RequestAccess:
-    visit: RequestAccess = request.state.visit
-    return visit
+    access: RequestAccess = request.state.visit
+    return access
 
 
 async def reauthorize(request: Request) -> None:
     """Check the login and permission of a stream again. Raises `Refusal`, `Forbidden`."""
-    visit = request_access(request)
-    entrance = request.app.state.entrance
-    await entrance.caller_of(request)
-    if not visit.authorizer.permits(visit.caller, visit.need):
-        visit.require(visit.need)
+    access = request_access(request)
+    listener = request.app.state.entrance
+    await listener.caller_of(request)
+    if not access.authorizer.permits(access.caller, access.need):
+        access.require(access.need)
 
 
 class AccessControl:
-    """The logins and the rules, as one gateway knows them."""
+    """The logins and the ACLs (rules), as one gateway knows them."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -186,7 +186,7 @@ class GatewayListener(NamedTuple):
         caller = await self.caller_of(request)
         acls = self.gate.acls
         need = needs.need(request) if isinstance(needs, RoutePermission) else SEE_NODES
-        visit = request.state.visit = RequestAccess(
+        access = request.state.visit = RequestAccess(
             acls.authorizer, caller, name, need, self.is_monitor
         )
         if needs is not AccessLevel.TO_MONITORS:
@@ -197,7 +197,7 @@ class GatewayListener(NamedTuple):
             with suppress(AegisError):
                 await self.gate.load_acls(NODE_RULES_S)
         if needs is not AccessLevel.TO_USERS and acls.is_known:
-            visit.require(need)
+            access.require(need)
 
     async def caller_of(self, request: Request) -> Caller:
         forwarded_for = request.headers.getlist("x-forwarded-for")

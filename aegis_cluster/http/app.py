@@ -60,7 +60,7 @@ def routes(
 
 
 def application(table: Sequence[DeclaredRoute], entrance: GatewayListener, *, host: str) -> ASGIApp:
-    """The application at one address of a gateway, which listens at this host."""
+    """The application for one listener (`entrance`) of the HTTP gateway, at this host."""
     for route in table:
         invariant(
             isinstance(route, DeclaredRoute), "a route does not say what it needs", route=route

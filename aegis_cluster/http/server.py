@@ -59,6 +59,7 @@ class HttpConnection(H11Protocol):
         super().connection_made(transport)
         if (handle := transport.get_extra_info("socket")) is not None:
             system.limit_unsent(handle, UNSENT_BYTES_MAX)
+        # Lets a handler check whether its client has disconnected.
         self.app_state = {HAS_LEFT: partial(system.has_ended, transport, handle)}
         self.idle_timer = self.loop.call_later(IDLE_S, self._close_if_idle)
         if len(self.connections) > CONNECTIONS_MAX:

@@ -1,5 +1,7 @@
 """The brokers: where Kafka clients reach the nodes, and which of the nodes are down.
 
+A gateway is the server that speaks the Kafka protocol for a node.
+
 The idea: each node registers the addresses of its gateway in the cluster's metadata, and each
 gateway finds out by itself which nodes answer, by a periodic probe (a *look*). A node is no broker
 if it has no gateway, or says that its gateway has fallen silent. What it leads is then served by
@@ -75,7 +77,7 @@ class Brokers:
         self.endpoint = endpoint
         self.tasks = Tasks()
         self.table_sizes: Callable[[], dict[str, int]] = dict
-        """Counts the entries of the gateway's tables, for the metrics of its node."""
+        """Counts the entries of the gateway's in-memory collections, for its node's metrics."""
         self.is_cut_off = False
         """Whether there are other nodes, and none that knows a controller has answered the last
         look."""

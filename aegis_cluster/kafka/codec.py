@@ -5,6 +5,8 @@ used for all messages of that kind. Record batches are neither read nor copied.
 
 The rule it protects: whatever a client sends, no more memory is taken than its bytes are worth. A
 length in a message never exceeds the bytes that follow it.
+
+A row is a struct that is nested in a message, usually as an item of an array.
 """
 
 from __future__ import annotations
@@ -173,7 +175,7 @@ def _part(kind: type[MessagePart], version: int, flexible: bool) -> Coder:
     names = [name for name in names if name not in optional]
     has_all = len(names) == len(kind.__struct_fields__)
     steps = list(_steps({name: hints[name] for name in names}, version, flexible))
-    ends = flexible and not optional
+    ends_with_no_tags = flexible and not optional
     reads = [coder.read for _, coder in steps]
     writes = [(attrgetter(*fields), coder.write) for fields, coder in steps]
 
@@ -184,12 +186,12 @@ def _part(kind: type[MessagePart], version: int, flexible: bool) -> Coder:
         values.append(
             kind(*field_values) if has_all else kind(**dict(zip(names, field_values, strict=True)))
         )
-        return skip_tags(data, at) if ends else at
+        return skip_tags(data, at) if ends_with_no_tags else at
 
     def write(out: Output, part: MessagePart) -> None:
         for fields, write_fields in writes:
             write_fields(out, fields(part))
-        if ends:
+        if ends_with_no_tags:
             out += NO_TAGS
 
     tags = len(NO_TAGS) if flexible else 0
@@ -353,8 +355,8 @@ def _write_varint(out: Output, number: int) -> None:
 
 
 def _read_compact(data: memoryview, at: int) -> tuple[int, int]:
-    above, at = read_varint(data, at)
-    return above - 1, at
+    length_plus_one, at = read_varint(data, at)
+    return length_plus_one - 1, at
 
 
 SHORT: Final = _plain_length("h")

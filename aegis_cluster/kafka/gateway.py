@@ -1,5 +1,7 @@
 """The context of all request handlers: the gateway, and the caller.
 
+The gateway is the process that serves the Kafka protocol for a node. A handler looks like this:
+
     async def heartbeat(
         gateway: Gateway, caller: Caller, request: HeartbeatRequest
     ) -> HeartbeatResponse: ...
@@ -39,7 +41,7 @@ class Settings:
     partitions: of a topic that a client creates without giving a number.
     first_join_ms: how long an empty group waits for more members before it gives out partitions.
     security: Kafka's name for how clients connect.
-    memory_share: the factor for its buffers; see `sizing`.
+    memory_share: the factor that shrinks its buffers under a memory limit; see `sizing`.
     """
 
     create_topics: bool = True

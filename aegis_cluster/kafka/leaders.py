@@ -1,10 +1,12 @@
-"""Who leads each partition, and where this gateway sends the requests for it.
+"""Who leads each partition, and where this Kafka gateway sends the requests for it.
 
 The idea: only the shards (broker processes) with a replica know its leader, so these are asked
 whenever a client asks. Requests go to the own node, whose shard refuses what it does not lead. They
 go to another node only if this gateway stands in for that node's missing gateway.
 
 The rule it protects: the leader epoch that clients get never goes back.
+
+A `Peer` is a connected Kafka client, and a link is one of the gateway's connections to a shard.
 """
 
 from __future__ import annotations

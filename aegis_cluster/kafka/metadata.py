@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.security.access import Access
     from aegis_cluster.wire.descriptions import PartitionInfo, TopicInfo
 
-_HOMES: Final = {0: GROUPS_TOPIC, 1: TRANSACTIONS_TOPIC}
+_COORDINATOR_TOPICS: Final = {0: GROUPS_TOPIC, 1: TRANSACTIONS_TOPIC}
 _KEYS: Final = {0: Kind.GROUP, 1: Kind.TRANSACTIONAL_ID}
 """The topic of the coordinators, and what a key names, by Kafka's type of key."""
 _BROKERS: Final = 1
@@ -298,7 +298,7 @@ async def _coordinators(
     gateway: Gateway, key_type: int, keys: list[str], listener: str
 ) -> list[Coordinator]:
     """Name the brokers whose nodes lead the partitions with the state of these keys."""
-    coordinator_topic = _HOMES.get(key_type)
+    coordinator_topic = _COORDINATOR_TOPICS.get(key_type)
     if coordinator_topic is None:
         why = f"There are no coordinators for keys of type {key_type}."
         return [_no_coordinator(key, ErrorCode.INVALID_REQUEST, why) for key in keys]

@@ -77,6 +77,7 @@ class ConsumerCollector:
         self._session = session
         self._groups = groups or GroupCollector(session, has_budget=False)
         self._tasks = Tasks()
+        # The number of dead letters of each queue.
         self.letter_counts = LetterCounts(session, self._tasks)
         self._stalls = StallTracker()
         # Follows the control topics, in which CDC connectors publish their statuses.
@@ -171,7 +172,7 @@ class ConsumerCollector:
             try:
                 _require_leaders(coordinator_partitions[partition : partition + 1])
                 async for row in _pages(cluster, partition, deadline):
-                    rows[row.subject] = row
+                    rows[row.subject] = row  # `subject` is the consumer's identity
             except UnsupportedVersion:  # a node of release 0.4 has none
                 pass
             except AegisError:
@@ -365,7 +366,7 @@ def _with_outputs(
 
 
 def _is_news(row: ReportedConsumer) -> bool:
-    """Whether a writer matters even if its topic or its stored state is gone."""
+    """Whether a schedule or connector matters even if its topic or its stored state is gone."""
     return bool(row.processes or (row.report and row.report.state == "failed"))
 
 

@@ -55,6 +55,7 @@ def find_consumer(found: ConsumerList, name: str, kind: str | None = None) -> Ob
         return matches[0]
     if matches:
         raise Misuse(f"Several consumers have this name: {_labels(matches)}. Name one in full.")
+    # `unknown` says why the list may be incomplete.
     if found.unknown:
         raise Unavailable(f"{name!r} is not among the consumers. {found.unknown}")
     there = f"There are: {_labels(candidates)}." if candidates else "None is known."
@@ -178,6 +179,7 @@ def _with_state(
 ) -> dict[str, Any]:
     if consumer is not None and consumer.state != "unknown":
         state = [causes.summary(consumer)] if consumer.lag or consumer.needs_attention else []
+        # Parked messages have used up their attempts, and wait for an operator.
         if all(finding.code != "parked" for finding in explained.findings):
             state += causes.given_up(consumer)
         findings = (*explained.findings, *state, *causes.remarks(consumer, others))

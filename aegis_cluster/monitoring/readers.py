@@ -52,6 +52,7 @@ class LagMeter:
             return PartitionBacklog(*at, 0, 0.0, still_s)
         age = await self._ages.of(self._snapshot, at, position, self._deadline)
         is_held = row.report.last_stable <= age.offset
+        # `is_bound` means that the age is only a lower bound.
         seconds = None if age.is_bound and age.seconds < 1 else age.seconds
         return PartitionBacklog(*at, lag, seconds, still_s, "transaction" if is_held else "")
 
@@ -131,6 +132,7 @@ class LagMeter:
 
     async def of_offsets(self, row: ReportedConsumer) -> ObservedConsumer:
         """A reader that stores its offsets in its target, and so has to report them."""
+        # `subject` is the reader's `ConsumerIdentity`.
         topic = row.subject.topic
         report = row.report
         offsets: Mapping[int, int] = dict(report.offsets or ()) if report else {}

@@ -136,7 +136,7 @@ def _obstacle(row: PartitionBacklog) -> str:
 
 
 def _processes(observed: ObservedConsumer, report: Report) -> int:
-    """Members count too, since they may be of a release that does not report."""
+    """Group members count too, since they may be of a release that does not report."""
     reporting = observed.reported.processes if observed.reported else 0
     is_leaving = report.state == "failed" or (
         report.state == "stopped" and observed.reported and observed.reported.silent_ms < 15_000

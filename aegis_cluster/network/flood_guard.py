@@ -51,7 +51,7 @@ _SURPLUS_S: Final = 10.0
 """The longest stay of a connection that is turned away. If its handshake were cut, its client would
 blame the keys."""
 _NOTICE_S: Final = 0.2
-"""The time in which the reason reaches it."""
+"""The time that a refused client has to receive the reason."""
 _DROP_S: Final = 10.0
 """The time for which messages of a closed connection are dropped. ZeroMQ gives every connection a
 new identity, so a client that connects again is not affected."""
@@ -116,7 +116,7 @@ class FloodGuard:
         self.memory_share = 1.0
         """The factor by which a node with little memory scales the total limit."""
         self.surplus: dict[int, float] = {}
-        """The descriptors of those that may not, with the time at which they are closed."""
+        """The descriptors of connections that `serves` has refused, each with its closing time."""
         self._now_s = now_s
         self._look_due_s = now_s
         events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED

@@ -98,6 +98,8 @@ class _Account:
     """A budget in this process.
 
     booked: bytes that become credit at `due_ms`, once none of their bookings is `unanswered`.
+    turns: the transfers that wait, in order.
+    after_all: the transfers of `wait_for_all`.
     wanted: the credit for which `wake` waits.
     """
 

@@ -1,4 +1,4 @@
-"""ZMTP 3.1, which ZeroMQ speaks on the wire, for connections without keys (the NULL mechanism).
+"""ZMTP 3.1, which ZeroMQ speaks on the wire, for unencrypted connections (the NULL mechanism).
 
 The idea: a `Zmtp` is one end of one connection, without a socket and a clock. It takes the received
 bytes and returns the messages that are whole. What the other end has to get for them is in
@@ -100,8 +100,8 @@ class Zmtp:
 
     def __init__(self, kind: bytes, part_bytes_max: int, *, trusts_sizes: bool = False) -> None:
         self.greeting = GREETING if kind == ROUTER else GREETING[:_VERSION_BYTES]
-        """Who connects says the rest later. A libzmq that needs keys would close the connection
-        before it has said so."""
+        """Who connects says the rest later. A libzmq that needs CURVE keys would close the
+        connection before it has said so."""
         self.is_ready = False
         """Whether the handshake is over, so that messages may be sent."""
         self.has_news = False

@@ -123,7 +123,7 @@ def _replicas(node_dir: Path) -> list[LogFiles]:
 
 
 def is_in_use(node_dir: Path) -> bool:
-    """Whether a node or an engine has locked the directory."""
+    """Whether a node, standalone or embedded in an application, has locked the directory."""
     try:
         with unused(node_dir):
             return False

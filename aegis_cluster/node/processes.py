@@ -2,7 +2,8 @@
 
 The idea: process ids are reused, so an id alone does not identify a process. It is ours if its id,
 its start time and its command line agree with its run (pid) file. The start time is measured in
-clock ticks since boot, because seconds since 1970 change when the clock is set.
+clock ticks since boot, because seconds since 1970 change when the clock is set. A *mark* is the
+`ProcessIdentity` that records these.
 
 The rule it protects: no signal is ever sent to a process that we did not start.
 """
@@ -134,8 +135,8 @@ def kill(mark: ProcessIdentity, timeout_ms: int) -> bool:
         if _leads_its_group(mark):
             system.signal_group(mark.group, "SIGKILL")
         else:
-            # It shares a group with other processes, so only it is killed; its shards then end by
-            # themselves (`orphans`).
+            # It shares a group with other processes, so only it is killed; its child processes then
+            # end by themselves (see `orphans`).
             process.kill()
     wait_for_end(ending, timeout_ms)
     return True

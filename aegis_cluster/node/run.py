@@ -6,6 +6,8 @@ number of shards may change, and the shards start.
 
 The rule it protects: no shard uses a directory that this process has not locked. The lock is lost
 if the directory is removed and created again while the node runs.
+
+A shard is one of the node's worker processes, and a journal is a shard's write-ahead log.
 """
 
 from __future__ import annotations
@@ -153,12 +155,13 @@ def run_node(
         identity = load_identity(disk, config)
         if node_at is not None:
             is_named = config.name == written.name or written.id is not None
+            # Refuse a copied directory whose original node still runs.
             require_no_original(config, node_at, is_named=is_named)
         # A new key with which the supervisor authenticates to its own shards.
         operator = new_operator(config)
         links = operator_links(config)
         prepare_node_dir(disk, directory, config.shards)
-        # Shared memory with the heartbeats of the shards, the node's worker processes.
+        # Shared memory with the heartbeats of the shards.
         board = ShardHeartbeats.create(config.shards)
         stack.callback(board.close)
         for warning in warnings_of(config):
@@ -184,6 +187,7 @@ def run_node(
             holds_files=lock.holds,
             look=announce,
             deaths=deaths,
+            # Makes a directory that was restored from an old copy a new Raft member.
             renew=partial(
                 retry_with_reserve, disk, directory, partial(renew_incarnation, disk, directory)
             ),
@@ -246,7 +250,8 @@ def _was_cut_short(directory: Path) -> bool:
 
 @dataclass(slots=True)
 class _Announcer:
-    """Writes the run file. On a completely full disk, that has to wait for a shard's start."""
+    """Writes the run file (a pid file). On a completely full disk, that has to wait for a shard's
+    start."""
 
     config: NodeConfig
     mark: ProcessIdentity

@@ -97,7 +97,12 @@ def open_shard(
     leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None,
 ) -> tuple[ShardLoop, Workers]:
     """Open the files of a shard, and create its loop and helper threads. The stack closes them all,
-    and the sockets."""
+    and the sockets.
+
+    A shard is one of a node's broker processes.
+
+    clients_remain: clients of the node's last run may still be alive.
+    """
     disk = RealDisk()
     context = ShardContext(
         cluster_id=identity.cluster_id,

@@ -6,6 +6,8 @@ its exit, so the reason for a crash is in the log before the crash is reported.
 
 The rule it protects: shards never outlive this process. They are started only from the main thread
 and end with it in any case (`orphans`).
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -50,7 +52,8 @@ class Supervisor:
     step_aside: asks a shard to hand over its leaderships within some seconds; it is called in its
         own thread and raises `AegisError` on failure.
     board: shared memory with the shards' pids and heartbeats.
-    view, gateways: the processes for leases and live nodes, and for Kafka and HTTP clients.
+    view: the process that tracks leases and live nodes.
+    gateways: the processes that serve Kafka and HTTP clients.
     holds_files: whether this node still has the lock on its directory; if not, the node stops.
     look: is called about once a second while it runs.
     deaths: notes the processes that end by themselves.

@@ -1,7 +1,9 @@
 """The process of the cluster view: `python -m aegis_cluster.node.view_host`; see `view_process`.
 
-The idea: one loop owns the sockets, the library and the load figures, and answers the requests of
-the node's shards in the native protocol.
+The view is a table of live nodes and leases, which the Raft library pysyncobj replicates.
+
+The idea: one loop owns the sockets, pysyncobj and the load figures, and answers the requests of
+the node's shards (broker processes) in the native protocol.
 
 The rule it protects: errors of the view are written to the log and to replies. What ends the
 process all the same, such as an abort in libzmq, ends nothing else.
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
     from aegis_cluster.node.view.view import View
     from aegis_cluster.node_config import NodeConfig
 
+# The intervals for reading the nodes' addresses (the address book), and for measuring the load.
 BOOK_S: Final = 0.5
 PROBE_S: Final = 2.0
 _PAUSE_S: Final = 0.2
@@ -151,7 +154,7 @@ class ViewHost:
         self._view.turn()
 
     def _open_view(self) -> View:
-        """Open the view. A missing or broken library fails here and affects only the view."""
+        """Open the view. A missing or broken pysyncobj fails here and affects only the view."""
         from aegis_cluster.node.view.transport import Setup
         from aegis_cluster.node.view.view import View
 

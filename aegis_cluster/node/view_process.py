@@ -1,13 +1,14 @@
 """Runs the process of the cluster view (`view_host`), and connects the node's shards to it.
 
-The view keeps leases and the list of live nodes. A line is a socket pair to a shard or to the view.
+The view keeps leases and the list of live nodes. A line is a socket pair to the view or to a shard,
+which is one of the node's broker processes.
 
 The idea: clients cannot connect to the view itself, whose socket is for nodes. They ask any shard,
 and the shard asks over a pair of local sockets that it inherited (`open_line`). A thread of the
 supervisor passes whole packets on, so that either end may die in the middle of one.
 
 The rule it protects: a failure of the view never affects the supervisor or the shards. Neither its
-library nor its ZeroMQ sockets are in this process.
+Raft library (PySyncObj) nor its ZeroMQ sockets are in this process.
 """
 
 from __future__ import annotations

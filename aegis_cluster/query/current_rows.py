@@ -61,6 +61,7 @@ def current_rows(
     source: Topics, feed: str, name: str, wanted: WantedColumns
 ) -> tuple[Any, list[str]]:
     """Return an Arrow table and the remarks. Raises `Misuse`, and the errors of reading."""
+    # The notes have the offsets of the feed's snapshots and consistent points.
     notes = source.feed_notes(feed)  # before the offsets, which then include all that it names
     records = Records(source, feed)
     if (catalog := records.catalog) is None:
@@ -74,9 +75,10 @@ def current_rows(
     remarks = []
     types: DeclaredTypes = None
     for number, offsets in records.ranges.items():
+        # A table's parts are itself, its SQL partitions and its inheritance children.
         partition = _Partition([part.full_name for part in catalog.parts(table)])
-        for part in records.parts({number: offsets}, Bounds()):
-            types = merged(types, partition.take(part, notes.consistent[number]))
+        for batch in records.parts({number: offsets}, Bounds()):
+            types = merged(types, partition.take(batch, notes.consistent[number]))
         partition.reach(offsets.stop, notes.consistent[number])
         if not partition.has_point and len(offsets):
             raise Misuse(

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 NO_FIELDS: Final = b"{}"
 UNDECODED: Final = b"\0undecoded"
-"""Stands for a payload that is counted among the losses already."""
+"""Stands for a payload that `NulledValues` has counted already."""
 _LONE: Final = b'{"value":%b,"":null}'
 """The JSON for a payload that is one declared value. The field without a name keeps `payload` in
 `*`."""
@@ -60,6 +60,7 @@ class Decoding:
     ) -> tuple[BinaryColumn, list[DeclaredTypes]]:
         rows = part.rows
         values = part.rows.values
+        # `more` has each record's headers and, in an event store, its event fields.
         for _ in (each for each in part.more if each.get("is_encrypted")):
             losses.undecoded(ENCRYPTED)
         declared = [declared_types([(TYPES_HEADER, header)]) for header in rows.types]

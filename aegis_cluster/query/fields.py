@@ -1,8 +1,8 @@
 """Infers columns from the fields of JSON payloads, and builds their Arrow arrays.
 
-A field's `InferredType` is `MIXED_TYPE` (text) if no type holds all values. `DeclaredTypes` types
-come from a schema or the user. A name's stem ignores case and the prefix `payload_`. `NulledValues`
-counts values that become null.
+A field's shape is its inferred type, which is `MIXED_TYPE` (text) if no type holds all values.
+Declared types come from a schema or the user. A name's stem ignores case and the prefix `payload_`.
+`NulledValues` counts values that become null.
 """
 
 from __future__ import annotations
@@ -126,6 +126,7 @@ class Fields:
         self, values: BinaryColumn, losses: NulledValues, *, all_fields: bool = False
     ) -> list[dict[str, Any]]:
         """Widen the shapes, so that these payloads fit. Returns their fields."""
+        # `may_need_all`: the parser fails at unknown fields, even if they are not wanted.
         helps_parser = self.parser.may_need_all and MIXED_TYPE not in self._seen.values()
         all_fields |= self._wanted.takes_all or helps_parser
         payloads = values.array.to_pylist()

@@ -1,6 +1,6 @@
 """The result of a query as JSON, CSV or Parquet.
 
-The rule it protects: text stays text. A sheet would run a cell such as `=1+1`, so CSV has an
+The rule it protects: text stays text. A spreadsheet would run a cell such as `=1+1`, so CSV has an
 apostrophe before it.
 """
 

@@ -47,16 +47,18 @@ class BinaryColumn:
 
     def first_bytes(self) -> Any:
         """NumPy's array of the first byte of each. None may be empty or null."""
-        edges, data = _buffers(self.array)
-        return data[edges[:-1]]
+        byte_offsets, data = _buffers(self.array)
+        return data[byte_offsets[:-1]]
 
     def object_lines(self) -> Any:
         """The values, one in each line. Raises `ValueError` unless each is in braces: no JSON value
         has "}" before "{", so none can then reach from one line into the next."""
         if self.sizes.min() < len("{}"):
             raise ValueError("a value is null, or too short for an object")
-        edges, data = _buffers(self.array)
-        if not ((data[edges[:-1]] == ord("{")) & (data[edges[1:] - 1] == ord("}"))).all():
+        byte_offsets, data = _buffers(self.array)
+        if not (
+            (data[byte_offsets[:-1]] == ord("{")) & (data[byte_offsets[1:] - 1] == ord("}"))
+        ).all():
             raise ValueError("a value is no object")
         as_list = pa.ListArray.from_arrays([0, len(self.array)], self.array)
         return pc.binary_join(as_list, b"\n")[0].as_buffer()
@@ -64,8 +66,8 @@ class BinaryColumn:
 
 def _buffers(array: Any) -> tuple[Any, Any]:
     """Return the offsets and the data of a binary array that is no slice, for NumPy."""
-    _, edges, data = array.buffers()
-    return np.frombuffer(edges, np.int32, len(array) + 1), np.frombuffer(data, np.uint8)
+    _, byte_offsets, data = array.buffers()
+    return np.frombuffer(byte_offsets, np.int32, len(array) + 1), np.frombuffer(data, np.uint8)
 
 
 class Rows(NamedTuple):

@@ -1,4 +1,4 @@
-"""Gives the batches of topics to threads that may block, from the event loop of an engine.
+"""Gives the batches of topics to threads that may block, from the event loop of a client.
 
 For a CDC topic (a feed), they also get its catalog of table definitions, and the connector's notes
 on the offsets of snapshots and transaction boundaries.
@@ -60,7 +60,7 @@ class OfTopics(Protocol):
     def catalog(self, feed: str) -> Catalog | None: ...
 
     def registry(self, *, is_needed: bool = True) -> Decoder:
-        """Return the registry's decoder.
+        """Return the schema registry's decoder.
 
         is_needed: a record names a schema.
         """

@@ -159,6 +159,7 @@ def _topics(
     """The topics that the query names, and the error for each other name, unless it is a file."""
     tables: dict[str, Records] = {}
     others: dict[str, Exception] = {}
+    # `TOPICS` names the pseudo-table behind SHOW TABLES.
     for name in (name for name in statement.tables if name != TOPICS):
         try:
             table = Records(source, name)
@@ -196,6 +197,7 @@ class _PreparedQuery(NamedTuple):
         return self._confirmed(take)
 
     def _narrowed(self) -> _PreparedQuery:
+        # By feed, the database tables that the query asks for.
         of_feeds = self.statement.of_feeds
         return self._replace(tables=[table.narrowed(of_feeds[table.name]) for table in self.tables])
 
@@ -257,7 +259,9 @@ class _PreparedQuery(NamedTuple):
         statement = self.statement
         return not statement.explain and (
             len(table.scans) < statement.tables[table.name]
+            # An OR or NOT mixes fields with partition, offset or time.
             or statement.may_reduce_to_bounds
+            # A name that the table lacks may be taken for something else.
             or (statement.binds_elsewhere and table.lacks_names)
         )
 
@@ -279,6 +283,7 @@ def _result(
     )
     of_feeds = statement.of_feeds
     remarks = list[str]()
+    # Derived tables are materialized views, and database tables replayed from a feed.
     if of_derived := derived.register(connection, source, others, wanted):
         text = derived.with_whole_names(connection, statement.text, of_derived)
         statement = statement._replace(text=text)

@@ -9,7 +9,8 @@ exception is a query for a part of a large topic, and its answer says so.
 
 A field's `InferredType` is `MIXED_TYPE` if no type holds all values, and forced if the user has
 declared it. A name's stem ignores case and the prefix `payload_`. Remarks are warnings, such as
-about values that became null (`NulledValues`). A feed is a CDC topic.
+about values that became null (`NulledValues`). A feed is a CDC topic. A shape is a field's
+`InferredType`. A `part` has records of one partition, with headers and event columns in `more`.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ class TopicTable:
         self.ranges = records.ranges
         self._records = records
         self._wanted = wanted
+        # The built-in columns, which do not come from the payload.
         self._own = OF_RECORDS | (_OF_EVENTS if settings.holds_events else {})
         self._reserved = {*self._own, *ON_REQUEST}
         self._names = frozenset(name for name in wanted.names if name.lower() not in self._reserved)
@@ -107,14 +109,15 @@ class TopicTable:
 
     # ---- learning
 
-    def _declare_by_subject(self) -> None:
+    def _apply_declared_types(self) -> None:
+        # Types come from the topic's schema registry subject, and from a feed's table definitions.
         self._fields.declare([self._decoding.of_subject(is_empty=not any(self.ranges.values()))])
         if (catalog := self._records.catalog) is not None:
             self._fields.declare([declared_columns(catalog, self._wanted.tables, self._names)])
 
     def _assume(self) -> None:
         """Learn from the first records; also from the last, if a name may be a newer field."""
-        self._declare_by_subject()
+        self._apply_declared_types()
         for number, offsets in [each for each in self.ranges.items() if each[1]][:1]:
             self._sample({number: offsets[:_SAMPLED_OFFSETS]})
             if self.lacks_names and not self._wanted.takes_all:
@@ -130,12 +133,16 @@ class TopicTable:
             self._fields.learn(values, NulledValues(), all_fields=True)
 
     def _infer_types(self, bounds: Bounds, *, is_counted: bool = True) -> None:
-        """Learn from all records within the bounds, one partition after the other."""
+        """Learn from all records within the bounds, one partition after the other.
+
+        is_counted: the records count towards the reported progress.
+        """
         version = self._fields.version
         losses = NulledValues()
         parts = self._records.parts_in_order(bounds, is_counted=is_counted)
         for _ in self._checked(parts, None, losses):
             pass
+        # `forgotten` is the last version at which a column's values had to be read again.
         if bounds == Bounds() and self._fields.forgotten <= version:
             self._confirmed = self._fields.version
             self._of_all = losses
@@ -168,7 +175,7 @@ class TopicTable:
         if Bounds() in scanned and not self._is_in_order:
             with self._lock:
                 self._fields.forget()
-                self._declare_by_subject()
+                self._apply_declared_types()
             self._is_in_order = True
         for bounds in [Bounds()] if Bounds() in scanned else scanned:
             self._infer_types(bounds, is_counted=bounds in self.scans)
@@ -235,6 +242,7 @@ class TopicTable:
     def schema(self) -> Any:
         fields = self._fields
         spelled = self._wanted.names
+        # `lack_something`: some payload has content that the fields do not show.
         named = {name.lower() for name in spelled} | (
             {"payload"} if fields.lack_something else set()
         )

@@ -112,6 +112,7 @@ class Leadership:
     def _quorum_ticks(self) -> int:
         """The time for which a member counts as heard. Overload explains no lost links."""
         core = self._core
+        # `slowdown` is the factor by which overload lengthens the timeouts.
         if core.slowdown > 1 and sum(v not in core.links_lost for v in core.voters) >= core.quorum:
             return self._config.quorum_ticks * core.slowdown
         return self._config.quorum_ticks
@@ -132,6 +133,7 @@ class Leadership:
         return self.append(kind, size, None)
 
     def _uncommitted_bytes(self) -> int:
+        # `tail_first` is the first entry whose size is in memory.
         after = max(self._core.commit_index, LogIndex(self._log.tail_first - 1))
         return self._log.bytes_between(after, self._log.last_index)
 

@@ -18,7 +18,8 @@ them too; a replica that finds its committed entries contradicted without a reco
 stops.
 
 The shell is the caller, which does all I/O. A quiet replica is idle and needs no heartbeats. A
-recovery (`take_over`) raises the term by a leap, far more than elections do.
+recovery (`take_over`) raises the term by a leap, far more than elections do. A damaged replica has
+lost data that it had acknowledged.
 """
 
 from __future__ import annotations
@@ -284,6 +285,7 @@ class Replica(Core):
         request = VoteRequest(self.term, self.log.last_index, self.log.last_term, transfer)
         for voter in self.voters:
             if voter != self.me:
+                # Unlike `say`, `_promise` sends only after this step's disk writes are done.
                 self._promise(voter, request)
         # Its own vote counts when it is on disk, see `effects_done`.
 
@@ -344,7 +346,8 @@ class Replica(Core):
         """Handle a leader that has another entry at an index that is committed here.
 
         The replica is rebuilt if an operator has accepted such a loss, by a recovery or by
-        `may_lose_tail`. Otherwise a disk has gone back in time, and only this one may be right.
+        `durability = "memory"` (`may_lose_tail`). Otherwise a disk has gone back in time, and only
+        this one may be right.
         """
         if self.config.may_lose_tail or self.predates_forced_recovery:
             self.mark_damaged()
@@ -364,10 +367,10 @@ class Replica(Core):
             self._early[sender] = request
         if granted and self.role is Role.PRE_CANDIDATE and self._yields_to(sender, request):
             self.become_follower(self.term, None)
-        elif self._must_succeed(request):
+        elif self._must_campaign(request):
             self.campaign()
 
-    def _must_succeed(self, request: PreVoteRequest) -> bool:
+    def _must_campaign(self, request: PreVoteRequest) -> bool:
         """Whether both have lost their leader, and only this replica's log can win the election."""
         return (
             self.role is Role.FOLLOWER
@@ -514,6 +517,7 @@ class Replica(Core):
         """Append new entries. The log is truncated only at the first real conflict, because a
         delayed request would otherwise remove entries that were acknowledged since."""
         for entry in entries:
+            # An entry also stands for the `skipped` ones before it, which the leader no longer has.
             if entry.index - entry.skipped <= self.log.last_index:
                 differs = self._first_lacking(entry)
                 if differs > entry.index:

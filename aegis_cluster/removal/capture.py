@@ -56,6 +56,7 @@ async def plan_feed(
     if info is not None and info.settings.kind != FEED_KIND:
         removal.obstacles.append(f"The topic {feed} is not a change feed. Check the feed's name.")
         return
+    # The part of the removal that runs while connectors are locked out.
     locked = Removal(removal.target)
     if with_database and (installed := await plan_database(locked, source)):
         if installed.feed not in ("", identity_of(engine, feed)):

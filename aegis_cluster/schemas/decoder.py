@@ -1,8 +1,9 @@
 """Decodes and encodes keys and payloads as a registry's serializers write them.
 
 They begin with a zero byte and the id of their schema in four bytes. A subject, such as
-`orders-value`, says in which context that id counts. Every format has one JSON form, and declares
-the types of its parts beside it. Searches, SQL, typed readers and the dashboard all use these two.
+`orders-value`, says in which context (namespace of the registry) that id counts. Every format has
+one JSON form, and declares the types of its parts beside it. Searches, SQL, typed readers and the
+dashboard all use these two.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ log = logging.getLogger(__name__)
 class Codec(Protocol):
     """One schema.
 
-    data: what follows the id. Each library has its own errors for wrong data.
+    data: what follows the id. The Avro, JSON and Protobuf libraries each raise their own errors
+        for wrong data.
     """
 
     # A branch is the member of an Avro union that a value belongs to.

@@ -371,8 +371,10 @@ def _files_at(path: Path) -> list[Path]:
 class LinkKeys:
     """The keys to open encrypted links: our own pair, and the public keys of the other ends.
 
+    also: public keys that are trusted besides those of `servers`.
     spares: further pairs of ours, for an end that refuses the first.
     advice: what to do if no key fits, unless that is to copy a file.
+    is_credential: the keys come from the line that `aegis keys issue` prints, not from key files.
     """
 
     def __init__(

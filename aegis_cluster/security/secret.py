@@ -8,6 +8,8 @@ listens with the first. A socket listens with one key only, so the new secret co
 all nodes know it. A rotated secret carries the seed of the key that clients recognise, so that
 credentials stay valid.
 
+A link is an encrypted connection. `LinkKeys` has one end's key pairs and the other's public keys.
+
 The rule it protects: no secret and no credential appears in an error, a log or a command line.
 """
 

@@ -3,7 +3,7 @@
 The idea: all inputs and results of the package are plain immutable values, so tests, the simulator
 and the broker can compare them.
 
-A shard is one of a node's broker processes.
+A shard is one of a node's broker processes. Its logs share one write-ahead log, the journal.
 """
 
 from __future__ import annotations

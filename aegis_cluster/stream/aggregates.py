@@ -181,6 +181,7 @@ def _is_below(first: Any, other: Any) -> bool:
 
 
 def _kept(value: Any) -> Any:
+    # `base_value` converts an instance of a subclass to its built-in type.
     return value if type(value) is TypedText else base_value(value)
 
 

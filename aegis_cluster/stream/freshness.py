@@ -1,8 +1,8 @@
 """Shows any process how fresh a view is, and lets the process wait for a result.
 
 A view is the continuously updated result of an SQL query over topics or feeds (topics of captured
-database changes). Each task publishes a `Shown` record, with the offset up to which its results are
-visible. A generation is the version number of the application's deployed topology.
+database changes). Each task publishes a `ViewProgress` with the offset up to which its results are
+visible ("shown"). A generation is the version number of the application's deployed topology.
 """
 
 from __future__ import annotations

@@ -66,8 +66,8 @@ class Call:
     apply: makes the output from the records and the function's results.
     with_key: the function gets key and value.
     is_sink: the topology ends here.
-    key_field: for `key_by`, the name of the field, or "" for a function. with_record, in any
-        operator: it needs the headers and windows of records.
+    key_field: for `key_by`, the name of the field, or "" for a function.
+    with_record: here and in other specs, the operator needs the headers and windows of records.
     """
 
     function: Callable[..., Any]

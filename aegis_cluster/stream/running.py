@@ -117,6 +117,7 @@ async def start(
     # Steps that use a process pool need a program with a `__main__` guard.
     if topology.has_pool:
         check_program()
+    # Report a failed start to monitoring, where `subject_of` identifies this processor.
     with engine.session.reporter.starting(
         subject_of(topology), lambda: report_of(topology, settings)
     ):

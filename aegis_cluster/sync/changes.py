@@ -2,7 +2,8 @@
 
 Each class wraps its asyncio namesake (`_inner`). `blocking`, `blocking_health_check` (health
 checks) and `blocking_close` make methods that run on the engine's event loop thread, through its
-*portal*, and wait. `_recreate` recreates an object in a forked process.
+*portal*, and wait. `_recreate` recreates an object in a forked process, and `_own` is `_inner`
+after a check for such a fork. The engine is the cluster's client.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class ChangeSubscription(BlockingReader[cdc.ChangeSubscription]):
-    """See `aegis_cluster.cdc.ChangeSubscription`; a step blocks until there is a change."""
+    """See `aegis_cluster.cdc.ChangeSubscription`; `next()` blocks until there is a change."""
 
     close = blocking_close(cdc.ChangeSubscription.close)
 

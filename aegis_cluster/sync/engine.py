@@ -1,5 +1,7 @@
 """Engines and channels for code that blocks. What their calls return is imported on first use.
 
+An engine is the application's client object, and a channel binds its calls to one topic.
+
 A *portal* runs coroutines on the engine's event loop thread, and waits for them. `blocking` and
 `loop_property` wrap a method or property of the asyncio object (`_inner`) in that way;
 `blocking_wrapped` also wraps the result. `_current_portal` is the current portal, and `_recreate`
@@ -71,6 +73,7 @@ def _receipt(portal: Portal, inner: message.Receipt) -> Receipt:
 def _history_message(portal: Portal, inner: message.ReceivedMessage) -> ReceivedMessage:
     from aegis_cluster.sync.messages import ReceivedMessage
 
+    # A `loose` portal does not keep the engine open.
     return ReceivedMessage(portal.loose, inner)
 
 
@@ -323,6 +326,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     def _opened_by(self, opening: Callable[[], Coroutine[Any, Any, object]]) -> Self:
         portal = Portal()
         inner = self._inner
+        # This function tells whether the application has dropped its references to the engine.
         inner._is_dropped = portal.drop_test()
         try:
             portal.run(opening())
@@ -331,6 +335,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
             raise
         portal.owns(inner.close)
         self._current_portal = portal
+        # An exclusive engine has a data directory that no other process can open.
         if not inner.is_exclusive:
             self._recreate = functools.partial(_connected_again, inner)
             portal.suspend_before_fork()

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class EventSubscription(BlockingReader[event.EventSubscription]):
-    """See `aegis_cluster.event.EventSubscription`; a step blocks until there is an event."""
+    """See `aegis_cluster.event.EventSubscription`; iterating blocks until there is an event."""
 
     close = blocking_close(event.EventSubscription.close)
     checkpoint = loop_property(event.EventSubscription.checkpoint)
@@ -53,6 +53,7 @@ class EventSubscription(BlockingReader[event.EventSubscription]):
     def poll(self, max_events: int = 500, timeout: Timeout = None) -> list[event.Event]:
         """See `aegis_cluster.event.EventSubscription.poll`."""
         polled = self._read(lambda: self._inner.poll(max_events, timeout))
+        # `tracked` returns a list that reports how far a loop over it has come.
         return self._delivery.tracked(polled)
 
     def __iter__(self) -> Iterator[Any]:

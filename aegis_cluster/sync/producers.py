@@ -1,6 +1,6 @@
 """Producers and transactions for code that blocks.
 
-A *portal* runs calls of the asyncio object (`_inner`) on the engine's event loop thread, and waits.
+A *portal* runs calls of the asyncio object (`_inner`) on the client's event loop thread, and waits.
 To avoid that cost, `post` (a send without a receipt) and most sends only append to an in-memory
 queue, which the event loop drains.
 """
@@ -117,6 +117,7 @@ class Transaction(ThreadPosting[transaction.Transaction]):
         self, subscriber: Subscriber, *, unmoved: bool = False, timeout: Timeout = None
     ) -> None:
         """See `aegis_cluster.Transaction.send_offsets`."""
+        # `_own` is the subscriber's `_inner`, renewed first if the process has forked.
         inner: Any = getattr(subscriber, "_own", subscriber)
         self._portal.run(self._inner.send_offsets(inner, unmoved=unmoved, timeout=timeout))
 

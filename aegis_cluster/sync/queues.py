@@ -2,7 +2,8 @@
 
 A persistent subscription is a work queue whose progress the server keeps. To *settle* a message is
 to ack, nack or *park* it (set it aside for an operator). A *portal* runs the calls of the asyncio
-object (`_inner`) on the engine's event loop thread, and waits.
+object (`_inner`) on the engine's event loop thread, and waits. `_own` is the same object, but is
+first recreated in a forked process.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 A *portal* runs calls of the asyncio object (`_inner`) on the engine's event loop thread, and waits;
 `blocking`, `on_event_loop`, `blocking_health_check` and `loop_property` make such methods and
 properties. A *run* is the rest of a fetched batch, which the reading thread takes without such
-calls. After a fork, an object takes the state of a newly made object.
+calls. After a fork, an object takes the state of a newly made object. `_own` returns `_inner`
+after that check for a fork.
 """
 
 from __future__ import annotations
@@ -129,6 +130,7 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
         self._close_abandoned_members()
         polled = self._read(lambda: self._inner.poll(max_records, timeout))
         portal = self._portal
+        # A tracked list records how far the program has iterated over it.
         return self._delivery.tracked([ReceivedMessage(portal, read) for read in polled])
 
     def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:

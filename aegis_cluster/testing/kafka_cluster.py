@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class _ClusterProcess:
-    """The process that looks after the nodes. It kills them when its input ends."""
+    """The keeper: the process that looks after the nodes. It kills them when its input ends."""
 
     def __init__(self, directory: str) -> None:
         self._lock = threading.Lock()

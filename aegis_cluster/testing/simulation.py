@@ -74,7 +74,7 @@ COMPACTION_US: Final = 6 * SECOND
 IDLE_ASK_US: Final = 2 * SECOND
 """The time between two requests for offsets once the load has ended."""
 SCAVENGED_US: Final = 2 * SECOND
-"""The time in which hidden events are deleted: ten passes."""
+"""The time in which deleted events are removed from disk: ten passes of compaction."""
 
 
 class Simulation:
@@ -235,6 +235,7 @@ class Simulation:
             "reads": len(self.history.reads),
             "messages": self.network.messages,
             "elections": self.watch.elections,
+            # How often a node or one of its shards has ended.
             "ends": sum(len(node.ends) for node in self.nodes),
         }
         report.acts = self.adversary.acts + [
@@ -472,7 +473,7 @@ class Simulation:
         self._restart_nodes(SCAVENGED_US)
 
     def _end_passing(self) -> None:
-        """Let the client stop with its last topic, and report its problems."""
+        """Let the `ShortLivedTopic` client stop with its last topic, and report its problems."""
         client = self.passing
         if client is None:
             return
@@ -594,6 +595,7 @@ class Simulation:
         logs = whole_logs(self.nodes, self.events.log_ids[0])
         ends = {who: log[-1][0] if log else 0 for who, log in logs.items()}
         # On a disk that damages data, a log may end earlier, and no reader may have noticed yet.
+        # `keeps_settled` is set on the nodes with such a disk.
         bad = {f"node {node.number}" for node in self.nodes if node.keeps_settled}
         stored = {
             who: stored_events(log)

@@ -28,6 +28,7 @@ REFUSALS_PER_S: Final = 20
 REFUSALS_MAX: Final = 1_000
 CHANGES_PER_S: Final = 200
 CHANGES_MAX: Final = 20_000
+# `LATER_CANCEL` is the request that cancels a delayed message.
 ROUTINE: Final = ("LATER_CANCEL", "OffsetCommit")
 """Changes that applications make all day. Their repeats are summed, as those of refusals are."""
 USER_SHARE: Final = 4

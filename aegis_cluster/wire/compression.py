@@ -178,7 +178,7 @@ def _snappy(data: Bytes) -> bytes:
 
 
 def _lz4(data: Bytes) -> bytes:
-    """Frame the blocks here: the library's encoder copies the data twice and adds checksums, which
+    """Frame the blocks here: cramjam's encoder copies the data twice and adds checksums, which
     the batch's own makes needless."""
     view = memoryview(data)
     parts: list[Any] = [_LZ4_HEADER]

@@ -152,6 +152,7 @@ def _copy_tuple(value: Any, on_handle: _OnHandle) -> Any:
 
 
 def _copy_fields(value: Fields, on_handle: _OnHandle) -> dict[str, Any]:
+    """Copy a partly decoded JSON object into a dict."""
     return {name: _copy(value[name], on_handle) for name in value.getters}
 
 

@@ -28,7 +28,7 @@ EVENT_STORE: Final = "eventstore"
 FEED_KIND: Final = "cdc"
 """The kind of a topic with the changes of a database."""
 FIRST_LISTENER: Final = ""
-"""The name of the listener at the address `kafka` of a node's file."""
+"""The name of the listener at the address `kafka` of a node's configuration file."""
 
 
 class Listener(NamedTuple):

@@ -6,7 +6,7 @@ follow the order of the streams: first all events of the first stream, then thos
 so on.
 
 The frame of a transaction may also list streams without events, whose version the transaction
-depends on. Its versions are valid only if a marker commits them; that marker's annotation names the
+depends on. Its versions are valid only if a commit marker follows, whose annotation names the
 frame. Until then the streams are locked, so no other append gets these versions.
 
 The *stamp* of a frame is its place in the order of all partitions. Frames of releases up to 0.3
@@ -41,7 +41,7 @@ TYPE_HEADER: Final = "event-type"
 ID_HEADER: Final = "event-id"
 METADATA_HEADER: Final = "event-metadata"
 SUBJECT_HEADER: Final = "event-subject"
-"""Names of the headers of an event's record."""
+"""Names of the headers of an event's record. The subject is the person that an event is about."""
 
 ANY: Final = -2
 NO_STREAM: Final = -1

@@ -4,7 +4,7 @@ The idea: a frame contains its log id, index and term, and a checksum that cover
 Layout, little endian, then the annotation (metadata for the state machine), then the payload:
 
     bytes  0..3   size             whole frame, this header included
-    bytes  4..7   crc              CRC-32C, see `_covered`
+    bytes  4..7   crc              CRC-32C, see `_frame_crc`
     byte   8      version          1
     byte   9      kind             FrameKind
     bytes 10..11  annotation_size
@@ -48,6 +48,7 @@ _COVERED: Final = struct.Struct("<QIBBHIQQq")
 """The log id, then the header without its CRC and chain."""
 _EMPTY_HASH: Final = blake2b(digest_size=CHAIN_BYTES)
 _ORIGIN: Final = struct.Struct("<I4s")
+"""The CRCs that a frame and its batch had before compaction rewrote them."""
 REWRITTEN: Final = 1
 """The flag of a frame whose batch lost records to compaction."""
 GAP_BYTES: Final = FRAME_HEADER_BYTES + 40
@@ -164,12 +165,12 @@ def _encode_header(
 
     head: the part of the payload that the frame's CRC covers.
     """
-    noted = len(annotation)
-    size = FRAME_HEADER_BYTES + noted + payload_size
+    annotation_bytes = len(annotation)
+    size = FRAME_HEADER_BYTES + annotation_bytes + payload_size
     if not (
         (kind is not DATA or payload_size >= BATCH_HEADER_BYTES)
         and size <= limits.FRAME_BYTES_MAX
-        and noted <= limits.ANNOTATION_BYTES_MAX
+        and annotation_bytes <= limits.ANNOTATION_BYTES_MAX
         and len(previous_chain) == CHAIN_BYTES
         and 0 < index <= _NUMBER_MAX
         and 0 <= term <= TERM_MAX
@@ -177,11 +178,15 @@ def _encode_header(
         raise InvariantBroken(
             "a frame within its limits", size=size, index=index, term=term, kind=kind
         )
-    covered = _COVERED.pack(log_id, size, FRAME_VERSION, kind, noted, 0, term, index, time_ms)
+    covered = _COVERED.pack(
+        log_id, size, FRAME_VERSION, kind, annotation_bytes, 0, term, index, time_ms
+    )
     crc = crc32c(covered + annotation + head)
     chain = _link(previous_chain, crc, head[17:21] if kind is DATA else _NO_BATCH_CRC)
-    packed = _HEADER.pack(size, crc, FRAME_VERSION, kind, noted, 0, term, index, time_ms, chain)
-    return FrameHeader(size, crc, kind, noted, term, index, time_ms, chain), packed
+    packed = _HEADER.pack(
+        size, crc, FRAME_VERSION, kind, annotation_bytes, 0, term, index, time_ms, chain
+    )
+    return FrameHeader(size, crc, kind, annotation_bytes, term, index, time_ms, chain), packed
 
 
 def rewrite_frame(log_id: LogId, frame: bytes, batch: bytes) -> bytes:

@@ -129,7 +129,7 @@ def declared_types(headers: Sequence[Header]) -> Types:
 
 
 class EncodedPayload(Encoded, frozen=True):
-    """A payload that was encoded early. The codec knows only the base class."""
+    """A payload that was encoded early. The batch codec knows only the base class."""
 
     @classmethod
     def of(cls, payload: Any) -> EncodedPayload:
@@ -360,6 +360,7 @@ def decode_payload(value: bytes | None, headers: Sequence[Header]) -> Any:
 
 def as_declared(value: Any, declaration: Declaration) -> Any:
     """Return decoded JSON with its types, or with their declaration if it only passes through."""
+    # True within `exact_numbers()`, where JSON is read without rounding its numbers.
     if keeps_digits():
         return with_types(value, msgspec.to_builtins(declaration, enc_hook=float))
     return restored(value, declaration.values)

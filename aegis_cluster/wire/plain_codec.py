@@ -388,18 +388,20 @@ def read_columns(header: BatchHeader, body: Bytes) -> RecordColumns:
     offsets from its header, and what is not UTF-8 is replaced, as by Java's consumer.
     """
     parser = RecordParser(header, body, is_strict=False)
-    _, delays, deltas, keys, values, headers = parser.columns()
+    _, time_deltas, offset_deltas, keys, values, headers = parser.columns()
     base = header.base_offset
     if parser.has_gaps:
-        offsets = [base + delta for delta in deltas]
+        offsets = [base + delta for delta in offset_deltas]
     else:
-        offsets = list(range(base, base + len(deltas)))
+        offsets = list(range(base, base + len(offset_deltas)))
     if header.attributes & APPEND_TIME_BIT:
-        times = [header.max_timestamp] * len(delays)
+        times = [header.max_timestamp] * len(time_deltas)
     else:
         first = header.first_timestamp
-        by_delay = {delay: _wrapped(first + delay) for delay in set(delays)}
-        times = list(map(by_delay.__getitem__, delays))
+        by_time_delta = {
+            time_delta: _wrapped(first + time_delta) for time_delta in set(time_deltas)
+        }
+        times = list(map(by_time_delta.__getitem__, time_deltas))
     return RecordColumns(offsets, times, keys, values, headers if any(headers) else None)
 
 
@@ -416,15 +418,15 @@ def validate(header: BatchHeader, body: Bytes) -> Summary:
     attributes below 128, which Kafka does not ask for.
     """
     parser = RecordParser(header, body, is_strict=True)
-    lengths, delays, deltas, keys, _, headers = parser.columns()
+    lengths, time_deltas, offset_deltas, keys, _, headers = parser.columns()
     names = {name for pairs in filter(None, headers) for name, _ in pairs}
     return Summary(
-        earliest_ms=header.first_timestamp + min(delays, default=0),
-        latest_ms=header.first_timestamp + max(delays, default=0),
+        earliest_ms=header.first_timestamp + min(time_deltas, default=0),
+        latest_ms=header.first_timestamp + max(time_deltas, default=0),
         largest=max(lengths, default=0),
         lacks_keys=None in keys,
         has_reserved_headers=any(name.startswith(PAYLOAD_HEADER) for name in names),
-        is_usual=deltas == list(range(len(deltas))) and not parser.has_odd_nulls,
+        is_usual=offset_deltas == list(range(len(offset_deltas))) and not parser.has_odd_nulls,
     )
 
 
@@ -470,7 +472,7 @@ _NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[{\0"))
 
 
 def expose_slot(kind: type, name: str) -> None:
-    """Speed up a read-only property that returns the slot `_name`. Only the extension can."""
+    """Speed up a read-only property that returns the slot `_name`. Only `compiled_codec` can."""
 
 
 def iter_messages(
@@ -479,7 +481,7 @@ def iter_messages(
     """Yield the records from an index on as messages. Do not continue after an error.
 
     kind: `ReceivedMessage` or a subclass, whose slots are set without a call of `__init__`.
-    place: what all these messages have in `_place`.
+    place: the topic, partition and source that all these messages share.
     """
     all_headers = columns.headers if columns.has_headers else repeat([])
     rows = zip(
@@ -545,4 +547,4 @@ class BlockingIterator:
                 self.run.messages = ()
                 if not isinstance(error, Exception):  # `read_next` raises the others again
                     raise
-        return self.read_next(has_frame=True)
+        return self.read_next(has_frame=True)  # this method adds a Python stack frame

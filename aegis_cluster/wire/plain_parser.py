@@ -106,13 +106,13 @@ class RecordParser:
             at = at + 1 if data[at] < 0x80 else self._after_odd_attributes(at)
 
             if (low := data[at]) < 0x80:
-                delay = one_byte[low]
+                time_delta = one_byte[low]
                 at += 1
             elif (high := data[at + 1]) < 0x80:
-                delay = two_bytes[high][low]
+                time_delta = two_bytes[high][low]
                 at += 2
             else:
-                delay, at = _varint(data, at, long_bits)
+                time_delta, at = _varint(data, at, long_bits)
 
             if (low := data[at]) < 0x80:
                 offset = one_byte[low]
@@ -150,7 +150,7 @@ class RecordParser:
                 headers = known_headers[packed] = self._headers(packed)
             if has_gaps:
                 previous = self._checked_offset(offset, previous)
-            fields += (length, delay, offset, key, value, headers)
+            fields += (length, time_delta, offset, key, value, headers)
             at = end
         return at
 

@@ -1,7 +1,7 @@
 """Requests and replies between processes: one msgpack part, then raw parts.
 
-    request: [api, version, correlation, ms_left, fields…]   reply: [api, version, correlation,
-    code, fields…]
+    request: [api, version, correlation, ms_left, fields…]
+    reply:   [api, version, correlation, code, fields…]
 
 The rules it protects: on any input, a decoder returns a value or raises PeerViolation, and its
 memory is bounded. Nothing is ever unpickled. New versions only add fields at the end, and readers
@@ -89,7 +89,7 @@ class Api(IntEnum):
     GROUP_DELETE = 37
     MEMBERS_READ = 50
     MEMBERS_KEEP = 51
-    HOSTED_COMMIT = 52
+    HOSTED_COMMIT = 52  # offsets of a group that a Kafka gateway coordinates
     GROUP_CONFIGS = 53
     GROUP_CONFIGURE = 54
     REPORT_SEND = 55
@@ -133,7 +133,7 @@ class Api(IntEnum):
     TRANSACTION_FATES = 142  # outcomes of transactions
     TRANSACTION_OWNER = 143
 
-    RULES_CHANGE = 200
+    RULES_CHANGE = 200  # RULES: ACLs
     RULES_MODE = 201
     RULES_LIST = 202
     RULES_CHECK = 203
@@ -145,7 +145,7 @@ class Api(IntEnum):
 
     QUOTA_CHANGE = 220
     QUOTA_LIST = 221
-    QUOTA_BOOK = 222
+    QUOTA_BOOK = 222  # reserve bytes of a quota
     AUDIT_RECORD = 223
     QUOTA_USAGE = 224
 
@@ -190,7 +190,7 @@ class Api(IntEnum):
     SUBSCRIPTION_PURGE = 94
     SUBSCRIPTION_DISMISS = 95
     SUBSCRIPTION_DISMISS_LETTERS = 96
-    SUBSCRIPTION_HOLDS = 99
+    SUBSCRIPTION_HOLDS = 99  # the records that queues keep from retention
     # 84 is not used; an unreleased version had it.
 
     TASK_USE = 150
@@ -200,7 +200,7 @@ class Api(IntEnum):
     TASK_END = 154
     TASK_WATCH = 155
     TASK_PROGRESS = 156
-    TASK_PASS = 157
+    TASK_PASS = 157  # move a part of a task table
     TASK_FILE = 158  # flush task records
     TASK_FIND = 159
     TASK_VALUES = 160

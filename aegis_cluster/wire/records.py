@@ -1,6 +1,6 @@
 """The forms that records have outside of a batch, and the names of our headers.
 
-Both codecs take and return these; see `codec`.
+The compiled and the pure Python record codec take and return these; see `wire.codec`.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class RecordColumns:
     never decreases within a partition.
     """
     fingerprint: int = 0
-    """Identifies the frame by time and hash, if the reader has set it; see `fingerprint`."""
+    """Identifies the frame by time and hash, if the reader has set it."""
     uncompressed_bytes: int = 0
     """The size of the batch's records, if the reader has set it."""
     packed: PackedFields | None = None

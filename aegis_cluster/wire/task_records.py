@@ -107,7 +107,7 @@ class Departure(TaskRecord, gc=False):
     def row(self) -> TaskRow:
         data = msgspec.msgpack.encode((self.order, self.arrival, self.is_exact))
         row = self._row(Slot.DEPARTURE, data)
-        # An outbox batch can be repeated, so the row that says most has to replace the others.
+        # A delivery to the topic can be retried, so the most exact row has to replace the others.
         row.version = 3 if self.arrival is None else 2 if self.is_exact else 1
         return row
 
@@ -227,6 +227,8 @@ class Value(TaskRecord, gc=False):
 
 class Counter(TaskRecord, gc=False):
     """The number of members under an ID; 0 after its deletion.
+
+    A member is a name that a program gives with an increment, so that a repeat counts only once.
 
     generation: distinguishes it from earlier counters with this ID.
     """

@@ -26,7 +26,7 @@ DICTS: Final[tuple[type[dict[Any, Any]], ...]] = (dict, getattr(builtins, "froze
 _NESTED: Final[tuple[type[Any], ...]] = (list, *DICTS)
 
 Types: TypeAlias = "str | list[Types] | dict[str, Types] | None"
-"""Where a JSON value has values of the table: the name of a type; a list with the types of all
+"""Where a JSON value has types of `TYPES`: the name of a type; a list with the types of all
 items, or of all values of an object; a dict with the types of some fields, or of some items by
 their index; None: nowhere."""
 
@@ -55,7 +55,7 @@ UNCHANGED: Final = Unchanged()
 
 class TypedText(str):
     """The text of a column's value that sorts in another way than a text, such as an interval. It
-    is a plain text everywhere but in a processor.
+    is a plain text everywhere but in a stream processor.
 
     place: the sort position of an enum's member.
     """
@@ -153,8 +153,8 @@ _CLASSES: Final = tuple(_BY_CLASS)
 
 
 def type_of(value: Any) -> ValueType | None:
-    """The row of a value. One of a subclass has a row only if its text gives an equal value, which
-    a time with nanoseconds does not."""
+    """A value's row in `TYPES`. An instance of a subclass has one only if its text gives an equal
+    value, which a time with nanoseconds does not."""
     row = _BY_CLASS.get(type(value))
     if type(value) is time and value.tzinfo is not None and value.utcoffset() is None:
         return None  # without a date, its zone has no offset
@@ -185,7 +185,7 @@ def type_name(value: Any) -> Types:
 
 
 def types_of(value: Any, of_item: Callable[[Any], Types] = type_name) -> Types:
-    """Where a value has values of the table.
+    """Where a value contains types that JSON lacks.
 
     of_item: says it for all but lists and dicts.
     """

@@ -41,7 +41,7 @@ _MODEL: Final = 10
 _BY_NAME: Final = 11
 """Any other type in `TYPES`, as its name and its text."""
 _MODEL_WITH_REST: Final = 12  # a model with attributes that its JSON lacks
-_TYPED_TEXT: Final = 13
+_TYPED_TEXT: Final = 13  # a column's text that sorts by its SQL type, such as an enum's member
 _LIST: Final = b"\xdd"
 """Begins a list in MessagePack, before its length."""
 _MILLION: Final = 1_000_000

@@ -3,6 +3,7 @@
 A *tick* is one time at which the job is due. During a deployment, two *versions* of the application
 may give it different timings; the one that was started later wins. A `Ticker` sends status reports
 for monitoring under its `ConsumerIdentity`, and is `BackgroundActivity` for which a test can wait.
+A `Background` runs an application's workers and schedules during an `async with` block.
 """
 
 from __future__ import annotations
@@ -300,6 +301,8 @@ class Ticker(BackgroundActivity):
         if not versions.supports_feature(
             versions.SCHEDULE_VERSIONS, self._session.cluster.metadata.release
         ):
+            # `probed_ms` is when an older version asked whether the newer one still runs. The newer
+            # one has `PROBE_MS` to answer.
             state = replace(state, version_ms=0, probed_ms=0)
         self._check_clock(local_ms, time_ms, state)
         if state != stored.state:

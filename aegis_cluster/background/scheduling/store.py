@@ -48,6 +48,7 @@ class StoredSchedule(NamedTuple):
 class ScheduleDescription:
     """A schedule as the cluster has it.
 
+    missed: which missed runs are published: "latest", "all", or none ("skip").
     is_overdue: no process has published `next` in time.
     """
 
@@ -96,7 +97,8 @@ class ScheduleStore:
         """Store a state and publish messages atomically. Raises `WrongExpectedVersion` if another
         process was faster."""
         fields = msgspec.to_builtins(state)
-        if not state.version_ms:  # few schedules ever have two versions
+        if not state.version_ms:  # few schedules ever change their timing
+            # These fields settle which of two program versions sets the timing.
             del fields["version_ms"], fields["probed_ms"]
         events = {_stream(name): Event("Advanced", fields)}
         if before.state is None:

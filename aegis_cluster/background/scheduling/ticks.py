@@ -54,7 +54,7 @@ class Timing(Struct, frozen=True):
             return
         fields = CRON_ALIASES.get(self.cron.strip().lower(), self.cron)
         for tick in map(to_ms, CronSim(fields, self.local(time_ms))):
-            if tick > time_ms:  # within a repeated hour, the library begins in its first pass
+            if tick > time_ms:  # within a repeated hour, `CronSim` begins in its first pass
                 yield (time_ms := tick)
 
     def between(self, after_ms: int, through_ms: int) -> Iterator[int]:

@@ -1,4 +1,7 @@
-"""A decorated function, whose calls can be enqueued."""
+"""A decorated function, whose calls can be enqueued.
+
+An engine is a client of the cluster. The sender is the engine or transaction that enqueues a call.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,8 @@ class FunctionQueue(Protocol):
 
     def sending_engine(self) -> Any: ...
 
-    async def provide(self, session: Session) -> None: ...
+    async def provide(self, session: Session) -> None:
+        """Create the topic and its queue at their first use."""
 
 
 class TaskFunction(Generic[P, Returned, Result]):

@@ -148,6 +148,7 @@ def reclaim(backup: Backup, disk: Disk, folder: str) -> None:
     nodes = [f"{data}/{name}" for name in disk.list_dir(data)] if disk.exists(data) else [folder]
     for log in backup.manifest.logs:
         replicas = (partition_dir(node, ManifestEntry(log.log_id, *log.name, ())) for node in nodes)
+        # A run is a chunk of the backup with consecutive log entries.
         if log.runs and (replica := next(filter(disk.exists, replicas), None)):
             downloads.reclaim(replica, log.runs)
 

@@ -91,7 +91,7 @@ class FirstError:
 
 
 _LOGGING: Final[weakref.WeakKeyDictionary[FirstError, None]] = weakref.WeakKeyDictionary()
-"""The failures that have logged an error."""
+"""The `FirstError` objects that have logged an error."""
 
 
 def _is_logged(error: BaseException) -> bool:

@@ -160,7 +160,7 @@ async def map_concurrently(
 class DeadlineTimer:
     """One timer for many deadlines, because one for each would cost more than a request.
 
-    ring: called with the time, when the earliest deadline has come. The alarm has forgotten all
+    ring: called with the time, when the earliest deadline has come. The timer has forgotten all
         deadlines then, so `ring` sets the next one.
     """
 
@@ -171,7 +171,7 @@ class DeadlineTimer:
         self._at = math.inf
 
     def fire_by(self, deadline: float) -> None:
-        """Ring at this time of the event loop, unless the alarm is set to an earlier one."""
+        """Call `ring` at this time of the event loop, unless the timer is set to an earlier one."""
         if deadline < self._at:
             self.cancel()
             self._at = deadline

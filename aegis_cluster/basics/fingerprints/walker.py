@@ -1,8 +1,8 @@
 """Computes the fingerprint of functions, which changes when their results may have changed.
 
-A fingerprint covers their code and, as far as its reach goes, the values, functions and classes
-that the code names. Variables that the same code assigns or mutates are caches or counters, and do
-not count. Every process of one version of Python gets the same result.
+A fingerprint covers their code and, as far as its scope (`reach`) goes, the values, functions and
+classes that the code names. Variables that the same code assigns or mutates are caches or counters,
+and do not count. Every process of one version of Python gets the same result.
 
 A change of what is covered needs a new `VERSION`, because fingerprints are stored.
 """

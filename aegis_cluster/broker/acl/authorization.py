@@ -5,10 +5,10 @@ and those of all gateways (the Kafka and HTTP front ends), which either authoriz
 themselves or name the user for whom they act. Without keys, nothing distinguishes one client from
 another, so all are trusted.
 
-The rule it protects: no handler gets a request whose needs are not declared and met.
+The rule it protects: no handler gets a request whose permissions (needs) are undeclared or unmet.
 
-`ResourcePermission` finds the resources for one in a request. A client's `proof` is the
-authenticated identity of its key.
+A `ResourcePermission` finds the resources in a request that need one permission. A client's `proof`
+is the authenticated identity of its key. An `Exchange` is a request with its reply.
 
 A shard is one of a node's broker processes.
 """
@@ -212,7 +212,7 @@ class Authorization:
         rules = self._env.metadata.acls.rules
         mode = self._env.metadata.acls.mode
         if mode is Mode.ENFORCE and not decide_implied(rules, caller, need).is_allowed:
-            request.must_keep = True
+            request.must_keep = True  # the controller then refuses to reduce retention
 
     def _revoked_key(self, caller: Caller, request: str) -> Forbidden:
         if self._env.metadata.acls.mode is not Mode.OFF:
@@ -392,7 +392,7 @@ class Authorization:
     def _report(
         self, client: Client, request: Request[Any], before: Mode, fields: list[Any]
     ) -> list[Any]:
-        """Report a change that has succeeded.
+        """Write a successful change to the audit log.
 
         before: the mode in which it was asked for.
         """

@@ -77,15 +77,15 @@ class RequestPermissions(NamedTuple):
 
     items: the field with a list whose items are refused one by one; each: what an item needs.
     reply_filter: removes what the caller may not see.
-    is_audited: its success is reported.
+    is_audited: its success is recorded in the audit log.
     waits: it is checked again if the rules change before its reply.
-    repairs: a shard serves it by the rules that it has, even if it has not caught up with the
-        cluster.
+    repairs: an operator needs the request to repair a cluster. A shard serves it by the ACLs that
+        the shard has, even before catching up with the cluster.
     for_gateways: no user may send it, in any mode.
     producer: returns the producer whose transaction the request enters, if any; its transactional
         id needs `write`.
     audits: whether this very request is audited.
-    operates: `OPERATE` is enough, unless an ACL is about `ADMINISTER`.
+    operates: `write` on the cluster is enough, unless an ACL about `alter` on it applies.
     """
 
     needs: tuple[ResourcePermission, ...] = ()
@@ -170,7 +170,10 @@ def _logs_with_deletions(append: events.Append) -> list[int]:
 def _consumer(
     on_own: Operation, on_read: Operation, on_written: Operation
 ) -> tuple[ResourcePermission, ...]:
-    """The needs on a reporting consumer's group or queue, and on its topic."""
+    """The needs on a reporting consumer's group or queue, and on its topic.
+
+    A report's `subject` identifies the consumer. `WRITERS` are the kinds that write their topic.
+    """
 
     def read(request: Any) -> list[str]:
         kind, topic, _ = request.subject

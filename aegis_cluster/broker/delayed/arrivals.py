@@ -6,8 +6,8 @@ one of each source. Unlike a producer, a source is never forgotten.
 
 The rule it protects: an outbox batch is appended once, however often and late it is sent.
 
-A `ForwardBatch` request carries the batch, and a `DelayAnnotation` is the metadata stored in a
-frame (its annotation).
+A `ForwardBatch` request (`ship`) carries the batch, and a `DelayAnnotation` (`note`) is the
+metadata stored in a frame.
 
 A shard is one of a node's broker processes.
 """

@@ -128,7 +128,7 @@ class DueTime(NamedTuple):
 
 
 def due_of(schedule: Schedule, stored: ClockReading) -> DueTime:
-    """A time of day becomes a delay, by the leader's clock if NTP keeps that. Otherwise the
+    """A time of day becomes a delay, by the leader's clock if NTP synchronizes it. Otherwise the
     client's clock may be the right one, so the longer delay counts."""
     begin_ms = stored.lived_ms + ROUNDING_MS
     at_ms = schedule.at_ms

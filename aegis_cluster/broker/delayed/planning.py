@@ -122,6 +122,7 @@ def plan_round(timetable: Timetable, inputs: RoundInputs) -> RoundPlan:
         if route is not None and route.logs and len(route.logs) != known.partitions:
             timetable.sort_by(target, len(route.logs))
     # Copies come first, so that the other commands of the frame change them.
+    # `within` takes the first entries that fit into a number of bytes.
     plan.commands += map(CopyForward, within(timetable.before(inputs.horizon), KEEP_BYTES))
     for target, route in inputs.routes.items():
         if not route.logs and (filed := timetable.with_task_rows(target)):
@@ -167,6 +168,7 @@ def _cancel(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[i
             plan.foreign.add(place)
         if not (inputs.is_enforced and place in plan.foreign):
             cancelled.add(entry.id)
+            # `leaving` selects the messages that are named tasks.
             if tasks := leaving(timetable, [(entry, schedule.headers)]):
                 plan.cancelled_tasks.setdefault(entry.target, []).extend(tasks)
     if cancelled:

@@ -6,6 +6,8 @@ also stores task rows: the states and results that coordinators have flushed. `F
 delivers a batch from one log to another exactly once, and a `DelayAnnotation` is the metadata of a
 log entry.
 
+A follower here is a `TimetableReplica`, which follows its log on the Raft leader too.
+
 A shard is one of a node's broker processes.
 """
 
@@ -145,8 +147,8 @@ class DelayRequests(Coordinators[Scheduler]):
                 returns = [CODEC.decode(value or b"") for value in decode_columns(batch).values]
                 long_delays = self._subscriptions.leading(partition).long_delays
                 return long_delays.take_returns(returns, note.encode()), 0
-            stamp = arrivals.append_to_topic(self._env, partition, batch, note)
-            return stamp.index, stamp.base_offset
+            appended = arrivals.append_to_topic(self._env, partition, batch, note)
+            return appended.index, appended.base_offset
 
         arrivals.receive(partition, exchange, ship, append)
 

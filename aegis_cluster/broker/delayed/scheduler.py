@@ -2,7 +2,7 @@
 
 The timetable indexes the messages by due time, on the monotonic clock `lived_ms`. A target is a
 destination topic, and an outbox batch has the due messages for one of its partitions. A frame is a
-log entry, and a `DelayAnnotation` its metadata.
+log entry, and a `DelayAnnotation` ("note") its metadata. `clock.note()` returns a frame's time.
 
 It works in rounds, one at a time:
 

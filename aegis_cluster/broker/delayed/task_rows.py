@@ -54,7 +54,8 @@ CREATE TEMP TRIGGER replacing AFTER UPDATE ON facts BEGIN
     INSERT INTO replaced SELECT old.message WHERE old.message NOT IN replaced;
 END;
 """
-"""`major` and `minor` are the position of an outcome, or the order of a cancelled message."""
+"""`major` and `minor` are the log id and offset of a task with an outcome, or the due time and
+offset (the `order`) of a cancelled message."""
 REMOVED: Final = "removed"
 OUTCOMES_PASSED_AT_ONCE = 20_000
 """The outcomes that one search for expired tasks passes over."""
@@ -174,6 +175,7 @@ def find(
         age_ms = schedule.delay_ms - (due_ms - lived_ms)
         for *_, place in message_rows:
             if age_ms < rows[place].keep_ms:  # its neighbors may be kept for longer
+                # `within` omits the row's data if that exceeds the budget.
                 found.append(rows[place].within(size))
                 size -= len(found[-1].data or b"")
     return found

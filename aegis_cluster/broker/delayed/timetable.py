@@ -201,7 +201,7 @@ class Timetable:
                     self._apply(db, header, payload, frame_annotation(chunk.data, header, position))
                     batch = batch_header(payload)
                     offset = batch.base_offset + batch.last_offset_delta + 1
-                elif header.kind is FrameKind.POSITION:
+                elif header.kind is FrameKind.POSITION:  # an annotation without records
                     self._time_is(db, decode_note(payload))
             self._drop_replaced(db)
             progress = (chunk.last, header.chain, offset)
@@ -293,6 +293,7 @@ class Timetable:
         self, db: sqlite3.Connection, timed: list[tuple[TimetableEntry, Schedule]]
     ) -> None:
         if timed:
+            # A line keeps the messages of one key in the order of their requested times.
             ordering.create_lines(db, WAITING)
         for entry, schedule in timed:
             moved = ordering.put_in_order(db, entry, schedule)
@@ -399,6 +400,7 @@ class Timetable:
             task_rows.forget(db, self._filed(forgotten))
             db.executemany("DELETE FROM messages WHERE id = ?", zip(forgotten))
         ahead = {"ahead": wall_ms - lived_ms - clock.ROUNDING_MS}
+        # `OFF_MS` is the tolerance for differences between clocks.
         late = f"WHERE doubted IS NOT NULL AND due > least AND doubted - due <= :ahead - {OFF_MS}"
         if moved := set(db.execute(f"SELECT target, partition FROM messages {late}", ahead)):
             db.execute(f"UPDATE messages SET due = max(least, doubted - :ahead) {late}", ahead)

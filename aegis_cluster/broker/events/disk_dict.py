@@ -197,7 +197,7 @@ class DiskDict(Generic[K, V]):
         try:
             if self.changed:
                 self._write_changed(backing, backing.budget.changed_rows)
-                backing.note_use()  # for the merge
+                backing.note_use()  # schedules the `step` that merges
         except (Corruption, OSError) as error:
             self._may_merge = True  # the next step deletes the incomplete file
             if not is_disk_full(error):
@@ -224,6 +224,7 @@ class DiskDict(Generic[K, V]):
             self._has_all_cached = False
         self._backlog = len(self.changed)
         self._may_merge = True
+        # `unsaved_rows` measures the work since the last snapshot, which a restart would repeat.
         backing.unsaved_rows += len(rows)
 
     def _merge(self, backing: TableStorage) -> None:

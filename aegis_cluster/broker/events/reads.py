@@ -29,7 +29,7 @@ SHORT_LOG = 64
 """So few records cost less to read than to look up."""
 _FOLLOWING: Final = 4
 _SPANS: Final = 5
-"""Fields of a result, which is 0 and a `StreamRead`."""
+"""Indexes into a result, which is the success code 0 and then the fields of a `StreamRead`."""
 
 
 class Reads:

@@ -4,8 +4,8 @@ An append is one batch and therefore one frame (log entry), so either all of its
 or none. Its records are ordered by stream.
 
 With a transactional id, the batch belongs to that transaction, and is its only one in this
-partition. Its streams are held until the transaction ends. Until then, clients that read or append
-to them have to retry.
+partition. Its streams are locked until the transaction ends. Until then, clients that read or
+append to them have to retry.
 
 Each append gets a stamp, a hybrid logical timestamp by which readers merge partitions. Sealing a
 stamp promises that no lower one will be written. Marks are changes of a stream's settings, and a
@@ -302,8 +302,10 @@ class EventRequests:
                 have=len(annotation),
                 at_most=ANNOTATION_BYTES_MAX,
             )
-        hides = all(events.marks for events in decision.numbered if events.ids)
-        stored = append.partition.append(append.batch, append.header, annotation, frees_space=hides)
+        has_only_marks = all(events.marks for events in decision.numbered if events.ids)
+        stored = append.partition.append(
+            append.batch, append.header, annotation, frees_space=has_only_marks
+        )
         index = stored.index
         offset = stored.base_offset
         time_ms = stored.time_ms

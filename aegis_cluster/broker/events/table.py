@@ -8,6 +8,9 @@ A transaction's append *holds* its streams until the marker is written, includin
 only conditions (version checks without events). Nothing else is appended to them in the meantime.
 So its versions are known when it is prepared, and never change.
 
+An append to `SETTINGS_PREFIX` + a stream's name changes that stream's settings; its `marks` are
+the changes.
+
 The rule it protects: the versions of a stream start at 0 and have no gap, only one append gets each
 version, and a remembered event id is never stored twice in its stream.
 """
@@ -297,8 +300,8 @@ class EventStateMachine:
 
     def _hides_events(self, append: StreamAppend) -> bool:
         """Whether an append deletes or limits a stream that exists."""
-        subject = append.stream.removeprefix(SETTINGS_PREFIX)
-        return bool(append.marks) and self._state(subject) is not None
+        name = append.stream.removeprefix(SETTINGS_PREFIX)
+        return bool(append.marks) and self._state(name) is not None
 
     def _repeated_id(self, append: StreamAppend, state: StreamState | None) -> Refused | None:
         seen = set()
@@ -315,13 +318,16 @@ class EventStateMachine:
     def _numbered(self, append: StreamAppend) -> StreamEvents:
         state = self._state(append.stream)
         first = 0 if state is None else state.version + 1
-        marks = append.marks  # changes of a stream's settings
+        marks = append.marks
         if marks is not None:
             name = append.stream.removeprefix(SETTINGS_PREFIX)
             self.settings(name)  # now cached, so `appended` cannot fail to read them
             if marks.get(DELETED):
-                subject = self._state(name)
-                marks = {**marks, BEFORE: 0 if subject is None else subject.version + 1}
+                deleted_stream = self._state(name)
+                marks = {
+                    **marks,
+                    BEFORE: 0 if deleted_stream is None else deleted_stream.version + 1,
+                }
         return StreamEvents(append.stream, first, append.ids, marks)
 
     def appended(
@@ -429,6 +435,10 @@ class EventStateMachine:
         table.note_changes(len(streams))
 
     def _drop_ahead(self, stream: str, subject: str, index: LogIndex, keys: list[bytes]) -> None:
+        """Remove a committed append from the overlay.
+
+        subject: the stream whose settings the append may have changed.
+        """
         ahead = self._ahead.get(stream)
         if ahead is not None and ahead.index <= index:
             del self._ahead[stream]

@@ -70,6 +70,7 @@ class FeedTable(StateMachine):
         self.moved_in = 0
         """The term in which this process has last seen the position move."""
         self._ahead: tuple[FeedPoint, LogIndex] | None = None
+        """The newest uncommitted position, with the index of its frame."""
 
     @property
     def _current(self) -> FeedPoint:
@@ -149,7 +150,7 @@ class FeedTable(StateMachine):
         return None if point == FeedPoint() else point._replace(writer=writer).encode()
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield the committed position, or nothing if there was never a fence."""
+        """Yield the committed position for a snapshot, or nothing if there was never a fence."""
         point = self.committed
         chunks = [] if point == FeedPoint() else [list(point)]
         return iter(chunks)

@@ -29,7 +29,7 @@ class CommittedOffset(NamedTuple):
     """A group's committed offset in one partition.
 
     log: the partition's Raft log, which differs if the topic is deleted and created again.
-    session, number: identify the commit.
+    session, number: the random id of the member's process, and the sequence number of its commit.
     """
 
     offset: RecordOffset

@@ -6,8 +6,9 @@ consumer that never returns stays known, and the next coordinator knows for how 
 
 The rule it protects: a process counts as running only while it says so.
 
-A `ConsumerIdentity` identifies a consumer, and its anchor is the group or topic name that selects
-its coordinator. A `ReportedError` is its last error, and `outputs` are the topics that it writes.
+A `subject` is the consumer that a report is about, and its anchor is the group or topic name that
+selects its coordinator. Its `fault` is its last error, and `outputs` are the topics that it writes.
+An `origin` is the connection of one of its processes.
 """
 
 from __future__ import annotations

@@ -171,12 +171,12 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         table = coordinator.state_machine.table
         named = request.partitions
         asked = None if named is None else [row.topic_partition for row in named]
-        is_unsettled = request.stable and table.pending
-        unsettled = table.pending_partitions(group) if is_unsettled else frozenset()
+        checks_pending = request.stable and table.pending
+        in_transaction = table.pending_partitions(group) if checks_pending else frozenset()
         if asked is not None:
-            unsettled = unsettled.intersection(asked)
-        if unsettled:
-            where = "a partition" if asked is None else min(unsettled)  # others may be hidden
+            in_transaction = in_transaction.intersection(asked)
+        if in_transaction:
+            where = "a partition" if asked is None else min(in_transaction)  # others may be hidden
             raise NotReady(
                 f"A transaction may still change the offset of group {group} in {where}. It ends"
                 " by its timeout at last."

@@ -35,6 +35,7 @@ class MemberSession:
     deadline_ms: the process counts as dead if it is silent until then.
     seen: the version and partitions in its last heartbeat; None if this coordinator has not heard
         from it.
+    origin: identifies its connection.
     exchange: its heartbeat, which waits for changes until `wait_ms`.
     revoking_since_ms: when it was asked to give up partitions.
     unacknowledged: the messages that it has received, if it has never acknowledged any.
@@ -113,7 +114,7 @@ class Sessions:
         return session
 
     def groups(self) -> list[str]:
-        """Return the groups that have members of their own."""
+        """Return the groups that have members outside the Kafka gateways."""
         return list(self._groups)
 
     def of(self, group: str) -> dict[str, MemberSession]:

@@ -222,10 +222,10 @@ class GroupTable:
                 merged = self.configs.pop(name, {}) | changes
                 if configs := {key: text for key, text in merged.items() if text is not None}:
                     self.configs[name] = configs
-            case StoreReport(subject):
-                self.reports[subject] = command
-            case DropReport(subject):
-                self.reports.pop(subject, None)
+            case StoreReport(consumer_identity):
+                self.reports[consumer_identity] = command
+            case DropReport(consumer_identity):
+                self.reports.pop(consumer_identity, None)
             case PutMember() | DropMember() | SetTarget() | ChangeMembers():
                 self.group(command.group).apply(command)
 

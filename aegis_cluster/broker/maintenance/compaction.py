@@ -10,6 +10,7 @@ needed for any of this: each replica also closes its growing segment when that i
 The rules it protects: only data is compacted that is committed here and covered by a checkpoint.
 Frames (log entries) only go ("shrinking") if a durable snapshot covers them. What other replicas
 may need only goes once it is settled: all have compacted that far (`settling.py`).
+Scavenging removes hidden events, such as those of deleted streams. A stop is a shard's shutdown.
 """
 
 from __future__ import annotations
@@ -129,7 +130,7 @@ class Compaction:
         self._queued: set[LogId] = set()
         """The replicas to look at, as soon as no pass runs."""
         self._watched: set[LogId] = set()
-        """The replicas that have closed segments and do not rest. Every check looks at them."""
+        """The replicas with closed segments that are not `_resting`. Every check looks at them."""
         self._resting: dict[LogId, LogIndex] = {}
         """The replicas that have nothing to do until they apply a frame after this one."""
         self._busy = False
@@ -242,6 +243,7 @@ class Compaction:
         if partition.snapshot.index < index:
             partition.want_snapshot()
             return True
+        # A segment's own `settled` means that a checkpoint covers the segment.
         if not all(segment.settled for segment in closed):
             return True  # a checkpoint is urgent
         state.awaited = None
@@ -269,6 +271,7 @@ class Compaction:
     def last_pass(self, partition: Partition) -> LastPass | None:
         """Return the last pass of this process over the log that the replica has now."""
         state = self._states.get(partition.log_id)
+        # `installs` counts how often an installed snapshot has replaced the log.
         if state is None or state.installs != self._env.store.logs.get(partition.log_id).installs:
             return None
         return state.last

@@ -4,7 +4,7 @@
 
 `CleanPoint` is what the log records about all replicas: the frames (log entries) that they
 hold, how far they have compacted, and which tombstones have expired. A cluster writes it only once
-its upgrade is finalized.
+its upgrade is finalized. What a `CleanPoint` covers is called settled.
 
 A shard is one of a node's broker processes.
 """
@@ -58,7 +58,7 @@ class CompactionState:
     since_ms: int
     """When this process first checked the partition, on the shard's clock."""
     shrinks: bool
-    """Whether frames could go at that time, or at the last pass."""
+    """Whether frames could be removed at that time, or at the last pass."""
     last: LastPass | None = None
     hidden_events: int = 0
     """The number of logically deleted events in an event store at the last pass."""

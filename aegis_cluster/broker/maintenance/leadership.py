@@ -68,16 +68,16 @@ class Leadership:
         """Move partitions that other nodes should lead."""
         is_full = self._env.store.space.is_full
         is_slow = self._is_slow()
-        table = self._env.metadata
-        is_drained = not table.may_lead(self._env.own_peer_key.node)
-        left = ORDERED_HANDOVERS_MAX if is_drained or table.moves else HANDOVERS_MAX
+        metadata = self._env.metadata
+        is_drained = not metadata.may_lead(self._env.own_peer_key.node)
+        left = ORDERED_HANDOVERS_MAX if is_drained or metadata.moves else HANDOVERS_MAX
         is_lossy = self._liveness.is_lossy_here
         if self._disks.is_stuck_here or (is_lossy and not self._env.awaits_backup_cut):
             left = len(self._env.partitions)
         elif self._env.awaits_backup_cut:  # a backup needs stable leaders for a moment
             left = 0
         everyone = is_full or is_slow or is_lossy or is_drained
-        also = {*self._steady_since_ms, *table.moves}
+        also = {*self._steady_since_ms, *metadata.moves}
         for partition in self._rotation.due(everyone=everyone, also=also):
             if not partition.is_ready_leader:
                 self._steady_since_ms.pop(partition.log_id, None)
@@ -89,12 +89,12 @@ class Leadership:
 
     def _why(self, partition: Partition, *, is_slow: bool) -> str:
         """Return the reason for which `_successor` has named another member."""
-        table = self._env.metadata
+        metadata = self._env.metadata
         if is_slow:
             return "its disk is stuck" if self._disks.is_stuck_here else "its disk is slow"
-        if not table.may_lead(self._env.own_peer_key.node):
+        if not metadata.may_lead(self._env.own_peer_key.node):
             return "it is drained"
-        if partition.log_id in table.moves:
+        if partition.log_id in metadata.moves:
             return "the partition moves"
         if self._liveness.is_lossy_here:
             return "its network loses packets"
@@ -141,10 +141,10 @@ class Leadership:
         me = self._env.context.me
         now_ms = self._env.now_ms
         voters = partition.replica.membership.voters
-        table = self._env.metadata
+        metadata = self._env.metadata
         preferred = preferred_of(self._env, log_id) or me
-        must_go = is_slow or not table.may_lead(me.node)
-        is_moving = log_id in table.moves
+        must_go = is_slow or not metadata.may_lead(me.node)
+        is_moving = log_id in metadata.moves
         is_fit = self._may_lead if is_moving else self._leads_well
         if preferred != me and preferred in voters and is_fit(preferred, partition):
             since_ms = self._steady_since_ms.setdefault(log_id, now_ms)
@@ -161,11 +161,11 @@ class Leadership:
 
     def is_passing_on(self, partition: Partition) -> bool:
         """Whether this leader is about to hand over, for a move or because its node is drained."""
-        table = self._env.metadata
-        is_ordered = partition.log_id in table.moves or not table.may_lead(
+        metadata = self._env.metadata
+        is_requested = partition.log_id in metadata.moves or not metadata.may_lead(
             self._env.own_peer_key.node
         )
-        return is_ordered and self._successor(partition, is_slow=False) is not None
+        return is_requested and self._successor(partition, is_slow=False) is not None
 
     def _may_lead(self, member: Member, partition: Partition) -> bool:
         """Whether a replica can take over at once, and has a disk that is neither full nor slow."""

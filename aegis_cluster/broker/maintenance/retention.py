@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 EVERY_MS: Final = 1_000
 FETCH_TIMEOUT_MS: Final = 1_000
 STARTS_ON_FULL_DISK: Final = 64
-"""The limit for new starts of logs that have not freed anything yet. Each takes a few blocks."""
+"""The limit for LOG_START frames that have not freed anything yet. Each takes a few blocks."""
 FULL_SNAPSHOT_MS: Final = 5_000
 """On a full disk, coordinators' state is saved so often, since only that frees what was deleted."""
 PINNED_RESERVES: Final = 4
@@ -68,7 +68,7 @@ class Retention:
         self._rotation = StaggeredCheck(env.partitions)
         self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         self._starts = 0
-        """On a full disk, the number of such starts."""
+        """On a full disk, the number of LOG_START frames that have not freed anything yet."""
         self._snapshot_at_ms = 0
         self._large: set[LogId] = set()
         """The logs whose snapshots may need more than the reserve has for them."""
@@ -154,7 +154,7 @@ class Retention:
     def _look_at(self, partition: Partition) -> None:
         topic = self._env.topic_of(partition.log_id)
         if partition.is_internal:
-            if not partition.is_table:  # its scheduler moves its start
+            if not partition.is_table:  # delayed messages: their scheduler moves the log start
                 partition.log.roll_bytes = compaction.SEGMENT_BYTES
             elif partition.is_ready_leader:
                 self._cut_to_snapshot(partition)

@@ -102,6 +102,7 @@ class Scrub:
             if partition is not None:
                 self._next = partition.log.first_index
                 if _last(partition):
+                    # This deletes unused runs, and returns those of the log's snapshot.
                     self._runs = self._env.store.snapshots.tidied_runs(self._log_id)
                 if self._next <= _last(partition) or self._runs:
                     return partition

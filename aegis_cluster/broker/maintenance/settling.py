@@ -67,8 +67,8 @@ class CompactionAgreement:
         )
 
     def catch_up(self) -> bool:
-        """Settle the passes of a stop, or the next run would repeat them. Returns whether a request
-        or a frame is under way."""
+        """Settle the overdue passes made at shutdown, or the next run would repeat them. Returns
+        whether a request or a frame is under way."""
         if self._compaction.had_overdue:
             self.tick()
         return self._compaction.had_overdue and bool(self._busy)
@@ -92,6 +92,7 @@ class CompactionAgreement:
             # Starts the retention of new tombstones, and lets old ones expire.
             if (timed := self._timed(partition, settled, last_pass)) != settled:
                 self._write(partition, timed)
+            # `has_old_terms`: Raft still distinguishes several terms in the closed segments.
             elif last_pass.clean_to <= settled.clean_to and not has_old_terms(partition):
                 self._asked_ms.pop(log_id, None)
             elif self._may_ask(partition):

@@ -186,6 +186,7 @@ class AddressKeeper:
         partition = env.partitions.get(METADATA_LOG)
         is_lost = partition is not None and partition.replica.lacks_leader
         misses = len(linked) < len(keys) or not self._metadata.is_fresh
+        # `reader` polls other nodes for the metadata. Without one, the local replica is the source.
         if linked and (misses or (is_lost and self._metadata.reader is None)):
             self._turn += 1
             self._unnotified.add(linked[self._turn % len(linked)].node)

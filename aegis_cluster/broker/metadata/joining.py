@@ -36,7 +36,7 @@ class JoinRequests:
         self._env = env
         self._controller = controller
         self._sized_at = LogIndex(0)
-        """The index of the last table whose internal topics needed no change."""
+        """The index of the last metadata table whose internal topics needed no change."""
         env.registry.register(
             handlers={AddNode: self._add},
             peer_handlers={RegisterNode: self._register},
@@ -93,9 +93,9 @@ class JoinRequests:
             is_new = (
                 info.node not in initial_members and not table.nodes.get(info.node, info).boot_id
             )
-            nodes = len(table.hosting_nodes()) + is_new  # holders: the nodes that may have replicas
+            nodes = len(table.hosting_nodes()) + is_new  # the nodes that may have replicas
             internal_replicas = 1 if nodes == 2 else internal_logs.size_for(table, nodes)
-            if request.dry_run or not is_new:  # a successor registers when it starts
+            if request.dry_run or not is_new:  # a replacement node registers when it starts
                 return None
             return controller.register_node(table, info)
 

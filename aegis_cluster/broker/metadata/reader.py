@@ -2,7 +2,7 @@
 
 It keeps a long poll open at the first shard (broker process) of a node that holds a replica, and
 applies what arrives. If that node does not answer, it asks the next one. If the log no longer holds
-its offset, it fetches a snapshot of the table and continues after that.
+its offset, it fetches a snapshot of the metadata (the table) and continues after that.
 """
 
 from __future__ import annotations

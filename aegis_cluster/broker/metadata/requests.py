@@ -146,7 +146,7 @@ class MetadataRequests:
         is_limited = not caller.is_trusted
         listed, wanted = to_list(table, request, table.acls.version if is_limited else 0)
         hidden = []
-        # It would take it for a user's topic.
+        # An older client would take the topic of delayed messages for a user's topic.
         if exchange.client.release < versions.DELAYED_MESSAGES.since:
             wanted = [name for name in wanted if name != DELAYED_TOPIC]
         if is_limited:

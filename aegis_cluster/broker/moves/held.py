@@ -46,12 +46,12 @@ class LeaderReporter:
         asked = (partitions[log_id] for log_id in logs if log_id in partitions)
         led = [self._led(partition) for partition in asked if partition.is_ready_leader]
         chunks = [led[start : start + ROWS_MAX] for start in range(0, len(led), ROWS_MAX)]
-        ties = [*self._members_among(set(request.leaving))]
+        dependencies = [*self._members_among(set(request.leaving))]
         if env.context.me.node in request.drained:
-            ties += self._leaderships()
+            dependencies += self._leaderships()
         free_bytes = env.store.space.free_bytes - env.store.limits.reserve_bytes
         free_bytes = 0 if env.store.space.is_full else max(0, free_bytes)
-        exchange.reply(ShardReplicaReport(env.metadata.index, free_bytes, chunks, ties))
+        exchange.reply(ShardReplicaReport(env.metadata.index, free_bytes, chunks, dependencies))
 
     def _led(self, partition: Partition) -> LeaderReport:
         replica = partition.replica
@@ -69,6 +69,7 @@ class LeaderReporter:
         """Return the voters, or none while they or the leader are about to change."""
         replica = partition.replica
         is_changing = replica.membership.learners or replica.membership_index > replica.commit_index
+        # `is_passing_on`: the leader is about to transfer its leadership.
         if is_changing or self._leadership.is_passing_on(partition):
             return []
         return list(replica.membership.voters)
@@ -108,9 +109,8 @@ class LeaderReporter:
         for node, logs in sorted(names.items()):
             yield NodeDependency(node, f"{env.context.name} has it as a member of {listed(logs)}")
         metadata_replica = env.partitions.get(METADATA_LOG)
-        if (
-            metadata_replica is not None and metadata_replica.leads
-        ):  # no move of the table stands for this log
+        # The metadata lists no move for the metadata log itself.
+        if metadata_replica is not None and metadata_replica.leads:
             membership = metadata_replica.replica.membership
             for learner in membership.learners:
                 if why := self._why_stuck(metadata_replica, learner):

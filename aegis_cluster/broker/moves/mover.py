@@ -2,7 +2,7 @@
 
 The idea: each round collects the shards' reports, and appends what follows (`cluster.moves`): moves
 end, planned ones begin, an empty node is removed, a rebalance begins or ends. The plan is only a
-cache of this controller. Its successor makes a new one from the same table.
+cache of this controller. Its successor makes a new one from the same metadata table.
 
 The rule it protects: a node is removed only after a round of reports that began when it was already
 empty, and in which every node that answers knew that. A leader with older metadata could add it

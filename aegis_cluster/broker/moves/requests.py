@@ -143,7 +143,7 @@ class MoveRequests:
         *,
         leaving: NodeId | None,
     ) -> None:
-        """Plan for the table as it will be.
+        """Plan the moves for the metadata as it will be after `decide`.
 
         leaving: refuse if this node cannot be emptied.
         """
@@ -259,7 +259,7 @@ class MoveRequests:
 
     def _running(self, reports: ShardReports, log_id: LogId, origin: tuple[Member, ...]) -> MoveRow:
         table = self._env.metadata
-        led = reports.led.get(log_id)
+        led = reports.led.get(log_id)  # the report of the partition's leader
         row = _row(table, log_id, origin, moves.replicas_of(table, log_id))
         if led is None:
             row.stuck = "it has no leader that answers"
@@ -275,6 +275,7 @@ class MoveRequests:
         return row
 
     def _waits(self, node: NodeId, reports: ShardReports) -> list[str]:
+        """Return what delays a node's joining, draining or removal, apart from moves."""
         table = self._env.metadata
         state = table.state_of(node)
         if state is NodeState.LEAVING and not moves.is_empty(table, node):

@@ -2,9 +2,9 @@
 
 The idea: every link has one direction. We send requests on the links that we opened, and receive
 them on those that others opened to us, so both ends always know who speaks first. A link is *up*
-once the other side has answered our hello with its identity. A message for a member is only sent on
-a link to that same incarnation of its node. All Raft messages of one turn of the loop go to a shard
-in one ZeroMQ message, for any number of logs.
+once the other side has answered our hello (handshake) with its identity. A message for a Raft
+member is only sent on a link to that same incarnation of its node. All Raft messages of one turn of
+the event loop go to a shard in one ZeroMQ message, for any number of logs.
 
 While a link carries data, it has a second connection for heartbeats and votes, so that they never
 wait behind that data. Raft accepts messages in any order.
@@ -195,7 +195,6 @@ class Links:
     def _greet(self, link: PeerLink) -> None:
         link.state = LinkState.GREETING
         link.greet_again_ms = 0
-        # The hello is the handshake message, which identifies this process.
         fields = [*self._me.to_fields(), None, self._marks_of(link.key)]
         hello = encode_request(Api.HELLO, fields, correlation=0, ms_left=RAFT_MS_LEFT)
         self._transport.send_peer(link.key, hello)

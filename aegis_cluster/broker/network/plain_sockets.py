@@ -53,9 +53,10 @@ WRITE: Final = system.WRITABLE
 
 
 class _SocketState:
-    """One connection, with its messages that are not handled yet.
+    """One connection ("line"), with its messages that are not handled yet.
 
-    key: (listener, origin) of a client, or the `PeerKey` of our own link.
+    key: (listener, origin) of a client, or the `PeerKey` of our own link. The origin is the
+        number of the connection.
     queue: the order in which its listener's connections are read.
     who: the address of a client.
     """
@@ -94,7 +95,7 @@ class _Side:
     """All connections of clients, or all links to peers, and the bytes that wait for them."""
 
     def __init__(self) -> None:
-        # The connections ("lines") by their keys.
+        # The connections by their keys.
         self.lines: dict[Any, _SocketState] = {}
         self.blocked: set[_SocketState] = set()
         """The connections for which something waits."""
@@ -123,7 +124,7 @@ class _PeerLink(PlainLink):
 
 
 class PlainSockets(Sockets):
-    """The sockets of one shard, without keys."""
+    """The sockets of one shard, without encryption."""
 
     def __init__(self, endpoints: dict[Listener, str], *, insecure: bool = False) -> None:
         """Bind the listeners. Raises `ConfigError` if an address is in use, or is reachable from

@@ -135,7 +135,7 @@ class MemberReconciler:
         self._moving: set[LogId] = set()
         """Partitions whose members are being changed."""
         self._unregistered_ms = 0
-        """Counts only time in which the shard took turns, because a start may take long."""
+        """Counts only time in which the shard's loop ran, because a start may take long."""
         self._logged: dict[LogId, str] = {}
         env.registry.register(jobs=[(EVERY_MS, self.tick)], report=self.report)
 
@@ -264,6 +264,7 @@ class MemberReconciler:
         """Return the partitions whose only replica was in an older data directory of this node."""
         me = self._env.context.me
         table = self._env.metadata
+        # `holds` counts the replicas of each member that has any.
         if not any(member.node == me.node and member != me for member in table.holds):
             return {}
         return {

@@ -180,6 +180,7 @@ class Repairs:
                 continue
             if is_elsewhere(self._env, log_id) or _is_planned(self._env, partition):
                 continue  # no longer needed here, or not yet
+            # A replica is alone if no other replica could repair it.
             if partition.integrity.is_alone:
                 why = str(partition.integrity.not_serving_error())
             else:
@@ -353,7 +354,7 @@ class Repairs:
         package = copied.package
         body = package.body(rebuilding=False).to_values()
         # With the saved points of the log's clock (`marks`), the frames that the state includes
-        # need not be read again.
+        # need not be read again. With `is_table`, the log needs no frames that a snapshot covers.
         reads_all = package.marks is None or partition.is_table
         try:
             # The ticket describes the pending write, and runs are the snapshot's SSTables.

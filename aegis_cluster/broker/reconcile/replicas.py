@@ -68,7 +68,10 @@ class ReplicaReconciler:
     # ---- replicas
 
     def reconcile(self, *, is_fresh: bool) -> None:
-        """Find the replicas to open and to remove. `turn` then removes a few at a time."""
+        """Find the replicas to open and to remove. `turn` then removes a few at a time.
+
+        is_fresh: whether this shard has caught up with the cluster's metadata.
+        """
         if not is_fresh:
             return
         table = self._env.metadata

@@ -7,10 +7,10 @@ has the capture, the receiver starts over.
 
 Snapshots are requested by followers to which their leader has offered one (Raft §7), or has sent a
 gap (a placeholder for compacted entries), by damaged replicas that are being rebuilt, and by shards
-(broker processes) that read `__cluster/0` and whose offset was deleted.
+(broker processes) that read the metadata log `__cluster/0` and whose offset was deleted.
 
-Chunk 0 is a `SnapshotTransferHeader`, the snapshot's header. The others are the slices of the
-state, each a block with a checksum.
+Chunk 0 is a `SnapshotTransferHeader`, the snapshot's header (`package`). The others are the slices
+of the state, each a block with a checksum.
 """
 
 from __future__ import annotations

@@ -79,6 +79,7 @@ class FetchCall:
     reported: dict[LogId, list[Any]] = field(default_factory=dict)
     """In a session, the results of partitions that stay in it."""
     kept: int = 0
+    """The number of partitions that stay in the session after the answer."""
     quota: Budget | None = None
     """The quota that must have capacity before the fetch gets records."""
     counted: int = 0
@@ -144,7 +145,7 @@ class Fetches:
         )
 
     def _follow_acls(self) -> None:
-        """Look at all waiting fetches again after a change of the rules."""
+        """Look at all waiting fetches again after a change of the ACLs."""
         version = self._env.metadata.acls.version
         if version != self._acl_version:
             self._acl_version = version
@@ -393,7 +394,7 @@ class Fetches:
         try:
             find = self._env.leader if call.strict else self._env.replica
             partition = find(item.log_id)
-            if not self._makes_sure(call, item, partition):
+            if not self._awaits_confirmation(call, item, partition):
                 # The fingerprint identifies the history of the log that the client has read.
                 partition.check_fetch(item.offset, item.fingerprint)
             return self._find(partition, item, bytes_max, committed=call.committed)
@@ -424,7 +425,7 @@ class Fetches:
             fields, _for_clients(item.log_id, hot).data if hot else None, first, last, bytes_max
         )
 
-    def _makes_sure(self, call: FetchCall, item: FetchItem, partition: Partition) -> bool:
+    def _awaits_confirmation(self, call: FetchCall, item: FetchItem, partition: Partition) -> bool:
         """Whether the leader has to confirm its leadership before it denies an offset."""
         is_beyond = item.offset > partition.high_watermark
         if not call.strict or not is_beyond or item.log_id in call.confirmed:

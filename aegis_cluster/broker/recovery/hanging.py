@@ -8,8 +8,8 @@ it, the leader writes the marker: a commit if one remembers that, and else an ab
 The rule it protects: a transaction is only ended here if it was open before every coordinator was
 asked, and is still the same one. A coordinator gives up a transaction only after its markers.
 
-A coordinator's answer about one transaction is its `KnownOutcome`. A `ProducerIdAndEpoch` is a
-producer id and epoch, and the serial numbers the transactions of a producer that keeps its epoch.
+A coordinator's answer about one transaction is its `KnownOutcome` (fate). The serial numbers
+the transactions of a producer that keeps its epoch.
 """
 
 from __future__ import annotations

@@ -128,7 +128,8 @@ def _inventory_of(env: Environment, partition: Partition) -> ReplicaInventory:
 
 def _positions(partition: Partition) -> Iterator[tuple[LogId, int]]:
     """Yield how far a partition's readers have come, and its groups or queues in other logs."""
-    if partition.wanted_offset:  # a crash before the takeover would lose it
+    # `wanted_offset` is the highest offset that readers asked for while there was no leader.
+    if partition.wanted_offset:  # only in memory, so a crash would lose it
         yield partition.log_id, partition.wanted_offset
     if not isinstance(partition.state.state_machine, GroupStateMachine | SubscriptionStateMachine):
         return
@@ -145,7 +146,7 @@ def _positions(partition: Partition) -> Iterator[tuple[LogId, int]]:
 
 
 def _with_tail(partition: Partition) -> StateMachine:
-    """Return the table of one of the cluster's own logs as it is after its last frame."""
+    """Return the state machine of an internal log as it is after its last frame."""
     state_machine = partition.state.state_machine
     log = partition.log
     assert state_machine is not None

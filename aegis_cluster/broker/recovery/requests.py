@@ -3,7 +3,7 @@
 Afterwards, topics regrow to their earlier replication factors. If the metadata log `__cluster` has
 lost its majority too, this shard (broker process) replaces its replica of that log by a snapshot in
 which it is the only voter. The snapshot's index is far beyond the old log. So other replicas,
-readers and clients take it for a newer table, however far they had followed the lost nodes.
+readers and clients take it for newer metadata, however far they had followed the lost nodes.
 
 The rule it protects: the snapshot is one file, so a crash leaves the whole decision or none of it.
 """

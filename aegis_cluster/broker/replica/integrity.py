@@ -118,7 +118,7 @@ class Integrity:
         return error if self.is_alone else not_leader(self._name, self._replica)
 
     def check_settled(self, now: CleanPoint, before: CleanPoint) -> None:
-        """Start over if the members have recorded ("settled") a compaction without this one."""
+        """Start over if the replicas have recorded ("settled") a compaction without this one."""
         if now.passes_over(self._replica.me.node, before) and not self.is_alone:
             self.start_over()
 

@@ -29,7 +29,7 @@ MARKS_MAX: Final = 32
 
 
 class ClockSetting(NamedTuple):
-    """The clock setting in a NOOP frame."""
+    """A mark: the clock setting in a NOOP frame."""
 
     at: LogIndex
     time_ms: int
@@ -107,7 +107,7 @@ class LogClock:
         # A follower's clock is behind by the time that the last frame took to reach it.
         if not self._has_watched or known_ms - lived_ms < OFF_MS:
             lived_ms = max(lived_ms, known_ms)
-        # A copy of the directory must not repeat the times of its original; see `timeline`.
+        # A copy of the data directory must not repeat the times of its original; see `timeline`.
         least_ms = OFF_MS if self._has_watched else 1
         time_ms = wall_ms if wall_ms - lived_ms >= least_ms else lived_ms
         skipped_ms = time_ms - lived_ms if at > 1 else 0

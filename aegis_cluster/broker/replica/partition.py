@@ -16,7 +16,8 @@ unknown.
 
 A frame is an encoded entry, and its chain the log's running hash. A gap replaces compacted frames.
 A snapshot has a header (`SnapshotTransferHeader`, stored as `SnapshotBody`) and slices of state. A
-recovery from a lost majority raises the term by a leap, far more than elections do.
+recovery from a lost majority raises the term by a leap, far more than elections do. A `package` is
+such a snapshot header, and a `ticket` the handle of a snapshot file that is not yet in place.
 """
 
 from __future__ import annotations
@@ -118,7 +119,7 @@ class Manager(Protocol):
         """Return the number of the round that will write what is staged. `round_done` follows."""
 
     def due(self, partition: Partition) -> None:
-        """Call the replica's `step` in this turn."""
+        """Call the replica's `step` in this turn (iteration) of the shard's event loop."""
 
     def defers(self, partition: Partition) -> bool:
         """Return whether committed frames have to wait. `apply_committed` then follows."""
@@ -457,6 +458,8 @@ class Partition:
 
     def _forget_terms(self) -> None:
         """Cut Raft's log where all members have it. A new one is then offered a snapshot."""
+        # Every member has applied the frames up to `held`, and has them on disk.
+        # `commit_hint` is the highest commit index that may be stored for the next start.
         held = self.state.settled.committed.held
         replica = self.replica
         if replica.log.first_index <= held <= min(self.applied, replica.commit_hint):

@@ -63,6 +63,7 @@ class ReplicaManager:
 
     partitions: filled by this object.
     state_of: creates the empty state of a partition.
+    read_later: runs a read in another thread.
     offered, want_state: handle a leader's offer of a snapshot, and fetch the leader's state.
     before_loading: gets each replica while its state is still empty.
     """
@@ -98,8 +99,8 @@ class ReplicaManager:
         """The replicas that need ticks. Thousands of idle ones need not even be checked."""
         self._is_held = False
         self._deferred: dict[LogId, Partition] = {}
-        """The replicas with committed frames (log entries) that wait for the next turn without a
-        hold."""
+        """The replicas with committed frames (log entries) that wait for the next turn in which
+        `hold` does not pause applying."""
         self.damaged: set[LogId] = set()
         """The replicas that had damage at a step. `Repairs` takes them from here."""
         self.corruptions = 0

@@ -88,16 +88,16 @@ class SnapshotMaker:
         """Capture the state, unless the replica can't be captured now. It then asks again."""
         if not _may_snapshot(partition):
             return
-        package = partition.package()  # the snapshot's header
+        header = partition.package()
         slices, runs = partition.state.local_slices()  # runs are SSTables that the slices refer to
-        body = package.body(rebuilding=False).to_values()
+        body = header.body(rebuilding=False).to_values()
         try:
             ticket = self._store.snapshots.begin(partition.log_id, partition.applied, body, runs)
         except Corruption as error:
             partition.integrity.record_corruption(error)
             return
         self.making = _PendingSnapshot(
-            partition, partition.applied, package.state_index, ticket, slices
+            partition, partition.applied, header.state_index, ticket, slices
         )
 
     def _encode(self, making: _PendingSnapshot, now_ms: int) -> None:

@@ -46,7 +46,7 @@ class SnapshotBody(NamedTuple):
     rebuilding: bool
     """Whether this replica has lost acknowledged data and does not have all of it again yet."""
     marks: list[Any] | None = None
-    """The settings of the log's clock; see `log_time`."""
+    """The adjustments of the clock that gives frames their append times; see `log_time`."""
     timeline: list[Any] | None = None  # the first offsets and the times of recent terms
 
     def to_values(self) -> list[Any]:
@@ -88,7 +88,7 @@ class SnapshotTransferHeader(NamedTuple):
     """The sender's high watermark. A reader that has the state continues from there."""
     membership: Membership
     marks: list[Any] | None = None
-    """The clock's settings. Releases that never remove frames send none: their logs have them."""
+    """See `SnapshotBody`. Releases that never remove frames send none: their logs have them."""
     timeline: list[Any] | None = None
 
     @property

@@ -41,7 +41,7 @@ class PartitionState:
     """The whole state of one partition: its producers and the state machines of services.
 
     state_machine: applies the records of the cluster's own topics.
-    noted: apply the annotations (metadata) of frames, by their names in a snapshot.
+    noted: the state machines for the frames' annotations (metadata), by their names in a snapshot.
     """
 
     def __init__(

@@ -9,6 +9,7 @@ its logs are different, so offsets can't be confused.
 A delivered message is *open* until it is *settled*: acknowledged, dead-lettered, or *parked* for an
 operator. A *label* packs a key's hash and a task's options into one integer. A task table has the
 states of a topic's tasks, and `__later+` is the internal topic of delayed messages.
+A subscription is also called a queue.
 """
 
 from __future__ import annotations
@@ -288,7 +289,7 @@ class Spill(Command, frozen=True, tag="shelve"):
 
 
 TRACKED: Final = "+"
-"""Ends the name of the spill set in a `ReopenSpilled` of messages whose offsets are tracked."""
+"""Ends the name of the spill set in a `ReopenSpilled` of messages spilled with `is_tracked`."""
 
 
 class ReopenSpilled(Command, frozen=True, tag="return"):
@@ -325,7 +326,7 @@ class OutboxBatchDelivered(Command, frozen=True, tag="posted"):
 
 
 class StartCount(NamedTuple):
-    """Messages with one key that have started by a time."""
+    """The number of deliveries with one key that have begun by a time, for rate limits."""
 
     at_ms: int
     key: int
@@ -340,7 +341,10 @@ def add_starts(recent: MutableSequence[StartCount], starts: StartCount) -> None:
 
 
 class RecordStarts(Command, frozen=True, tag="started"):
-    """Count starts for a rate limit, and forget those before a time. Times: see `DelayedRetry`."""
+    """Count deliveries for a rate limit, and forget those before `forget_ms`.
+
+    forget_ms: a time on the log's clock, as are those in `starts`; see `DelayedRetry`.
+    """
 
     key: Key
     is_by_key: bool
@@ -432,7 +436,7 @@ class InheritFromQueue(Command, frozen=True, tag="succession"):
 
 
 class Flushed(Command, frozen=True, tag="filed"):
-    """The rows up to this version are in `__later+`."""
+    """The task table's rows up to this version are in `__later+`."""
 
     key: Key
     through: int

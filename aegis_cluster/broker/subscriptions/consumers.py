@@ -39,6 +39,7 @@ class QueueConsumer:
     heard_ms: int
     joined: int
     origin: object = None
+    """The connection of the latest poll."""
     gone_ms: int | None = None
     may_live: bool = False
     """Whether the process may be alive, because the network seems to have closed its connection."""
@@ -51,6 +52,7 @@ class QueueConsumer:
     is_blocked: bool = False
     """Whether only that thread is heard."""
     exchange: Exchange | None = None
+    """The poll request that waits for its reply."""
     wait_ms: int = 0
     asked_ms: int = 0
     """When the first copy of the latest poll has arrived."""

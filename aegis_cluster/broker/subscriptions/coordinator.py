@@ -4,7 +4,7 @@ It appends what `Dispatcher` decides, and answers once that is committed.
 
 The rules it protects: no answer is sent that depends on an uncommitted command, so a message is
 only delivered once its delivery count is durable. If the log refuses an append, the decisions are
-discarded, and the state is loaded from the table again.
+discarded, and the state is loaded from the state machine's table again.
 
 A subscription is *live* while it is loaded for its consumers. Its token changes with each creation
 or reset, its periods are the times between those, and its rules are its options. Parked messages
@@ -89,6 +89,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
     ) -> None:
         super().__init__(partition, logs_of, release, now_ms)
         if consumers_are_dead:
+            # Unknown consumers may hold messages that were delivered before `forgot_ms`.
             self.forgot_ms -= ACK_TIMEOUT_MS_MAX
         self.is_deleted = is_deleted
         self._orphans: set[str] = set()
@@ -143,6 +144,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
     def _is_replaced(self, state: Subscription, command: Create) -> bool:
         """Whether the subscription belongs to an earlier topic of this name. The client may know
         that before this node does: the logs of a later topic have higher numbers."""
+        # A command's `starts` are its start offsets, as (log, offset).
         first = min((log for log, _ in command.starts), default=0)
         return self.is_orphan(state) or 0 < max(state.progress, default=0) < first
 
@@ -355,6 +357,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             *self.state_machine.table.subscriptions.values(),
             *(active.state for active in self.live.values()),
         )
+        # A subscription's `starts` count the recent starts of handlers, for its rate limits.
         for recent in (recent for state in states for recent in state.starts):
             for _ in range(len(recent)):
                 starts = recent.popleft()

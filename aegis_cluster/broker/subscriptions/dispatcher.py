@@ -2,9 +2,9 @@
 
 This is only kept in memory, and does no I/O. It decides on the coordinator's uncommitted state of
 the subscription (`state`), which the resulting commands then change. A new coordinator starts from
-the table. A consumer may still hold any message that is open (delivered but unsettled) there, so
-these stay locked for one `ack_timeout`. Acknowledgements for them are still accepted, because the
-delivery count identifies each delivery.
+the stored state. A consumer may still hold any message that is open (delivered but unsettled)
+there, so these stay locked for one `ack_timeout`. Acknowledgements for them are still accepted,
+because the delivery count identifies each delivery.
 
     reported ──► ready ──► held by a consumer ──► settled
                    ▲             │ lock expired, or nack
@@ -107,6 +107,7 @@ class Dispatcher:
         """Continue with a message that an earlier coordinator has delivered."""
         delivery = self.state.of(log).open[offset]
         self._ready.hold(log, offset, delivery.key)
+        # `at_ms` is the earliest time of a retry; 0 while a consumer may hold the message.
         is_used_up = bool(delivery.at_ms) and self._is_used_up(delivery)
         is_used_up |= offset in self.state.of(log).failures
         is_in_transaction = self.state.transaction_of(log, offset) is not None
@@ -369,8 +370,8 @@ class Dispatcher:
         error: str = "",
         is_final: bool = False,
     ) -> DelayedRetry | Park | OffsetRun:
-        """Release a message that was not handled, and return what has to be recorded: a `OffsetRun`
-        if it is settled.
+        """Release a message that was not handled, and return what has to be recorded: an
+        `OffsetRun` if it is settled.
 
         counted: the delivery counts as an attempt.
         error: the reason, in case it is parked.
@@ -433,8 +434,8 @@ class Dispatcher:
 
     @property
     def has_many_delayed(self) -> bool:
-        """Whether those with long delays should be spilled. In an ordered subscription they have to
-        stay, because they hold back their keys."""
+        """Whether those with long delays should be spilled to disk. In an ordered subscription they
+        have to stay, because they hold back their keys."""
         return self.delayed > SUBSCRIPTION_UNSETTLED_MAX // 100 and not self.state.rules.ordered
 
     @property

@@ -343,7 +343,7 @@ class LiveSubscription:
         request: messages.SettleMessages,
         results: Iterable[tuple[LogId, int, bytes]] = (),
     ) -> None:
-        """Handle acknowledgements and other outcomes of messages. Replies `Settled`."""
+        """Handle acknowledgements and other outcomes of messages. Replies `SettleReply`."""
         session, number = request.consumer, request.number
         if session in self.consumers:
             self.consumers[session].settled(number, exchange.client.key, self.now_ms)
@@ -482,6 +482,7 @@ class LiveSubscription:
             except Refused as error:
                 report.exchange.refuse(error)
         if self.manager is not None:
+            # Answers the cancellation requests that have reached their workers, or timed out.
             self.manager.answer_ends(self.tasks, self.now_ms)
 
     def _answer_polls(self) -> None:
@@ -607,7 +608,8 @@ class LiveSubscription:
             )
 
     def _started(self, tasks: TaskDispatcher) -> list[RecordStarts]:
-        """Return the starts that the log lacks. They are written no later than their ends."""
+        """Return the task starts, which rate limits count, that the log lacks. A start is written
+        no later than the end of its task."""
         commands = []
         # The counters for the limits of the whole queue, and of each key.
         for allowance in (tasks.whole, tasks.by_key):
@@ -770,6 +772,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         self.wake(manager.key)
         if live := self.live.get(manager.key):
             live.index = index
+            # A task table can move between coordinators; `is_here` means that this one owns it.
             is_new = manager.is_here and self.dispatcher_of(manager) is None
             if is_new and self.queue_of(manager) is live:
                 self.restart_dispatch(live)

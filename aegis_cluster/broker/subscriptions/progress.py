@@ -3,7 +3,7 @@
 The progress has the position below which everything is settled, the ranges that are settled above
 it (`ahead`), the open messages with their delivery counts, and the parked messages, which have
 failed and wait for an operator. Messages with long retry delays are spilled to disk, and return
-when they are due.
+when they are due. A spilled message is *tracked* if its offset stays in memory.
 """
 
 from __future__ import annotations

@@ -8,7 +8,8 @@ The rule it protects: no message is removed or revived without that machine.
 A failed message is either a dead letter in another topic, or *parked* in the queue. `live` is the
 queue's loaded state, whose token changes with a reset.
 
-A shard is one of a node's broker processes.
+A settled message is not delivered again. A task's record is its stored state, and a `Lookup` holds
+the records that were read. A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

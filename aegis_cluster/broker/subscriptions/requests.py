@@ -5,7 +5,8 @@ gateways *offer* them in a poll. A *mark* is an ack, nack or lock extension. *Pa
 failed and wait for an operator, and *holds* keep retention from unfinished messages. New features
 need a cluster whose upgrade is finalized.
 
-A shard is one of a node's broker processes.
+A shard is one of a node's broker processes. A `LiveSubscription` is a subscription in use, with its
+uncommitted state and its consumers.
 """
 
 from __future__ import annotations
@@ -231,6 +232,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             limits.append("consumers")
         if live.tasks is not None:
             limits += live.tasks.limits()
+        # Spilled messages wait for their retry on disk instead of in memory.
         delayed = known.delayed + state.spilled
         return subscription_admin.SubscriptionState(
             token=state.token,

@@ -1,7 +1,8 @@
 """Applies the acknowledgements of consumers, and other outcomes of messages, to a dispatcher.
 
 Each entry of a request is a `SettleRange`: the outcome for a run (range) of offsets. To park a
-message sets it aside for an operator, and `DelayedRetry` schedules another delivery.
+message sets it aside for an operator, and `DelayedRetry` schedules another delivery. The dispatcher
+decides which messages each consumer gets, and holds a lock for each delivered message.
 """
 
 from __future__ import annotations

@@ -4,13 +4,13 @@ The idea: such a message is *spilled*. It counts as settled, and only its offset
 wait, as a delayed message (`broker.delayed`) whose topic is this log. When that arrives, the
 message is open (deliverable) again, so no other reader of its topic notices anything.
 
-    open ──Spill, Post──▶ outbox ──batch──▶ `__later+` ──batch──▶ Return ──▶ open
+    open ──Spill, AddToOutbox──▶ outbox ──batch──▶ `__later+` ──batch──▶ ReopenSpilled ──▶ open
 
 A task must not count as settled, nor a message that retention has to spare. So their queues *track*
-the spilled offsets, as ranges.
+the spilled offsets, as ranges. The name of their spill set (see `Group`) ends with `TRACKED`.
 
-The rule it protects: each step is one frame (log entry) or one shipped batch, so a message returns
-exactly once.
+The rule it protects: each step is one frame (log entry) or one forwarded batch, so a message
+returns exactly once.
 """
 
 from __future__ import annotations

@@ -228,7 +228,8 @@ class Subscription:
                 failed = filter(progress.open.__contains__, command.offsets)
                 progress.failures.update(dict.fromkeys(failed, command.failure))
             # Messages with long retry delays are spilled to disk, and `ReopenSpilled` when due.
-            # Tracked ones keep their offsets in `spilled`; `spill_set` only counts the others.
+            # With `is_tracked`, `spilled` keeps their offsets in memory. Otherwise `spill_set` only
+            # counts them.
             case Spill(is_tracked=True):
                 self.of(command.log).spill_tracked(command.offsets, self.token)
             case Spill():
@@ -302,7 +303,7 @@ class Subscription:
         if not command.keeps_others:
             self.skipped = 0
             self.progress.clear()
-        for log, offset in command.starts:
+        for log, offset in command.starts:  # the first offsets to deliver
             self.progress[log] = LogProgress(offset)
         self.parked = sum(len(progress.parked) for progress in self.progress.values())
 

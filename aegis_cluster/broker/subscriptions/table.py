@@ -96,7 +96,7 @@ class SubscriptionTable:
         """The subscription whose dead letters each producer writes."""
         self.outbox: list[OutboxBatch] = []
         self.left: dict[Key, MarkLettersResolved] = {}
-        """The notes that deleted subscriptions have left for their successors, the oldest first."""
+        """The resets and replays of deleted subscriptions, for their successors; oldest first."""
         # The states of each topic's tasks, with their claims on unique names.
         self.task_tables: dict[Key, TaskTable] = {}
 

@@ -1,8 +1,9 @@
 """The dispatcher of a queue that has tasks or limits. Other queues pay nothing for either.
 
 A message's label packs its key's hash and its task options into one integer. The task table has
-cancellations, and the claims that let only one task with a unique name run at a time. An
-`KeyLimitUsage` counts against a concurrency limit and a rate limit.
+cancellations, and the claims that let only one task with a unique name run at a time. A
+`KeyLimitUsage` ("allowance") counts held messages against a concurrency limit, and the starts of
+their handlers against a rate limit.
 
 The rules it protects: a message that waits for a limit stays here, so it uses neither an attempt
 nor a worker. A cancelled task is never delivered, and uses no limit.
@@ -82,6 +83,7 @@ class TaskDispatcher(Dispatcher):
         log_ms: int,
         locked_until_ms: int,
     ) -> None:
+        # `rules` are the queue's options.
         rules = state.rules
         now_ms = clock()
         self.task_table = task_table

@@ -79,6 +79,7 @@ def begin(
         return [kind(name, fresh_id(), 0, timeout_ms, client, token)]
     # A delayed copy of an old request must not fence the producer that came after it.
     if token in txn.tokens:
+        # `has_just_left`: the producer gave up that identity when its latest transaction ended.
         has_moved_on = bool(txn.outcomes) and txn.has_just_left(txn.outcomes[-1].identity)
         if token == txn.tokens[-1] and txn.phase is Phase.IDLE and not has_moved_on:
             return []

@@ -1,4 +1,4 @@
-"""Converts a feed's change to Debezium's records: a key and an envelope, and a tombstone if needed.
+"""Converts a change to Debezium's records: a key and an envelope, and a tombstone if needed.
 
     {"before": …, "after": …, "source": {…}, "transaction": null, "op": "c|u|d|r|t", "ts_ms": …}
 
@@ -7,7 +7,7 @@ converter writes them. An old row has all columns, even if the database sent onl
 columns are null, or have an empty value if they are declared NOT NULL.
 
 The `before_and_after` of a change are its rows before and after. `UNCHANGED` is a TOAST value that
-PostgreSQL has not sent.
+PostgreSQL has not sent. The feed is the CDC topic from which the changes come.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _TRANSACTION: Final = struct(
 
 
 class DebeziumFormat(NamedTuple):
-    """The options of the form.
+    """The options of the output format.
 
     prefix: Debezium's `topic.prefix`.
     database: MySQL's database name, which is part of the topics' names.
@@ -134,7 +134,8 @@ class TableRecords:
     def _value(self, change: ChangeEvent, envelope: Mapping[str, Any]) -> dict[str, Any]:
         declared = envelope.get("declared")
         rows = [
-            None if half is None else self._row(half, declared) for half in before_and_after(change)
+            None if image is None else self._row(image, declared)
+            for image in before_and_after(change)
         ]
         # An old row of an update is whole, and one with a former column is not of today's table.
         if rows[0] is not None and rows[1] is None and rows[0][0].keys() <= self._empty.keys():
@@ -211,18 +212,18 @@ class TableRecords:
             log.warning("Topic %s has %s", self.topic, what)
 
     def _all(
-        self, half: tuple[dict[str, Any], dict[str, Schema]] | None, key: Collection[str]
+        self, image: tuple[dict[str, Any], dict[str, Schema]] | None, key: Collection[str]
     ) -> list[Schema]:
         """Return the schemas of all columns, even if the row lacks some. A row may be older than a
         column or its NOT NULL."""
-        row, row_tags = half or (None, {})
+        row, row_schemas = image or (None, {})
         declared = {name: field.schema for name, field in self._fields.items()}
         required = {name for name, value in self._empty.items() if value is not None} | set(key)
         if row is not None:
             required = {name for name in required if row.get(name) is not None}
         return [
             named(schema, name, optional=name not in required)
-            for name, schema in (declared | row_tags).items()
+            for name, schema in (declared | row_schemas).items()
         ]
 
 

@@ -42,8 +42,8 @@ class ColumnDeclaration(NamedTuple):
 def field_of(connector: str, column: ColumnDeclaration, decimals: str) -> Field:
     """Return the field of a column.
 
-    connector: the `ChangeSource`'s.
-    decimals: one of `DECIMALS`.
+    connector: the kind of database, such as "mysql".
+    decimals: as Debezium's `decimal.handling.mode`; one of `values.DECIMALS`.
     """
     if connector == "sqlite":
         return _AFFINITIES[_affinity(column.type)]
@@ -69,7 +69,7 @@ def former_field(
 
 
 def _is_more_exact(now: ColumnDeclaration, declared: str) -> bool:
-    """Whether a column is of a kind for which the log, or the feed, has no details."""
+    """Whether a column is of a kind for which the log, or the change feed, has no details."""
     name = "enum" if now.allowed else now.type.partition("(")[0]
     is_vague = declared in ("enum", "set", "float", "geometry")
     return is_vague and declared == ("geometry" if name == "point" else name)

@@ -106,7 +106,7 @@ class Mirror(FeedFollower):
     applied: the number of changes applied since the block was entered.
     tables: names or patterns. The target stores the progress for each of them.
     skip: ids and patterns of rejected changes to continue without.
-    check_tables: warns of tables that are not captured, and returns whether it could look.
+    check_tables: warns of tables that are not captured, and returns whether it could check.
     on_error, dead_letter: see `CDCEngine.apply_to`.
     """
 

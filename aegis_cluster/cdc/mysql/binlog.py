@@ -3,8 +3,8 @@
 Every event begins with 19 bytes: time, type, server, length, the offset of the next event in the
 file, flags. A transaction begins with its GTID. Each event with rows belongs to one table, and a
 *table map* before it describes the table at that time: types, and with `binlog_row_metadata = FULL`
-also names, signs, character sets, members and the primary key. So rows are read correctly even if
-the table was altered since.
+also names, signs, character sets, ENUM and SET members, and the primary key. So rows are read
+correctly even if the table was altered since.
 
 An unknown kind of event is an error, unless the server marks it as ignorable. So is a damaged
 event: everything here raises `SourceError` for it.
@@ -106,7 +106,7 @@ _WITHOUT_CHANGES: Final = frozenset({
     _START_ENCRYPTION, STOP, FORMAT, *HEARTBEATS,
 })  # fmt: skip
 _USES_TEMPORARY_TABLE = 0x04
-_MAY_BE_PASSED = 0x80
+_IGNORABLE_FLAG = 0x80
 """Flags of events."""
 _NO_FOREIGN_KEY_CHECKS: Final = 0x02
 """A flag of rows."""
@@ -177,7 +177,7 @@ class Event(NamedTuple):
         """Raise `SourceError` unless the event may be ignored."""
         if self.type == INCIDENT:
             raise SourceError("The server has noted in its log that changes are missing there.")
-        if self.type not in _WITHOUT_CHANGES and not self.flags & _MAY_BE_PASSED:
+        if self.type not in _WITHOUT_CHANGES and not self.flags & _IGNORABLE_FLAG:
             raise SourceError(f"The server's log has an event of the unknown type {self.type}.")
 
 

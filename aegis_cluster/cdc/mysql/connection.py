@@ -110,7 +110,7 @@ class Address:
 
 
 class LostLog(Exception):
-    """The server has deleted a part of its log that the feed needs."""
+    """The server has deleted a part of its log that the connector still needs."""
 
 
 def import_driver() -> Any:

@@ -30,7 +30,7 @@ _IN_ENTRY: Final = {True: (4, 5, 6), False: (4, 5, 6, 7, 8)}
 """Types that fit into an entry, in small documents (True) and in large ones (False)."""
 _TIME = 11
 _DATE = 10
-_MOMENTS = (7, 12)
+_MOMENTS = (7, 12)  # TIMESTAMP and DATETIME
 _DECIMAL = 246
 
 

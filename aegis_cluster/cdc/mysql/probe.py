@@ -1,4 +1,4 @@
-"""Reads the tables of MySQL and MariaDB for a verification, without locking rows."""
+"""Reads the tables of MySQL and MariaDB without row locks, to verify their captured copies."""
 
 from __future__ import annotations
 

@@ -553,7 +553,7 @@ class MySQLReader:
         return LogEnd(log_end(self._control))
 
     def first_number(self, place: LogPosition) -> int:
-        """Return that of a position at a place in the log. Any thread may call it."""
+        """Return the first number of the feed position for a place in the log. Thread-safe."""
         return self._output.progress.first(place)
 
     def room_after(self, end: LogEnd, count: int) -> BatchBoundary | None:

@@ -6,7 +6,8 @@ Each time the stream gets there, the two catalogs are compared. A difference tha
 explained has its table read again.
 
 A look is one reading of the catalog. A link is a cascading foreign key or a MERGE table, by which
-a write changes another table without the log. A mark is the connector's stored resume state.
+a write changes another table without the log. A mark is the connector's stored resume state,
+whose `Notes` describe the catalog. The feed is the topic that gets the captured changes.
 """
 
 from __future__ import annotations
@@ -340,7 +341,8 @@ class Schema:
     ) -> None:
         """Follow a statement that defines something.
 
-        begin, end: its places in the log.
+        begin, end: its positions in the binlog.
+        is_strict: whether the statement ran in a strict `sql_mode`.
         """
         scope = self.scope
         was_ahead = begin < self._until

@@ -1,4 +1,4 @@
-"""Reads the rows of tables between the transactions of the stream.
+"""Reads the rows of tables between the transactions of the binary log's stream.
 
 A *snapshot* sends all rows of a table, and its chunks are in the change feed's marks, the resume
 state that is stored with the changes. A *pass* reads a *stale* table, whose rows have changed
@@ -53,8 +53,9 @@ class _Pass:
 
 @dataclass(slots=True)
 class _PendingChunk:
-    """Rows that wait until the stream reaches their place.
+    """Rows that wait until the stream reaches their position (place) in the binary log.
 
+    only: the partitions that get the rows; None: all.
     changed: keys that the stream changed meanwhile, whose rows are left out; None: the place is
         exact, so there are none.
     file: has the rows of a table without a key.

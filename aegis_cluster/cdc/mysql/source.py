@@ -85,6 +85,7 @@ class MySQLSource(LogSource[MySQLReader]):
     async def confirm(self, token: Any) -> None:
         """See `Source.confirm`. The server is not informed, since the feed's marks store the
         progress."""
+        # The token is the number of the mark that was committed.
         if isinstance(token, int):
             self._opened().confirmed = token
 

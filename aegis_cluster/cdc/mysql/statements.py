@@ -91,7 +91,7 @@ class StatementEffect:
     cascades: bool = False
     """Whether a table may have got a foreign key that changes rows."""
     merges: bool = False
-    """Whether a MERGE table may have got parts."""
+    """Whether a MERGE table may have got underlying tables."""
     written: list[Name] = field(default_factory=list)
     """Tables and views whose rows were changed, and routines that have changed rows."""
     called: list[Name] = field(default_factory=list)
@@ -140,7 +140,7 @@ def _meaning(sql: TokenCursor) -> StatementEffect:
 
 
 def _object(sql: TokenCursor) -> tuple[str, set[str]]:
-    """Pass the beginning of CREATE, ALTER or DROP. Returns the kind of object, and the keywords
+    """Skip the beginning of CREATE, ALTER or DROP. Returns the kind of object, and the keywords
     before it."""
     before = set()
     while not (kind := sql.take("TABLE", "TABLES", "INDEX", *_DATABASE, *_WITHOUT_ROWS)):

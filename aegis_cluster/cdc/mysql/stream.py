@@ -1,5 +1,8 @@
 """Turns events of the binary log into changes: whole transactions, in the order of their commits.
 
+A place (`LogPosition`) is a file and an offset in the binary log. A position is a pair of numbers
+that orders the changes: one for the transaction, and one for the event and row within it.
+
 A change has the same position each time it is read (see `progress`). The rows of a transaction are
 held until it commits. While a prepared one (XA) is open, a restart reads the log from there.
 

@@ -26,7 +26,7 @@ TRANSACTIONAL: Final = ("innodb", "rocksdb")
 """Engines with transactions and consistent snapshots."""
 MERGE: Final = "mrg_myisam"
 ENGINES: Final = (*TRANSACTIONAL, "myisam", "aria", "memory", "heap", "csv", "archive", MERGE)
-"""Engines whose rows are known to change only as the log says."""
+"""Engines whose rows are known to change only as the binary log says."""
 SEQUENCE: Final = "is a sequence"
 UNREADABLE: Final = "has columns that the connector's user may not read (GRANT SELECT)"
 _REFUSALS: Final = {"BASE TABLE": "", "SEQUENCE": SEQUENCE,
@@ -107,7 +107,7 @@ class TableDefinition:
         return {name: declared for name, declared in types if declared is not None}
 
     def described(self, source: ChangeSource, *, is_wanted: bool) -> CatalogTable:
-        """Return its entry in the feed's catalog."""
+        """Return the table's entry in the catalog of its CDC topic."""
         # `NOT_CHOSEN` is the reason for a table that the settings leave out.
         if obstacle := self.refusal if is_wanted else NOT_CHOSEN:
             return CatalogTable(source.schema, source.table, obstacle=obstacle)

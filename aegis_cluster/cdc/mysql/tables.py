@@ -1,8 +1,9 @@
-"""Reads the rows of a table of MySQL or MariaDB, with a place in the log.
+"""Reads the rows of a table of MySQL or MariaDB, with a binlog position (a place in the log).
 
 MariaDB reports the place in its log of every consistent snapshot. So the rows of a snapshot are
-sent exactly when the stream reaches that place. MySQL does not report it. There, rows are sent at
-the end that the log had after they were read, without those that the stream changed meanwhile.
+sent exactly when the binlog stream reaches that place. MySQL does not report it. There, rows are
+sent at the end that the log had after they were read, without those that the stream changed
+meanwhile.
 
 For that, the reader has to see all transactions that the stream had. MySQL writes a transaction to
 its log some time before others see it. GTIDs show when they do. Without GTIDs the rows are read
@@ -65,11 +66,11 @@ class TableReader:
     def reading_chunk(
         self, table: TableDefinition, gtids: str
     ) -> Iterator[tuple[LogPosition | None, str]]:
-        """Prepare to read some rows of a table. Yields a place in the log and the end for the
+        """Prepare to read some rows of a table. Yields a place in the log and a suffix for the
         query.
 
         The rows are those at that place. If the place is None, they are those of some moment
-        between now and `end()`, provided that the query has the given end.
+        between now and `end()`, provided that the query has that suffix.
 
         gtids: the transactions that the stream has read.
         """
@@ -135,7 +136,7 @@ class TableReader:
         """Yield rows in the order of the key, each with its key in SQL.
 
         after, upto: limits for the key.
-        ending: the end of the query.
+        ending: the suffix of the query.
 
         Raises `ColumnTypeMismatch`.
         """

@@ -16,7 +16,8 @@ WORD = "word"
 NAME = "name"
 TEXT = "text"
 SIGN = "sign"
-"""The kinds of tokens. A word is a keyword, a number or a name without quotes."""
+"""The kinds of tokens. A word is a keyword, a number or a name without quotes. A name is a quoted
+identifier, a text is a string literal, and a sign is an operator or punctuation."""
 _ANSI_QUOTES = 1 << 2
 _MSSQL = 1 << 10
 _NO_BACKSLASH_ESCAPES = 1 << 20

@@ -32,7 +32,7 @@ TEXTUAL: Final = frozenset({15, 140, 141, 242, 249, 250, 251, 252, 253, 254, 255
 GEOMETRY: Final = 255
 _INTEGERS: Final = {1: 1, 2: 2, 9: 3, 3: 4, 8: 8}
 """The size of integers in bytes, by type."""
-_OLD_MOMENTS: Final = (7, 11, 12)
+_OLD_TEMPORAL_TYPES: Final = (7, 11, 12)
 _BLOBS: Final = (242, 249, 250, 251, 252)
 """The first one is MySQL's VECTOR, whose values stay bytes: four for each number."""
 
@@ -59,8 +59,8 @@ def reader(kind: BinlogType, column: str) -> Read:
 
     Raises `SourceError` for an unknown type, since it shifts the descriptions of later columns.
     """
-    if kind.type in _OLD_MOMENTS:
-        return _old_moment(column)
+    if kind.type in _OLD_TEMPORAL_TYPES:
+        return _old_temporal(column)
     if kind.type not in _MAKERS:
         raise SourceError(
             f"The column {column} is of a type ({kind.type}) that is not read here: exclude its"
@@ -69,7 +69,7 @@ def reader(kind: BinlogType, column: str) -> Read:
     return _MAKERS[kind.type](kind)
 
 
-def _old_moment(column: str) -> Read:
+def _old_temporal(column: str) -> Read:
     """Return a reader that raises `SourceError`. So such a column can be captured while all its
     values are NULL."""
 
@@ -311,7 +311,7 @@ def instant(text: str) -> datetime | str:
     return parsed if isinstance(parsed, str) else parsed.replace(tzinfo=UTC)
 
 
-_WRITTEN: Final[dict[str, Callable[[Any], Any]]] = {
+_TEXT_PARSERS: Final[dict[str, Callable[[Any], Any]]] = {
     **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint", "year", "bit"), int),
     "float": lambda text: shortest_float32(float(text)), "double": float, "decimal": Decimal,
     "date": day, "datetime": moment, "timestamp": instant, "uuid": UUID, "json": JsonText,
@@ -328,7 +328,7 @@ _NAMED: Final[dict[str, tuple[int, Callable[[bytes], Any]]]] = {
 def text_parser(data_type: str) -> Callable[[Any], Any] | None:
     """Return the function that parses a query's text for a type of `information_schema`; None: it
     stays text."""
-    return _WRITTEN.get(data_type)
+    return _TEXT_PARSERS.get(data_type)
 
 
 def named(read: Read, data_type: str) -> Read:

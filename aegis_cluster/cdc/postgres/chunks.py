@@ -297,6 +297,7 @@ class Snapshots:
         with self._reader.locked(target, self._stream.given) as seen:
             if seen is None:
                 return
+            # `returned` has the tables of which the stream has delivered changes.
             is_first = self.is_first and target.oid not in self._stream.returned
             if not is_first or output.progress.stage != READING:
                 yield output.truncated([target.name])

@@ -25,7 +25,7 @@ ROW_HEAD: Final = 8
 BEGIN: Final = struct.Struct(">QqI").unpack_from
 COMMIT: Final = struct.Struct(">9xQ").unpack_from
 _NUMBERS: Final = {
-    # Messages that consist of numbers. The stream's methods name them.
+    # Messages that consist of numbers: Begin, Commit, and Stream Start, Stop, Commit and Abort.
     b"B": BEGIN,
     b"C": COMMIT,
     b"S": struct.Struct(">I").unpack_from,

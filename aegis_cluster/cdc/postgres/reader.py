@@ -212,6 +212,7 @@ class PostgresReader:
             output.progress = progress
             progress.number = max(progress.number, lsn_of(confirmed))
             if lsn_of(confirmed) <= output.position[0]:
+                # The stream expects the slot to send the feed's last commit again.
                 self._stream.awaited = output.position[0]
             self._begin_stream()
             return
@@ -332,7 +333,7 @@ class PostgresReader:
         stream = self._stream
         output = self._output
         snapshots = self._snapshots
-        if snapshots.read_whole():
+        if snapshots.read_whole():  # a table without a key is read whole, not in chunks
             return
         if stream.is_between_transactions:
             if output.is_settled:

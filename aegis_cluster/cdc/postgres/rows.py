@@ -4,7 +4,8 @@ Each column has one of the `writers`, and each table a template for its rows. If
 write a value, `types` and `envelope` write the row, which is slower and gives the same values.
 
 That form is Debezium's JSON envelope. `UNCHANGED` is a TOAST value that was not sent. `Fragments`
-are the parts of many rows' JSON: bytes that all share, or a list with those of each row.
+are the parts of many rows' JSON: bytes that all share, or a list with those of each row. A
+`moment` has the fields that all changes of one transaction share.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ _KEY_TYPES: Final = frozenset({16, 20, 21, 23, 26, 2950, 18, 19, 25, 1042, 1043}
 class _Form:
     """Writes some columns of a row as one JSON object.
 
-    places: the indexes of the columns in a row.
+    indexes: the positions of the columns in a row.
     writers: the writers of all columns.
     """
 

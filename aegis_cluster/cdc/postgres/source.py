@@ -2,8 +2,8 @@
 
 `reader` does the work in a thread. This module connects it to the connector.
 
-Heirs are inheritance children. A `MarkToken` identifies resume state that the change feed has
-committed, after which the slot may advance.
+A `MarkToken` identifies resume state that the change feed has committed, after which the slot may
+advance.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class PostgresSource(LogSource[PostgresReader]):
     tables: patterns, or names with the schema where it is not `public`; None: all of the user's
         tables.
     exclude: names or patterns of tables to leave out.
-    descendants: also capture the partitions and heirs of `tables`, including later ones.
+    descendants: also capture the partitions and child tables of `tables`, including later ones.
     name: the feed's name; None: the database's name.
     slot: the name of the slot and the publication; None: `aegis_` and the feed's name.
     on_lost_slot: what to do if the slot is lost: `"stop"`, or `"snapshot"` to create a new one and

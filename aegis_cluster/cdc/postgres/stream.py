@@ -42,7 +42,7 @@ _SPOOL_HEADER: Final = struct.Struct(">II")
 
 
 class PutBack(Exception):
-    """The server was restored from an older copy, so its log does not match the feed."""
+    """The server was restored from an older copy, so its log does not match the change feed."""
 
 
 class _Begin(msgspec.Struct, gc=False):
@@ -119,8 +119,8 @@ class ChangeStream:
         self._rows_of = describe
         self._tables: dict[int, TableRows] = {}
         self._begin: _Begin | None = None
-        self._moment = TransactionFields(0, 0, None)
-        self._sequence = self._unpaused = 0
+        self._tx_fields = TransactionFields(0, 0, None)
+        self._sequence = self._bytes_since_pause = 0
         self._runs: dict[object, ChangeRun] = {}
         """The unwritten changes, by the head of their messages, or by their table if they have
         two rows."""
@@ -171,13 +171,13 @@ class ChangeStream:
                     self._start(*pgoutput.BEGIN(data, 1))
                 elif kind == _COMMIT:
                     self._commit(*pgoutput.COMMIT(data, 1))
-                    if self.reached is not None or self._unpaused + size >= PAUSE_BYTES:
-                        self._unpaused = 0
+                    if self.reached is not None or self._bytes_since_pause + size >= PAUSE_BYTES:
+                        self._bytes_since_pause = 0
                         return size
                 elif self._begin and (run := runs.get(data[head]) or self._new_run(data[head])):
-                    moment = self._moment
+                    tx_fields = self._tx_fields
                     row = pgoutput.values_at(data, 6)[0]
-                    out.append(run.add((moment.lsn, self._sequence), moment, row))
+                    out.append(run.add((tx_fields.lsn, self._sequence), tx_fields, row))
                     self._sequence += 1
                 elif (fields := pgoutput.decode(data)) is not None:
                     self._handlers[data[:1]](self, *fields)
@@ -187,7 +187,7 @@ class ChangeStream:
                     break
         except _DECODING_ERRORS as error:
             _raise_malformed(error)
-        self._unpaused += size
+        self._bytes_since_pause += size
         return size
 
     def replay(self, rows_max: int, bytes_max: int) -> int:
@@ -246,7 +246,7 @@ class ChangeStream:
         self._sequence = 0
         self._message = None
         self._begin = begin = _Begin(lsn, pgoutput.EPOCH_MS + time_us // 1000, xid)
-        self._moment = TransactionFields(lsn, begin.time_ms, str(xid))
+        self._tx_fields = TransactionFields(lsn, begin.time_ms, str(xid))
 
     def _commit(self, end_lsn: int) -> None:
         begin = self._begin
@@ -323,7 +323,7 @@ class ChangeStream:
         self._sequence += 1
         if oid in self.unwanted:
             return
-        change = table.change(op, position, self._moment, before, after, key_only=key_only)
+        change = table.change(op, position, self._tx_fields, before, after, key_only=key_only)
         window = self.window
         if window is not None and window.oid == oid:
             is_whole = after is None or UNCHANGED not in after
@@ -355,7 +355,7 @@ class ChangeStream:
             return
         is_pair = not key_only and len(old) == len(new)
         if is_pair and (run := self._run(oid, op, oid, len(new), key_only=False)):
-            self.out.append(run.add((begin.lsn, self._sequence), self._moment, old + new))
+            self.out.append(run.add((begin.lsn, self._sequence), self._tx_fields, old + new))
             self._sequence += 1
         else:
             self._add("u", oid, None if key_only else old, new)
@@ -364,7 +364,7 @@ class ChangeStream:
     def _truncate(self, *oids: int) -> None:
         for oid in oids:
             table, begin = self._table(oid)
-            change = table.truncate((begin.lsn, self._sequence), self._moment)
+            change = table.truncate((begin.lsn, self._sequence), self._tx_fields)
             self._sequence += 1
             window = self.window if self.window is not None and self.window.oid == oid else None
             is_kept = oid not in self.unwanted

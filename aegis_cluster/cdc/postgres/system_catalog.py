@@ -1,8 +1,8 @@
 """Reads which tables of a PostgreSQL database can be captured, with their columns and keys.
 
-A `TableVersion` is a table's oid, key and columns. Its stamp has the versions of its system catalog
-rows, which reveal changes that replication does not send (a `MissedChanges`). Heirs are inheritance
-children.
+A basis (`TableVersion`) is a table's oid, key and columns. Its stamp has the versions of its system
+catalog rows, which reveal changes that the replication stream does not send (a `MissedChanges`).
+Heirs are inheritance children, and the feed is the topic that gets the changes.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 
 UNSEEN: Final = Backoff(0.02, 0.02)
-"""The pause before a chunk is read again, if it did not see a transaction that the feed has."""
+"""The pause before a chunk is read again, if it missed a transaction that the change feed has."""
 ROWS_AT_FIRST: Final = 200
 """The number of rows in a table's first chunk. The size of the rows determines that of later
 chunks."""

@@ -164,7 +164,7 @@ class TableWatch:
     # ---- comparisons with the catalog
 
     def doubt(self) -> None:
-        """Notice a new partition or member of an enum, before a point counts as consistent."""
+        """Notice a new partition or member of an enum, before the feed counts as consistent."""
         if self.is_sure and self._traces is not None:
             self.is_sure = self._system_catalog.traces() == self._traces
 

@@ -1,4 +1,4 @@
-"""Takes the capture out of a SQLite file: all of it, or what keeps a column from being dropped."""
+"""Removes the CDC triggers and tables from a SQLite file, or the triggers' use of one column."""
 
 from __future__ import annotations
 

@@ -12,8 +12,9 @@ A change is trimmed only once it is in the change feed. All transactions are sho
 need not wait. A file that is older than its feed, such as a restored copy, is detected and read
 again.
 
-`floor` is the feed's highest position. Candidates are log entries for rows that OR REPLACE might
-have deleted, and are skipped.
+In the feed, a position is a pair: an id of the log, and a counter within that id. `floor` is the
+feed's highest position. Candidates are log entries for rows that OR REPLACE might have deleted, and
+are skipped.
 """
 
 from __future__ import annotations

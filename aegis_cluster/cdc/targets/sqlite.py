@@ -72,7 +72,7 @@ class SQLiteTarget(HasAddress, Target):
         self._database = SQLite(self._address.place, timeout=10, check_same_thread=False)
         self._known: dict[str, _TargetTable] = {}
         self._declared: Mapping[str, str] = {}
-        """The types of columns that are created. Only a table sink has any."""
+        """The types of columns that are created. Only a stream processor's table sink has any."""
 
     @property
     def _connection(self) -> Any:
@@ -272,6 +272,7 @@ class SQLiteTarget(HasAddress, Target):
         for rows in chunks_of(self._connection, described, rows_max):
             yield rows and [[row[index] for index in wanted] for row in rows]
 
+    # Normalizes a name for comparisons.
     def spelled(self, name: str) -> str:
         """See `Target`."""
         return without_case(name)
@@ -282,6 +283,7 @@ class SQLiteTarget(HasAddress, Target):
             if self._connection.execute(f"PRAGMA table_info({quoted(table)})").fetchone():
                 self._connection.execute(f"DELETE FROM {quoted(table)}")
 
+    # Returns the SQL placeholders and the parameters for a row.
     def bound(self, table: str, row: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
         """See `Target`."""
         return placeholders_for([_for_sqlite(value) for value in row.values()], PLACEHOLDER)

@@ -85,7 +85,7 @@ class Target(Protocol):
     def close(self) -> None:
         """Disconnect. `open` connects again."""
 
-    # ---- for verifications
+    # ---- for verifications, which compare the target with its source
 
     @property
     def name(self) -> str:

@@ -91,6 +91,7 @@ class Checkpoints:
     catalog: Catalog | None = None
     """The newest one that the source has reported."""
     _own: _Request | None = None
+    """The request that the connector itself has made with `want`."""
 
     async def reach(
         self, rows: Sequence[Change] = (), watch: Watch | None = None

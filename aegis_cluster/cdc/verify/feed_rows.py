@@ -1,4 +1,4 @@
-"""Replays a change feed into the temporary file, and compares its rows with those of the tables.
+"""Replays a change feed into a temporary file, and compares its rows with those of the tables.
 
 Each key has a *state*: its row, or NULL if there is none. In a table without a key, the row is the
 key, and the state is the number of such rows. A *suspect* is a key whose state in the table is not
@@ -6,6 +6,8 @@ the one that the feed had before the table was read. While the feed is replayed 
 clear each suspect whose state the feed reaches.
 
 A suspect is `UNSETTLED` if retention may explain it. Tags name the types that JSON lacks.
+
+`spill` is the connection to the temporary SQLite file. "Live" rows are read from the source tables.
 """
 
 from __future__ import annotations
@@ -111,9 +113,9 @@ class FeedRows:
                 self._spill.execute("DELETE FROM feed WHERE tbl = ? AND part = ?", emptied)
                 self._cut[table.number].discard(partition)
             elif key is None:
-                for half, step in (("before", -1), ("after", 1)):
-                    if envelope[half] is not None:
-                        row = _row(table, envelope[half])
+                for image, step in (("before", -1), ("after", 1)):
+                    if envelope[image] is not None:
+                        row = _row(table, envelope[image])
                         self._write(_COUNT, (table.number, row, step, partition))
             else:
                 state = self._state_after(table, key, envelope)
@@ -221,10 +223,10 @@ class FeedRows:
                 kind = EXTRA if live is None else UNSETTLED if is_cut and not is_known else MISSING
                 yield DifferingRow(kind, json.loads(key), (), key, typed)
             else:
-                ours = json.loads(live)
-                theirs = json.loads(had)
-                columns = differing_columns(table.columns, ours, theirs)
-                is_lost = is_cut and {*columns} <= _unsent(table, theirs)
+                table_row = json.loads(live)
+                feed_row = json.loads(had)
+                columns = differing_columns(table.columns, table_row, feed_row)
+                is_lost = is_cut and {*columns} <= _unsent(table, feed_row)
                 yield DifferingRow(
                     UNSETTLED if is_lost else CHANGED, json.loads(key), columns, key, typed
                 )
@@ -246,10 +248,10 @@ def _row(table: ComparedTable, row: Mapping[str, Any]) -> bytes:
 
 def _typed(key: str, envelope: Envelope) -> str | None:
     """Return a key's values and their tags, or None if the record's key has all that they say."""
-    half = "key" if "key" in envelope else "before" if envelope["after"] is None else "after"
-    tags = envelope["types"].get(half, {})
+    image = "key" if "key" in envelope else "before" if envelope["after"] is None else "after"
+    tags = envelope["types"].get(image, {})
     if not any(f'"{name}":' in key or not name.isidentifier() for name in tags):
         return None
     names = json.loads(key)
-    values = {name: envelope[half][name] for name in names}
+    values = {name: envelope[image][name] for name in names}
     return _json([values, {name: tags[name] for name in names if name in tags}]).decode()

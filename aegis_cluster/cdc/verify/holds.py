@@ -1,7 +1,7 @@
 """Stops a change feed for a moment at the commit that a snapshot of its database has.
 
-Whatever follows the feed can then be compared with that snapshot, while the database's writers go
-on. The order is: `begin`, take the snapshot, `advance`, read the followers, `end`. A hold whose
+The feed's downstream copies can then be compared with that snapshot, while the database's writers
+go on. The order is: `begin`, take the snapshot, `advance`, read the copies, `end`. A hold whose
 owner is gone ends by itself.
 
 `checkpoints.reach` waits until the feed has all that the database has committed.
@@ -156,6 +156,7 @@ class Holds:
                 break
             else:
                 if count:
+                    # `COMPLETE` marks a consistent point at which no table is incomplete.
                     await send(SourceBatch(batch.changes[:count], consistency=COMPLETE))
                     batch = replace(batch, changes=batch.changes[count:])
                 hold.reached.set()

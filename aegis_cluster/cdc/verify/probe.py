@@ -130,7 +130,7 @@ def chunk_rows(rows_per_second: int) -> int:
 
 
 class SourceTables:
-    """A source's probe for an event loop; an async context manager."""
+    """Runs a source's `SourceInspector` (probe) in a thread; an async context manager."""
 
     def __init__(self, source: Any, rows_per_second: int) -> None:
         if not hasattr(source, "probe"):

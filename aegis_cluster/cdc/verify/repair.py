@@ -78,6 +78,7 @@ async def _mend(
     whole = Snapshot(table.live.source.full_name)
     config = comparison.config
     if not table.live.key:  # its snapshot begins with a truncate
+        # `link` sends requests to the connector.
         await comparison.link.ask(whole)
         return
     for copy in copies:

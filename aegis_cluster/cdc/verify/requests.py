@@ -3,6 +3,8 @@
 Requests and answers are messages of the control topic. Each is deleted at once, so only those who
 are listening read it. A request is repeated until it is answered: that finds a connector that has
 taken over, and the reply to a repeated request shows that it is still at work.
+
+A checkpoint is the offsets at which the feed has all that the database has committed.
 """
 
 from __future__ import annotations
@@ -147,6 +149,7 @@ class ConnectorLink:
         except TimeoutError:
             if not waiting.expired():
                 raise
+            # `BEHIND` is the message for a connector that has not caught up in time.
             raise Unanswered(_NO_CONNECTOR if self._is_silent else BEHIND) from None
 
     async def ask(self, request: Request) -> Any:

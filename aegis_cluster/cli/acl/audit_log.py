@@ -1,7 +1,7 @@
 """`aegis acl log | refusals`, which read the audit topic.
 
-An entry's "door" is its listener. A `Grant` is the `aegis acl add` command that gives it, as one
-ACL or as a preset for a role.
+An entry's "door" is its listener. A `Grant` is the `aegis acl add` command that gives a
+permission, as one ACL or as a preset for a role.
 """
 
 from __future__ import annotations
@@ -75,6 +75,7 @@ async def _entries(
     ) as subscriber:
         while min(subscriber.positions.values()) < ends.high_watermark:
             messages = await subscriber.poll(timeout=engine.request_timeout)
+            # A quota keeps polls empty until `polls_until`.
             if not messages and engine.cluster.now() > engine.cluster.delays.polls_until:
                 raise RequestTimeout(f"{AUDIT_TOPIC} could not be read to its end in time.")
             for entry in (json.loads(message.payload) for message in messages):
@@ -181,17 +182,17 @@ def _missing(rules: RuleSet, counts: Counter[tuple[Caller, Permission]]) -> list
     planned = RuleSet(rules)
     grants: dict[Rule | None, Grant] = {}
     rows: dict[tuple[str, Permission], dict[str, Any]] = {}
-    for (caller, need), attempts in sorted(
+    for (caller, need), suggested in sorted(
         advice.items(), key=lambda item: _rank(item[0][1], item[1])
     ):
         now = _decision(rules, caller, need)
         if now.is_allowed or need.name == HIDDEN_TOPIC:
             continue
         then = _decision(planned, caller, need)
-        if attempts and not then.is_allowed and not _denies(now, need):
-            planned.change(attempts.rules(), ())
-            grants.update(dict.fromkeys(attempts.rules(), attempts))
-        grant = None if _denies(now, need) else grants.get(then.rule, attempts)
+        if suggested and not then.is_allowed and not _denies(now, need):
+            planned.change(suggested.rules(), ())
+            grants.update(dict.fromkeys(suggested.rules(), suggested))
+        grant = None if _denies(now, need) else grants.get(then.rule, suggested)
         row = rows.setdefault((caller.user, need), _row(caller.user, need, now, grant))
         row["times"] += counts[caller, need]
     return [rows[key] for key in sorted(rows)]
@@ -213,6 +214,7 @@ def _decision(rules: RuleSet, caller: Caller, need: Permission) -> AclDecision:
     if need == WRITE_ANY:
         return may_produce(rules, caller)
     decision = decide_implied(rules, caller, need)
+    # `OPERATE` is the permission to change nodes and move replicas.
     if need == OPERATE and not decision.is_allowed:
         return decide(rules, caller, ADMINISTER)
     return decision

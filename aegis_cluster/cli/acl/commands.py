@@ -1,7 +1,6 @@
 """`aegis acl add | remove | list | test | enable | disable`.
 
-A `Rule` is one ACL, and a `Permission` is the permission that it is about. A `Grant` is what was
-asked
+A `Rule` is one ACL, and a `Permission` is an operation on a resource. A `Grant` is what was asked
 for: one ACL, or a preset, the set of ACLs for a role. The cluster records grants, so that removing
 one keeps the ACLs of others. `separate` gives a CDC feed its own control topic.
 
@@ -90,6 +89,7 @@ async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output
     deadline = engine.deadline(None)
     rules = list(by_rule(grants))
     if not versions.supports_feature(versions.GRANTS, cluster.metadata.release):
+        # Add the further ACLs that these presets have in release 0.3.
         rules += dict.fromkeys(rule for grant in grants for rule in grant.former_rules())
     acls, user_rules, recorded = await _read(cluster, user, deadline)
     live = in_force(recorded, user_rules)

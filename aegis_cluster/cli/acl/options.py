@@ -90,12 +90,12 @@ def resource_options(command: Command) -> Command:
     return decorated
 
 
-_SET_OPTIONS: Final = (
+_PRESET_OPTIONS: Final = (
     *(
-        click.option(flag_of(job), metavar=preset.metavar, help=f"Preset: {preset.help}.")
+        click.option(flag_of(role), metavar=preset.metavar, help=f"Preset: {preset.help}.")
         if preset.metavar
-        else click.option(flag_of(job), is_flag=True, help=f"Preset: {preset.help}.")
-        for job, preset in sets.PRESETS.items()
+        else click.option(flag_of(role), is_flag=True, help=f"Preset: {preset.help}.")
+        for role, preset in sets.PRESETS.items()
     ),
     click.option(
         "--output", multiple=True, metavar="TOPIC", help="Where a processor or connector writes."
@@ -145,7 +145,7 @@ def rule_options(command: Command) -> Command:
         return command(user=user, grants=grants, **arguments)
 
     decorated: Command = collecting
-    for option in reversed(_SET_OPTIONS):
+    for option in reversed(_PRESET_OPTIONS):
         decorated = option(decorated)
     decorated = click.option(
         "--host",

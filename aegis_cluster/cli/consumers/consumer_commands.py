@@ -65,6 +65,7 @@ async def list_command(engine: StreamingEngine, kind: str | None) -> Output:
         consumer for consumer in map(summary_of, found.observed) if kind in (None, consumer.kind)
     ]
     empty = empty_list_message(engine, "consumers")
+    # `unknown` says why the list may be incomplete.
     if found.unknown:
         note(found.unknown)
     return msgspec.to_builtins(consumers), lambda: _show_all(consumers, empty)

@@ -120,6 +120,7 @@ def _disk(diagnostics: Diagnostics) -> Iterator[Check]:
 
 
 def _listeners(diagnostics: Diagnostics) -> Iterator[Check]:
+    # The ACL mode. In the mode "audit", denials are logged but not enforced.
     mode = diagnostics.get("rules", "off")
     for listener in diagnostics.get("doors", ()):
         beside_rules = [] if mode == "off" else list(open_listeners({"doors": [listener]}))

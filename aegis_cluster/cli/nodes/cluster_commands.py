@@ -96,6 +96,7 @@ def bring_up(wanted: ClusterOptions, timeout_ms: int) -> list[LocalNode]:
     with interruptible():
         is_new = not has_nodes_here()
         nodes = local_cluster().up(wanted, seconds=timeout_ms / 1000)
+        # The data that `--from` has brought may still have to be replicated.
         if from_directory.is_unfinished():
             from_directory.finish(nodes, timeout_ms / 1000)
         elif is_new:

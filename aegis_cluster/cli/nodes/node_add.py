@@ -1,4 +1,7 @@
-"""`aegis node add`: one more node for a running cluster, here or on a machine of its own."""
+"""`aegis node add`: one more node for a running cluster, here or on a machine of its own.
+
+A node has its share of the replicas once the cluster is balanced.
+"""
 
 from __future__ import annotations
 
@@ -189,6 +192,7 @@ def _next_number(here: list[LocalNode], registered: list[NodeInfo]) -> int:
     from aegis_cluster.node.directory.adding import ids_in
 
     for info in registered:
+        # A node without a boot id was added, but has never run.
         if not info.boot_id and info.name == f"node-{info.node}" and is_loopback(info.host):
             return info.node
     return 1 + max(*ids_in(node.config for node in here), *(n.node for n in registered))

@@ -110,6 +110,7 @@ class ShownCapture(Service):
         self._config = config
 
     async def start(self, engine: StreamingEngine) -> None:
+        # `block` is the service's exit stack.
         await self.block.enter_async_context(self._capture)
         await self.block.enter_async_context(background_tasks(self._report(), self._check_names()))
 

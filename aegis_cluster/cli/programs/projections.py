@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 class ProjectOptions:
     """The options of the command.
 
+    accept_loss: keep the tables although the store has lost events.
     topic: None if it was left at its default.
     """
 
@@ -168,7 +169,7 @@ class _CatchingUp(ProjectionService):
 
 
 async def _store_of(given: Any, engine: StreamingEngine) -> EventStore:
-    """Return a store like the application's, on the command's engine."""
+    """Return a store like the application's, on the command's client (engine)."""
     with users_code("--store"):
         store = given(engine) if callable(given) else given
         store = await store if inspect.isawaitable(store) else store
@@ -177,6 +178,7 @@ async def _store_of(given: Any, engine: StreamingEngine) -> EventStore:
         raise click.UsageError("--store is an EventStore, or a function from an engine to one.")
     if store.engine is engine:
         return store
+    # `subject_keys` has the encryption keys of the persons that events are about.
     return EventStore(
         engine, store.topic, upcasters=store.upcasters, subject_keys=store.subject_keys
     )

@@ -102,6 +102,7 @@ class ViewsProgram(Program):
                 f"{self._given}: view {self._shared[0]} would write into the source's own table"
                 f" {self._shared[0]}. Give the view another name."
             )
+        # `NO_TABLE` is the placeholder input of a view that reads no captured table.
         tables = [f"{table}*" if table == NO_TABLE else table for table in tables]
         # Views need only the current rows, so no lost change matters once these are read again.
         source = source_at(
@@ -113,6 +114,7 @@ class ViewsProgram(Program):
     async def run(self, engine: StreamingEngine, host: Host) -> None:
         config = self._config
         capture = capturing.CDCEngine(engine, config.source, topic=config.topic, skip=self._skip)
+        # The owner is the SQL file from which the application's views were last started.
         owner = FileOwner(engine, self._application_id, self._given.file)
         if not self._is_named:
             await owner.check([view.name for view in self._views])

@@ -173,19 +173,19 @@ async def remove_processor(
     from aegis_cluster.removal.plan import Removal
     from aegis_cluster.removal.processors import ExternalOutputs, plan_processor
 
-    footprint = (
+    outputs = (
         ExternalOutputs.of(processor_maker(target)(engine))
         if ":" in target
         else ExternalOutputs(target)
     )
-    footprint = footprint._replace(
-        databases=[*footprint.databases, *map(_address, into)],
-        state_dirs=[*footprint.state_dirs, *filter(None, [state_dir])],
+    outputs = outputs._replace(
+        databases=[*outputs.databases, *map(_address, into)],
+        state_dirs=[*outputs.state_dirs, *filter(None, [state_dir])],
     )
-    removal = Removal(f"the processor {footprint.application_id}")
+    removal = Removal(f"the processor {outputs.application_id}")
     consumers = await ConsumerIndex.of(engine)
     with users_code(target):
-        await plan_processor(removal, engine, consumers, footprint, drops_tables=not keep_tables)
+        await plan_processor(removal, engine, consumers, outputs, drops_tables=not keep_tables)
     return removal
 
 
@@ -223,9 +223,9 @@ async def remove_views(
 
     name = given.application_id(name)
     removal = Removal(f"the views of {name!r}")
-    footprint = ExternalOutputs(name, [_address(into)])
+    outputs = ExternalOutputs(name, [_address(into)])
     consumers = await ConsumerIndex.of(engine)
-    await plan_processor(removal, engine, consumers, footprint, drops_tables=not keep_tables)
+    await plan_processor(removal, engine, consumers, outputs, drops_tables=not keep_tables)
     if not removal.obstacles:
         await plan_feed(removal, engine, consumers, source_at(given.source, name=feed_of(name)))
     return removal
@@ -255,6 +255,7 @@ async def reset_views(engine: StreamingEngine, given: GivenViews, name: str | No
     app = given.application_id(name)
     removal = Removal(f"the feed and the state of the views of {app!r}")
     consumers = await ConsumerIndex.of(engine)
+    # Include the views' processor in the removal, which is refused while that processor runs.
     consumers.claim(removal, consumers.where(lambda c: c.consumer_id == ("processor", "", app)))
     await plan_feed(removal, engine, consumers, source_at(given.source, name=feed_of(app)))
     if not removal.obstacles:

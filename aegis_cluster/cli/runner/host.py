@@ -41,6 +41,7 @@ def run_child(program: Program, connect: Callable[[], StreamingEngine]) -> int:
     task_process.dedicate_to_tasks()
     reporter = Reporter(Scoreboard.inherited())
     host = ProgramHost(program, reporter)
+    # Queue workers report their jobs to the `WATCHER`.
     WATCHER.set(reporter)
     with ExitStack() as stack:
         settings = reporter.settings
@@ -74,7 +75,7 @@ class ProgramHost:
         self._program = program
 
     async def run(self, engine: StreamingEngine) -> None:
-        """Run the program on an open engine."""
+        """Run the program with an open client (engine)."""
         self.reporter.keep_beating()
         async with background_tasks(self.reporter.keep_reporting_health()):
             await self._program.run(engine, self)
@@ -88,7 +89,7 @@ class ProgramHost:
             self.exit()  # the end of the event loop would wait for stuck handlers and threads
 
     def report(self) -> None:
-        if not self.reporter.status.is_leaving:  # else its successor does
+        if not self.reporter.status.is_leaving:  # else the process that replaces this one does
             self._program.report()
 
     async def serve(
@@ -148,7 +149,7 @@ class ProgramHost:
         """Notify the parent that the work is over, and do not wait for stuck jobs."""
         self.reporter.exiting()
         if self.reporter.has_stuck_jobs:
-            kill_with_descendants(program.pid for program in self.reporter.programs())
+            kill_with_descendants(child.pid for child in self.reporter.programs())
             system.end_now(FAILED)
 
 

@@ -172,6 +172,7 @@ class Reporter:
 
     def _leave_if_stuck(self) -> None:
         """Leave for a stuck job, but not while that would end all work, unless many are stuck."""
+        # `is_last`: no successor can start before a predecessor has ended.
         must_stay = self._board.orders.is_last and len(self.status.tracebacks) < TRACEBACKS_MAX
         if self.has_stuck_jobs and not must_stay:
             self._leave("has a stuck job", logging.WARNING)

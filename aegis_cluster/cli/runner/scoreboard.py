@@ -50,6 +50,7 @@ T = TypeVar("T")
 class Settings(msgspec.Struct, frozen=True):
     """The settings that the parent gives to a child.
 
+    is_probed: the parent serves health checks.
     is_first: a part (a unit of background work) that cannot start fails the command.
     """
 
@@ -83,8 +84,10 @@ class QueueLimits(NamedTuple):
     def replaced(self, most: int, limit_ms: int, delay_ms: int) -> QueueLimits:
         """Return it with the options of a task, of which a negative one is missing."""
         usual = JobOptions(self.time_limit_s, self.retries, self.max_deliveries, self.dead_letter)
-        task_terms = usual.replaced(most, *(None if ms < 0 else ms for ms in (limit_ms, delay_ms)))
-        return self._replace(**task_terms._asdict())
+        task_options = usual.replaced(
+            most, *(None if ms < 0 else ms for ms in (limit_ms, delay_ms))
+        )
+        return self._replace(**task_options._asdict())
 
 
 class ChildStatus(msgspec.Struct):
@@ -99,7 +102,7 @@ class ChildStatus(msgspec.Struct):
     is_leaving: bool = False
     """The child finishes its jobs and ends, and needs a successor now."""
     is_exiting: bool = False
-    """The child's engine is closed, so only threads of the application can keep it from ending."""
+    """The child's Aegis client is closed, so only the application's threads can keep it alive."""
     problem: str = msgspec.field(default="It is starting.", name="trouble")
     tracebacks: dict[str, str] = {}
     """Where stuck jobs are, by their names."""
@@ -234,7 +237,7 @@ class Scoreboard:
         options: the task's own maximum of deliveries, time limit and retry delay.
         """
         most, limit_ms, delay_ms = options
-        task_terms = (
+        task_options = (
             most,
             -1 if limit_ms is None else limit_ms,
             -1 if delay_ms is None else delay_ms,
@@ -243,7 +246,7 @@ class Scoreboard:
             slot = self._free.pop()
         except IndexError:
             slot = _SLOTS_AT + self._count_up(_USED_AT) * _SLOT.size
-        _SLOT.pack_into(self._memory, slot, FREE, queue, partition, *task_terms, *lock)
+        _SLOT.pack_into(self._memory, slot, FREE, queue, partition, *task_options, *lock)
         self._memory[slot] = RUNNING  # last, so that the parent sees no half of a job
         return slot
 

@@ -99,6 +99,7 @@ async def set_command(
     new_quota = next((each for each in known if each.entity == entity), Quota(entity, write, read))
     if entity.user is not None and entity.user != DEFAULT:
         credentials = await credentials_of(engine.cluster, entity.user, engine.deadline(None))
+        # Warn if the user's credentials suggest that the quota will not apply.
         note(*on_user(entity.user, credentials))
     if entity.client_id is None and not engine.cluster.has_keys:
         note(

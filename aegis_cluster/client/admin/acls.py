@@ -84,7 +84,8 @@ async def set_mode(
     """Set the mode, on all nodes that answer. Raises `Refused`, also if nobody could change the
     rules afterwards.
 
-    without_keys: enforce ACLs at the gateways although native clients have no keys.
+    without_keys: enforce ACLs at the gateways although native clients have no keys to
+        authenticate with.
     """
     if mode is not Mode.OFF:
         await _require_release(cluster, deadline)

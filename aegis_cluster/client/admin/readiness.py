@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class FaultOrigin(Enum):
-    """Whose failure a shortfall shows."""
+    """Whose failure a problem shows."""
 
     NODE = auto()
     UNCLEAR = auto()
@@ -53,6 +53,7 @@ def readiness_problems(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Rea
     if shards[0].identity.get("boot_id") != info.boot_id:
         yield ReadinessProblem(f"{info.name} has not registered since its start")
     yield from _of_links(snapshot, info)
+    # "group" is the id of the damaged Raft log.
     damaged = {damage["group"] for shard in shards for damage in shard.damaged if _stops(damage)}
     for name, row in _logs(snapshot):
         is_voter = row.report is not None and info.node in row.report.voters
@@ -114,10 +115,10 @@ def _runs(snapshot: StatusSnapshot, node: NodeId) -> bool:
 
 
 def describe_problems(found: list[ReadinessProblem]) -> list[str]:
-    """Say each kind of shortfall once, with its first logs."""
+    """Say each kind of problem once, with its first logs."""
     logs: dict[str, dict[str, None]] = {}
-    for shortfall in found:
-        logs.setdefault(shortfall.what, {})[shortfall.where] = None
+    for problem in found:
+        logs.setdefault(problem.what, {})[problem.where] = None
     return [f"{what} {_some(list(names))}".rstrip() for what, names in logs.items()]
 
 

@@ -6,7 +6,8 @@ cluster view, a summary that the nodes share, only adds load figures, stuck shar
 node returns its copy, and the newest valid one is used. Without a view, the status lacks these
 figures and has the reason.
 
-In a shard's status, "keepers" are the nodes that are to hold the metadata log.
+In a shard's status, `identity` is a map of facts about the shard, its node and the cluster. Its
+"keepers" are the nodes that are to hold the metadata log.
 """
 
 from __future__ import annotations

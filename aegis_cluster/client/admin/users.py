@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.users import Key
 
 NODE_S: Final = 5.0
+"""The longest wait for a node to list its keys."""
 
 
 class ClusterKey(NamedTuple):

@@ -103,7 +103,7 @@ NODES_S: Final = 10.0
 
 
 class ClusterClient:
-    """The connections and metadata that all parts of an engine share; belongs to one event loop.
+    """The connections and metadata that a `StreamingEngine` uses; belongs to one event loop.
 
     context: a shared ZeroMQ context, which the caller closes; None: create one.
     keys: the keys for all links; None: links are not encrypted.
@@ -137,7 +137,7 @@ class ClusterClient:
         """Why the nodes that answer cannot serve a request that any of them could; None: they do,
         or none answers."""
         self.name_server: Callable[[], str] | None = None
-        """For a shared directory, returns a sentence about the process that serves it."""
+        """If processes share a data directory, returns a sentence about the one that serves it."""
         self.client_id = uuid.uuid4().hex
         self.delays = QuotaDelays()
         self.event_stamps: dict[str, int] = {}
@@ -349,7 +349,7 @@ class ClusterClient:
         self, name: str, deadline: float, to: Operation = Operation.DESCRIBE
     ) -> TopicInfo:
         """The description of a topic, which is requested if it is not known. Raises
-        `TopicNotFound`, `Unavailable`, and `Forbidden` for a hidden one.
+        `TopicNotFound`, `Unavailable`, and `Forbidden` if ACLs hide the topic.
 
         to: what the caller needs on the topic, for the advice of that error.
         """
@@ -362,7 +362,8 @@ class ClusterClient:
         return self.metadata.topic(name)
 
     async def check_acls(self, needs: list[Permission], deadline: float) -> None:
-        """Raise `Forbidden` unless this client has these permissions. Missing ones are audited."""
+        """Raise `Forbidden` unless this client has these permissions. Missing ones are recorded
+        in the audit log."""
         from aegis_cluster.wire.messages.acls import CheckAcls, in_chunks
 
         with contextlib.suppress(UnsupportedVersion):  # a node of release 0.3
@@ -727,10 +728,8 @@ class ClusterClient:
         return self.metadata.release
 
     async def supports_feature(self, addition: versions.FormatFeature, deadline: float) -> bool:
-        """Whether all releases that may run in this cluster can read an addition. A cluster with a
+        """Whether all releases that may run in this cluster can read a new format. A cluster with a
         single node is finalized for it."""
-        # `supports_feature` says whether the cluster has finalized its upgrade to the feature's
-        # release.
         if (
             not versions.supports_feature(addition, self.metadata.release)
             and len(self.metadata.nodes) < 2

@@ -181,6 +181,7 @@ async def commit_positions(
     """Commit offsets as a member or, without a member name, while the group has no members.
 
     logs: the log of each partition; a topic that was deleted and created again has other logs.
+    session, number: identify the member's process and its commit, so a late repeat is recognised.
     producer: id and epoch, to commit as part of that producer's transaction.
 
     Raises `MemberFenced`, `ProducerFenced`, `GroupNotEmpty`, `RequestTimeout`, `OutcomeUnknown`.
@@ -189,8 +190,8 @@ async def commit_positions(
         PartitionOffset(*partition, logs[partition], at)
         for partition, at in sorted(positions.items())
     )
-    within = producer or (UNSET, UNSET)
-    request = CommitOffsets(group, member, session, epoch, number, rows, *within)
+    id_and_epoch = producer or (UNSET, UNSET)
+    request = CommitOffsets(group, member, session, epoch, number, rows, *id_and_epoch)
     await ask_coordinator(cluster, request, deadline)
 
 

@@ -134,7 +134,7 @@ def _late(cluster: ClusterClient, partition: str, failures: FailedAttempts) -> A
 
 
 def why_no_leader(cluster: ClusterClient, partition: str, best: AegisError | None) -> str:
-    """The reason for the error at a deadline, from the best failure of a partition's replicas."""
+    """The reason for the error at a deadline, from the most informative failure (`best`)."""
     if isinstance(best, NotLeader) and not best.details.get("leader"):
         explain = f"`aegis explain partition {partition}` says why."
         return f"Its replicas that answer know no leader.{cluster.unreachable_hint()} {explain}"

@@ -69,7 +69,7 @@ HEARTBEAT_BYTES_PER_S: Final = 512
 """The most bytes of pings and pongs, which are not part of a reply."""
 OF_MEMBERS: Final = (Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL, Api.SUBSCRIPTION_SETTLE)
 """A link with these requests never reduces its pings: after silence, its end would be taken for a
-failure of the network, and the member's work would wait for its timeout.
+failure of the network, and a consumer's work would wait for its timeout.
 """
 POLLS: Final = frozenset({Api.FETCH, Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL})
 """The requests that a shard keeps until there is something new."""
@@ -146,7 +146,7 @@ class Link:
         self._probe: asyncio.Future[str | None] | None = None
         """Names the protocol of the other end, after a failed handshake."""
         self._last_event: int | None = None
-        """Whether the last handshake has had no answer."""
+        """The socket's last event, such as `UNANSWERED` for a handshake without an answer."""
         self._closed = False
         self._dialer: Dialer[ClientSocket | PlainSocket] = Dialer(
             endpoint, keys, self._open, who="this client", on_resolved=self._name_resolved

@@ -36,7 +36,7 @@ deadline applies to all."""
 
 class PostQueue(codec.RowQueue):
     """Posted messages of one topic that are in no batch yet. The row of a message from `send` has
-    its `QueuedPending` as a fifth item.
+    a handle for its result (a *pending*) as a fifth item.
 
     space: the bytes that are reserved for it in the buffer.
     deadline: the time by which the messages must be stored.

@@ -6,6 +6,8 @@ one, or all at once with `flush`.
 
 After an unknown outcome the producer takes a new epoch before it continues (KIP-360). The cluster
 then refuses late copies of the message: it is stored before all newer messages, or never.
+
+The engine is the `StreamingEngine`, the client object that creates producers.
 """
 
 from __future__ import annotations
@@ -180,6 +182,7 @@ class Producer(LoopPostMixin, LegacyMethods):
     cancellation or Ctrl-C it waits for 2 seconds at most.
     """
 
+    # Maps the legacy names of methods to their current names.
     _EARLIER: ClassVar = {"publish": "_publish", "publish_many": "_publish_many"}
 
     def __init__(

@@ -2,9 +2,9 @@
 
 The idea: if no request to a leader is in flight, its open batches are closed and sent at once.
 Otherwise a batch is sent when it is full or has waited for `linger`. So an idle producer has the
-lowest latency, and a busy one the largest batches. A program that posts many records in every turn
-of the event loop is busy, too. `PartitionQueue` decides about order, sequences and retries; this
-module does the I/O.
+lowest latency, and a busy one the largest batches. A program that posts (sends without waiting)
+many records in every turn of the event loop is busy, too. `PartitionQueue` decides about order,
+sequences and retries; this module does the I/O.
 
 The rule it protects: by its deadline every record is stored, refused or unknown. Deadlines stand
 still while the program blocks the event loop, in which nothing can be sent and no answer read.
@@ -587,6 +587,7 @@ class Sender:
 
 def _check_offset(target: PartitionBuffer, batch: PendingBatch, offset: int) -> None:
     """Report a partition that gives out offsets which it has acknowledged before."""
+    # `floor` is the acknowledged end offset at the time when the batch got its sequence.
     if 0 <= offset < min(batch.floor, target.queue.committed_end):
         log.error(
             "%s has gone back in time: it has stored new records at offset %s, after it had"

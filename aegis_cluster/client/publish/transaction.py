@@ -116,6 +116,7 @@ class Transaction(LoopPostMixin, LegacyMethods):
     has not answered by the deadline. `outcome` then settles it.
     """
 
+    # Method names of release 0.1, with the methods that they stand for.
     _EARLIER: ClassVar = {"drop": "_drop", "send_encoded": "_send_encoded"}
 
     def __init__(self, owner: TransactionalProducer, subscribers: tuple[Subscriber, ...]) -> None:

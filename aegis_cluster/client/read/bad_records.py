@@ -1,6 +1,6 @@
 """Applies a subscriber's `on_error` to records that do not decode, or at which its filter fails.
 
-Nothing here runs for other records. A record is passed only after its dead letter is stored.
+Nothing here runs for other records. A record is skipped only after its dead letter is stored.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ log = logging.getLogger("aegis_cluster.client.read.subscriber")
 class BadRecords:
     """Decides about the bad records of one subscriber.
 
-    skipped: the number that it has passed.
+    skipped: the number of skipped records.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class BadRecords:
         self.skipped = 0
 
     async def skip(self, error: Exception) -> bool:
-        """Pass the record that has caused an error. Returns False if the subscriber has to raise
+        """Skip the record that has caused an error. Returns False if the subscriber has to raise
         the error; that of a record then says how to go on."""
         if (place := self._place_of(error)) is None:
             return False

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import Record
 
 REGISTRY_WAIT_S_MIN: Final = 1.0
-"""The shortest wait for the registry, so that polls without a timeout get schemas too."""
+"""The shortest wait for the schema registry, so that polls without a timeout get schemas too."""
 
 
 class Place(NamedTuple):
@@ -81,6 +81,7 @@ class ReadBuffer:
         """The fetcher; None before the start."""
         self.membership: Membership | None = None
         self.claims = config.delivery_mode is DeliveryMode.AT_MOST_ONCE
+        """Whether messages are committed (claimed) before they are delivered."""
         self.coming: frozenset[TopicPartition] = frozenset()
         """New partitions while `on_assigned` runs for them. Reading them begins when it returns."""
         self.paused: set[TopicPartition] = set()
@@ -88,7 +89,7 @@ class ReadBuffer:
         """How often the application has waited for records."""
         self.is_waiting = False
         self.asked_by: object = None
-        """The task, or `CALLER`, that asked for messages last."""
+        """The task or thread that asked for messages last."""
         self.delivery: DeliveryTracker[ReceivedMessage | MessageBatch | Place] = DeliveryTracker(
             self._halt_run
         )
@@ -281,12 +282,13 @@ class ReadBuffer:
         return next((b for b in blocks if (b.partition, b.position) == (partition, offset)), None)
 
     def begin_run(self, run: MessageRun) -> bool:
-        """Give a run the rest of the first block. False: the next message needs a whole step."""
+        """Give a run the rest of the first block. False: the next message needs the slow path."""
         self.end_run()
         block = self._blocks[0] if self._blocks else None
         if block is None or block.messages is None or block.is_empty:
             return False
-        # Plain: the last read returned one item, whose handling has not failed or been interrupted.
+        # The last read must have returned one item, whose handling has not failed or been
+        # interrupted.
         if not self.delivery.is_single_uninterrupted:
             return False
         if self.membership is not None:
@@ -300,12 +302,12 @@ class ReadBuffer:
         return True
 
     def _halt_run(self) -> None:
-        """Let the next message take a whole step. A signal's handler may call this."""
+        """Let the next message take the slow path. A signal's handler may call this."""
         if (run := self._run) is not None:
             run[0].messages = ()
 
     def fail_run(self) -> None:
-        """End a run at a record that does not decode. The next step raises the error."""
+        """End a run at a record that does not decode. The next read raises the error."""
         if self._run is not None:
             self._run[1].messages = None
         self.end_run()
@@ -483,7 +485,7 @@ class ReadBuffer:
         return await self._has_schemas(deadline)
 
     async def _has_schemas(self, deadline: float | None) -> bool:
-        """A reader waits for the registry as it does for records."""
+        """A reader waits for the schema registry as it does for records."""
         if self._schemas is None or not self._schemas.is_behind:
             return True
         now = asyncio.get_running_loop().time()

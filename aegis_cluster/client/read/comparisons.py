@@ -41,8 +41,9 @@ _DAY: Final = re.compile(r"\d{4}-\d\d-\d\d")
 class FieldComparison(NamedTuple):
     """A comparison.
 
-    typed: the text after the sign.
-    wanted: that without its spaces and quotes.
+    sign: the operator.
+    typed: the text after the operator, as the user has entered it.
+    wanted: that text without its spaces and quotes.
     """
 
     sign: str
@@ -161,8 +162,8 @@ def _read_like(other: Any, text: str) -> Any:
     if isinstance(other, timedelta):
         with suppress(ValueError):
             return timedelta(milliseconds=parse_duration(text))
-    if row := type_of(other):
-        return row.from_text(text)
+    if value_type := type_of(other):
+        return value_type.from_text(text)
     if isinstance(other, bool):
         text = text.lower()
     return Decimal(text) if _NUMBER.fullmatch(text) else exact_json.read(text)

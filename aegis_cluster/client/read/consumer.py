@@ -103,6 +103,7 @@ class TopicConsumer:
         self.max_poll_records = config.max_poll_records or max_poll_records
         self.filter = event_filter
         self.buffer = ReadBuffer(session, config, event_filter, typed)
+        # A checkpoint needs the offset ranges (spans) of the batches that were fetched last.
         self.buffer.keeps_spans = self.topics.only is not None
         self.bad_records = BadRecords(config, self.buffer, send_dead_letter)
         self.delivery = self.buffer.delivery
@@ -114,7 +115,7 @@ class TopicConsumer:
         self.is_start_chosen = False
         """Whether the program has named its `start`, and so knows what a new group skips."""
         self._subscribed_ms: int | None = now_ms()
-        """When `subscribe` was called; None once the program has entered the block."""
+        """When `subscribe` was called; None once the program has entered the `async with` block."""
         self.may_stay: Callable[[], bool] = lambda: True
         """Called before each heartbeat; if it returns False, the member leaves its group."""
         self._unacknowledged_since: float | None = None
@@ -201,7 +202,8 @@ class TopicConsumer:
         try:
             await self.topics.close()
             if self.membership is not None:
-                if self.buffer.claims:  # gives back what was committed and not delivered
+                # AT_MOST_ONCE commits (claims) messages in advance. Give back the undelivered ones.
+                if self.buffer.claims:
                     for partition in self.membership.positions.partitions:
                         self.buffer.drop(partition)
                 await self.membership.close(has_begun=has_begun)
@@ -349,7 +351,7 @@ class TopicConsumer:
             await self.start()
             self.session.deadline(0)  # raises `Misuse` on another event loop
         except AegisError:
-            if self.is_closed:  # the subscriber or its engine was closed meanwhile
+            if self.is_closed:  # the subscriber or its `StreamingEngine` was closed meanwhile
                 return False
             raise
         try:
@@ -392,6 +394,7 @@ class TopicConsumer:
         await self.start()
         cluster = self.session.cluster
         deadline = self.session.deadline(timeout, self.timeout)
+        # `coming` has the new partitions while `on_assigned` runs.
         mine = [partition.partition for partition in self.buffer.coming or self.assignment]
         if not stored.points:
             stored = self.checkpoint.only(mine)
@@ -705,8 +708,8 @@ class TopicConsumer:
 
 class Steps(AsyncLoopIterator):
     """The iterator of `async for`. It can be used again after an error or a timeout. After the
-    first message of a block, the others are a run, which is iterated without bookkeeping for each
-    message.
+    first message of a fetched batch, the others are a run, which is iterated without bookkeeping
+    for each message.
     """
 
     def __init__(

@@ -38,7 +38,7 @@ class FetchedBatch(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class FetchedFrames:
-    """Fetched frames of one partition.
+    """A chunk: the fetched frames of one partition.
 
     position: the offset after them.
     aborted: ranges of aborted records, each with producer id, first and last offset.
@@ -57,6 +57,7 @@ class FetchCursor:
     """The positions in one partition: the next offset to fetch, and the next one to deliver.
 
     skip_before_ms: skip the first records while they are older than this time; None: skip none.
+    held: whether fetching is paused.
     newest: the last of its chunks that wait; None: it has none.
     fingerprint: of the record before `fetch_offset`; None: its history is not checked.
     """

@@ -107,7 +107,7 @@ class Fetcher:
         self._topics: dict[str, dict[int, FetchCursor]] = {}
         """The cursors by topic and partition number."""
         self._idle: dict[TopicPartition, FetchCursor] = {}
-        """The partitions to ask for: they are neither held, nor paused, nor wanted in a session."""
+        """The partitions to ask for: they are neither held, nor backing off, nor in a session."""
         self._paused: list[tuple[float, int, FetchCursor]] = []
         """A heap of those that wait after a failure, by the time of their next attempt."""
         self._deferred: set[TopicPartition] = set()
@@ -470,6 +470,7 @@ class Fetcher:
                     cursor.fingerprint = fingerprint.of_time(header.time_ms if batch.count else 0)
         if annotated and cursor.info.settings.holds_events:
             events = read_annotation(frame_annotation(frames, *annotated), annotated[0].time_ms)
+            # A stamp is the logical timestamp that orders events across partitions.
             self._cluster.note_stamp(cursor.info.name, events.stamp)
         self._keep(cursor, frames, result.aborted)
 

@@ -60,7 +60,7 @@ class MemberConfig:
 
     static: the name is fixed, so a restart keeps the assignment.
     next_log: above the ids of all Raft logs of its topics, so a coordinator can detect that its
-    metadata lacks one.
+        metadata lacks one.
     """
 
     group: str
@@ -78,8 +78,7 @@ class Assigned:
     epoch: the epoch to use in commits.
     session: the id under which the member has joined.
     logs: the id of the Raft log of the first partition of each assigned topic; a topic that was
-    created again has
-        another one.
+        created again has another one.
     """
 
     session: str
@@ -160,7 +159,7 @@ class GroupSession:
         try:
             await asyncio.gather(running, return_exceptions=True)
         finally:
-            with suppress(Misuse):  # the engine was closed meanwhile
+            with suppress(Misuse):  # the client was closed meanwhile
                 leaving = self._background.spawn(self._leave())
                 if is_awaited:
                     await asyncio.wait([leaving])  # it is sent even if the caller is cancelled

@@ -102,7 +102,6 @@ class MemberCommits:
     def alone(self, deadline: float) -> AbstractAsyncContextManager[None]:
         """Wait for earlier commits, because only one may run at a time. Raises `RequestTimeout`."""
         late = RequestTimeout(f"An earlier commit of group {self._config.group} has no reply yet.")
-        # `held` takes the lock, or raises `late` at the deadline.
         return locked_by_deadline(self._committing, deadline, late)
 
     async def beyond_the_end(
@@ -193,6 +192,7 @@ class MemberCommits:
         if held is None:
             held = {partition: self._positions.current.get(partition) for partition in positions}
         while True:
+            # `logs` has the id of each partition's Raft log, which changes if a topic is recreated.
             for partition, handled in held.items():
                 if (
                     self._positions.current.get(partition) is not handled

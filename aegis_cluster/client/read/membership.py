@@ -194,7 +194,8 @@ class Membership:
         """Give up all partitions, commit, and leave the group. Errors of `on_revoked` are raised at
         the end.
 
-        has_begun: whether the block was entered. If not, there is nothing to commit.
+        has_begun: whether the subscriber's `async with` block was entered. If not, there is nothing
+            to commit.
         """
         self._closed = True
         self._joined.set()
@@ -343,6 +344,7 @@ class Membership:
         # Commit a start such as LATEST. Otherwise a restart would skip the messages since then.
         self.positions.committed |= committed
         new_starts = {p: offset for p, offset in positions.items() if p not in committed}
+        # `sought` has the targets of seeks, which may be beyond the end of a partition.
         starts = {
             p: offset for p, offset in new_starts.items() if self.positions.sought.get(p) != offset
         }
@@ -374,7 +376,7 @@ class Membership:
     async def _look_up(
         self, partitions: Iterable[TopicPartition], logs: Mapping[str, int], deadline: float
     ) -> None:
-        """Find the logs of partitions. Raises `NotReady` if the metadata does not have them yet, or
+        """Find the partitions' Raft log ids. Raises `NotReady` if the metadata lacks them, or
         if the coordinator has assigned partitions of an older topic with that name."""
         partitions = list(partitions)
         await self._cluster.look_up((partition.topic for partition in partitions), deadline)

@@ -156,8 +156,7 @@ class SubscriptionCalls:
         """Get the subscription.
 
         mode: `"look"`, which only reads it; `"have"`, which creates it at `starts` if it does not
-        exist. Only `"look"`
-            raises `SubscriptionNotFound`.
+            exist. Only `"look"` raises `SubscriptionNotFound`.
         """
         token = uuid.uuid4().hex if mode == "have" else ""
         request = OpenSubscription(*self.key, mode, token, rules, starts, given=False)

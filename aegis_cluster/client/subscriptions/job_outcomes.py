@@ -94,7 +94,7 @@ class JobOutcomes:
     def acknowledge_with_result(self, job: Job) -> None:
         try:
             result = encode_value(job.result)
-        except Exception as error:  # noqa: BLE001 - a model's own code may run
+        except Exception as error:  # noqa: BLE001 - encoding may run the application's code
             # Its work is done, and must not be repeated.
             self._settling.start(self._fail(job, error, is_final=True))
             return

@@ -1,4 +1,4 @@
-"""Finds the threads and programs that go on after a job's handler was interrupted.
+"""Finds the threads and subprocesses (programs) that outlive a job's interrupted handler.
 
 Nothing is recorded while jobs go well. After a time limit, the process is inspected: calls in
 thread pools, and threads and programs that are younger than the job, may be its work. Only

@@ -5,7 +5,7 @@ cannot be decoded, and records that retention or compaction has removed.
 
 A run is a range of offsets that were delivered together, and a suspect one may have crashed its
 last consumer. `LockedMessages` keeps the loaded messages, and `ConsumerWarnings` reports problems
-to the program.
+to the program. The program gets the messages of a run that is `alone` one by one.
 """
 
 from __future__ import annotations

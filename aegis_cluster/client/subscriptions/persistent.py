@@ -272,6 +272,7 @@ class PersistentSubscription(Generic[ModelT]):
         self.name = name
         self._session = engine
         self._config = config
+        # `RULE_OF` maps the options that the server stores to their names in its `rules`.
         self._named = list(named or RULE_OF) if config else []
         """The options that were given: by keywords, or all by an object."""
         self._decode = from_record if typed is None else typed.message
@@ -288,6 +289,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._ended = ""
         """Why the last `run` has ended."""
         self.failure = FirstError(f"Worker {name} of {topic}", log, engine.failures)
+        # The consumer's identity in the monitoring.
         self._subject = ConsumerIdentity("queue", topic, name)
         self._outputs: OutputTopics | None = None
         self.delivery: DeliveryTracker[LeasedMessage] = DeliveryTracker()
@@ -462,10 +464,12 @@ class PersistentSubscription(Generic[ModelT]):
                 )
         await self._prepare(config, deadline)
         rules = config.rules
-        if config.keep_unfinished == IF_NEW:  # this must not finalize a single node
+        if config.keep_unfinished == IF_NEW:
+            # This must not finalize (irreversibly complete) the upgrade of a single node.
             release = cluster.metadata.release
             rules.keep_unfinished = versions.supports_feature(versions.QUEUE_CONTROLS, release)
         await succeed_if_renamed(self.calls, deadline)
+        # The mode "have" creates a missing subscription.
         opened = await self.calls.open("have", deadline, rules, tuple(starts))
         if not (others := differing(opened.rules, config, self._named)):
             return opened
@@ -847,6 +851,7 @@ class PersistentSubscription(Generic[ModelT]):
             raise Misuse("Nothing to update was given; for example max_deliveries=10.")
         check_names(changes, list(RULE_OF))
         wanted = parse_options(PersistentConfig, config, changes)
+        # Only the options that also apply to an existing subscription.
         named = binding(wanted, changes or RULE_OF)
         _check_dead_letter(self.topic, wanted)
         deadline = self._session.deadline(timeout)
@@ -898,6 +903,7 @@ class PersistentSubscription(Generic[ModelT]):
         starts = (
             StartOffset(info.partitions[p.partition].log_id, at) for p, at in positions.items()
         )
+        # The queue takes over the topic's tasks, so that their states follow the reset.
         await bound_tasks(self.calls, deadline)
         request = ResetSubscription(self.topic, self.name, uuid.uuid4().hex, tuple(starts))
         await self.calls.ask(request, deadline)

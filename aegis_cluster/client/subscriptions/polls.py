@@ -30,7 +30,7 @@ POLL_S: Final = 3.0
 IDLE_POLLS: Final = Backoff(POLL_S, 40.0, jitter=0.1)
 """Polls grow longer while none gets a message. A message still ends a poll at once."""
 IDLE_CONSUMERS_MAX: Final = 500
-"""With more consumers in an engine, all keep their waits short.
+"""With more consumers in one client, all keep their waits short.
 
 A broker limits the waiting requests of a client, and long ones would leave no turn to the others.
 """

@@ -214,7 +214,10 @@ class AheadReader:
         self._fetcher.seek(partition, reported_to)
 
     async def _look_back(self) -> None:
-        """Report lost messages that are delayed or set aside, which nobody would read for long."""
+        """Report lost messages that are delayed or parked, which nobody would read for long.
+
+        A parked message has used up its attempts, and waits for an operator.
+        """
         now = self._loop.time()
         self._is_loss_check_due = now < self._loss_check_at
         if self._is_loss_check_due:

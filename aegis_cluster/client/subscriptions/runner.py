@@ -7,6 +7,9 @@ The rules it protects:
   crash.
 - A suspect message, which may have killed a worker, runs alone. So it takes no others along into
   the dead letters.
+
+A job is one call of the handler, and is late once a time limit or a cancellation interrupts it.
+A job's terms are its time limit and retry options, and `rules` are the subscription's settings.
 """
 
 from __future__ import annotations
@@ -540,6 +543,7 @@ class Runner:
         """Whether the failure of a job would let a retry begin, or the next job of its key."""
         rules = self.opened.rules
         is_last = job.message.delivery_count == self._terms(job).max_deliveries
+        # `is_limited`: the queue has a concurrency limit or a rate limit.
         return rules.ordered or rules.is_limited or job.is_cancelled or not is_last
 
     def _stuck_locks(self) -> list[MessageLock]:

@@ -1,6 +1,6 @@
 """One consumer of a persistent subscription: it polls, and delivers messages to its program.
 
-Several tasks run at the same time. One polls the coordinator for messages (`Poller`), and reads
+Several asyncio tasks run at once. One polls the coordinator for messages (`Poller`), and reads
 them (`MessageLoader`). One renews locks (`LockedMessages` decides which). One sends
 acknowledgements (`SettlementSender`). One reads some partitions ahead for all consumers, if the
 coordinator assigns them to it (`AheadReader`). All share one event loop.
@@ -11,7 +11,8 @@ the coordinator is informed before. And only the end of the subscription or of i
 consumer: after any other failure its tasks go on, and `ConsumerWarnings` informs the program.
 
 A run is a range of offsets that were delivered together. Messages are *in hand* once the program
-has them, and `moment_s` is the interval at which their locks are renewed.
+has them, and `moment_s` is the interval at which their locks are renewed. With `has_tasks`, the
+messages are the jobs of a task queue, which are also called tasks.
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ class SubscriptionSession:
         self._skips_suspects = False
         self._is_paused = False
         self._has_all_available = False
-        """Whether that reply had all messages that were available for this consumer."""
+        """Whether the last reply had all messages that were available for this consumer."""
         self._runs: deque[tuple[DeliveredRun, float]] = deque()
         """Messages from replies that are not read yet, with the time of their delivery."""
         self._must_release = False
@@ -502,6 +503,7 @@ class SubscriptionSession:
             self._held.lock_s = reply.rules.ack_timeout_ms / 1000
             # A new coordinator does not know which messages the program has, and locks may be
             # shorter.
+            # `move_all` has all locks extended.
             self._held.move_all()
             self.settle_soon(RELEASE, self._held.give_up())
             self.has_tasks = reply.has_tasks
@@ -549,9 +551,10 @@ class SubscriptionSession:
     async def _read_dead_letters(self, letters: Sequence[PendingLetter]) -> None:
         await self._write_dead_letters(self, await self.loader.load_dead_letters(letters))
 
-    # ---- tasks
+    # ---- asyncio tasks
 
     async def _release_letters(self) -> None:
+        """Let retention delete the dead letters that the subscription no longer needs."""
         # Tests that wait for requests in flight must not wait for this task's.
         stop_counting()
         await release_letters(self.calls, self.opened, lambda: 0 in self._ahead_reader.partitions)

@@ -71,8 +71,7 @@ class SettleDecision(NamedTuple):
     """A way to settle messages.
 
     kind: `"ack"`, `"nack"`, `"park"` (set aside for an operator), `"extend"`, or `"release"` for
-    messages that the program has
-        not got.
+        messages that the program has not got.
     delay_ms: deliver them again after this time.
     reason: why they are parked, or have failed.
     trace: the traceback of that.
@@ -341,7 +340,7 @@ def most_at_once(decision: SettleDecision) -> int:
 def marks(
     decided: Iterable[tuple[SettleDecision, Iterable[MessageLock]]],
 ) -> tuple[SettleRange, ...]:
-    """Encode decisions for a request, with one mark for consecutive messages with the same
+    """Encode decisions for a request, with one range for consecutive messages with the same
     decision."""
     encoded: list[SettleRange] = []
     last = SettleRange("", LogId(0), 0, -1, 0, 0, "")

@@ -195,7 +195,7 @@ class TaskClient:
 
 
 async def task_calls(session: Session, topic: str, deadline: float) -> TaskClient:
-    """Return the client that all tasks of a topic share in this engine. Raises `TopicNotFound`."""
+    """Return the client that all tasks of a topic share in a session. Raises `TopicNotFound`."""
     cluster = session.cluster
     info = cluster.metadata.topics.get(topic) or await cluster.topic(topic, deadline)
     calls: TaskClient | None = session.task_calls.get(topic)

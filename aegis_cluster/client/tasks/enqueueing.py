@@ -64,10 +64,10 @@ class RowSender(Protocol):
 
 
 class TaskNaming(NamedTuple):
-    """Why a task has a name.
+    """Why a task has a name: an ID that does not depend on its position in the topic.
 
-    With `is_sole`, a running task also counts as a duplicate of `unique`. With `keeps_alias`, the
-    name of a duplicate refers to the earlier task.
+    `unique` is a deduplication key. With `is_sole`, a running task also counts as a duplicate.
+    With `keeps_alias`, the name of a duplicate refers to the earlier task.
     """
 
     when: DeliveryTime

@@ -1,4 +1,4 @@
-"""Describes a task, from its coordinator's view and from its message.
+"""Describes a task, from its coordinator's report (`TaskView`) and from its message.
 
 A task is known by its position in the topic, or by a name if it was enqueued before it had one. For
 a name, the `Submission` record holds the message, and the state `PLACED` redirects to the position.
@@ -146,8 +146,8 @@ async def look_up_task(
     record: its message, if the caller has read that.
     """
     view = await calls.view(task.key, deadline)
-    # Only an ID that is a position has a `stamp`. An unknown name may belong to an old task that is
-    # still in the topic.
+    # Only an ID that is a position has a `stamp`, from its message's timestamp. An unknown name may
+    # belong to an old task that is still in the topic.
     is_forgotten = view.state == State.UNKNOWN and task.stamp is None
     if is_forgotten and (overdue := await find_overdue(calls, task.key, deadline)):
         view = await calls.view(overdue, deadline)

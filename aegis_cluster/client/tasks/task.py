@@ -1,7 +1,8 @@
-"""The handle of a task.
+"""The handle of a task in a queue.
 
 A `TaskView` is its state at the coordinator. The state `PLACED` redirects from a task's name to
-another key, usually its position in the topic.
+another key, usually its position in the topic. A view's `rows` are the stored records about the
+task, such as its outcome and, if it was enqueued under a name, its `submission`.
 """
 
 from __future__ import annotations

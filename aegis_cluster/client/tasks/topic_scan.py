@@ -1,7 +1,8 @@
 """Reads the tasks of a topic that may be in a given state, and skips all other offsets.
 
-The cluster names `Candidates`: ranges of offsets, complete from `floor` on. A `QueueProgress` is a
-queue's progress in a log: all below `first` is settled, and nothing from `end` on.
+The cluster names `Candidates`: ranges of offsets, complete from `floor` on. A `QueueProgress`
+(reach) describes one partition's log: the queue has finished (settled) all tasks below `first`, and
+none from `end` on.
 """
 
 from __future__ import annotations

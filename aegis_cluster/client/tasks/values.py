@@ -46,7 +46,7 @@ class Values:
     ) -> None:
         """Replace a value durably. Raises `MessageTooLarge`.
 
-        is_final: `wait` returns it.
+        is_final: `wait` returns the value. Any other value is *open*.
         is_sealed: it is final, and no later `store` changes it until it is deleted or expires.
         """
         if len(data) > TASK_VALUE_BYTES_MAX:
@@ -95,15 +95,15 @@ class Values:
         await self._change("delete", id, 0)
 
     async def count(self, id: str, member: str, *, ttl: Seconds | None) -> int:
-        """Add a member to a count, and return its number: 1 for the first one. A member that was
-        added before gets the same number again."""
+        """Add the string `member` to the set of an ID, and return its number: 1 for the first one.
+        A string that was added before gets the same number again."""
         both = repr((id, member)).encode()
         return await self._change(
             "count", id, ttl, member=hashlib.blake2b(both, digest_size=16).hexdigest()
         )
 
     async def counted(self, id: str) -> int:
-        """Return the number of members of a count."""
+        """Return the number of distinct strings that `count` has added for an ID."""
         counter = ValueRecords.decode((await self._view(id)).rows).counter
         return 0 if counter is None else counter.count
 
@@ -112,7 +112,7 @@ class Values:
         calls = await task_client_for_reading(self._session, self._topic, deadline)
         return calls or await task_client_for_writing(
             self._session, self._topic, deadline
-        )  # it says why
+        )  # raises an error with the reason
 
     async def _view(self, id: str) -> TaskView:
         return await (await self._calls()).view(_key(id), self._session.deadline(None))

@@ -1,7 +1,7 @@
 """Waits for any number of tasks of one topic, with one request that waits at the coordinator.
 
-The rule it protects: no end is missed. After any doubt, it names all its tasks again under a new
-name, and the coordinator looks at each.
+The rule it protects: no task's end is missed. If a request may be lost, the watcher registers all
+its tasks again under a new watcher name, and the coordinator checks each task.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ AGAIN: Final = Backoff(0.01, 1.0)
 class TaskWatcher:
     """Waits for news of many tasks with one request.
 
-    ask: sends `WatchTasks`, with the watcher's name, the number, and the changes.
+    ask: sends `WatchTasks`, with the watcher's name, a sequence number, and the added and removed
+        task keys.
     """
 
     def __init__(self, ask: Ask, tasks: Tasks) -> None:
@@ -105,6 +106,7 @@ class TaskWatcher:
             self._send_after(0)
 
     async def _hear(self, name: str, request: Callable[[], Awaitable[WatchReply]]) -> None:
+        # A long poll does not count among the client's requests in flight.
         stop_counting()
         try:
             reply = await request()

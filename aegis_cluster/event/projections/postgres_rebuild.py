@@ -1,5 +1,7 @@
 """Puts the result of a rebuild in the place of a projection's tables in PostgreSQL.
 
+`create` and `drop` are the projection's methods that make and remove its tables.
+
 Three descriptions decide: what the last `create` has made (the *layout*, which the database
 stores), what the new `create` makes, and what is there now. If the tables have all that the
 revision has changed, they stay, and only their rows change. Otherwise they are replaced, and get

@@ -86,7 +86,7 @@ SELECT CASE relkind WHEN 'm' THEN 'REFRESH MATERIALIZED VIEW ' || live::regclass
 FROM pair WHERE relkind = 'S' OR relkind = 'm' AND relispopulated ORDER BY staged
 """
 """After RESTART, a rollback undoes `setval` too."""
-_BETWEEN_ROWS: Final = ("23505", "23P01")
+_UNIQUE_OR_EXCLUSION_VIOLATION: Final = ("23505", "23P01")
 
 
 class _Table(NamedTuple):
@@ -183,7 +183,7 @@ def _copy(execute: Execute, tables: Sequence[_Table]) -> None:
     try:
         execute(_statement(tables, by_key=True))
     except Exception as error:
-        if sqlstate_of(error) not in _BETWEEN_ROWS:
+        if sqlstate_of(error) not in _UNIQUE_OR_EXCLUSION_VIOLATION:
             raise
         # Rows have swapped a unique value. Deleting one may cascade, which the next pass mends.
         execute("ROLLBACK TO aegis_copy")

@@ -1,4 +1,8 @@
-"""System calls for files: syncs, positioned reads and writes, locks, and the descriptor limit."""
+"""System calls for files: syncs, positioned reads and writes, locks, and the descriptor limit.
+
+`optional` has the modules that only some systems provide. Its `node_only_call` looks up a name that
+only cluster nodes need, and raises `ConfigError` if the system lacks that name.
+"""
 
 from __future__ import annotations
 

@@ -131,6 +131,7 @@ def leave_parent() -> None:
 
 def exit_code(child: int) -> int | None:
     """The exit code of a process that this one has started; None while it runs."""
+    # `node_only_call` is `getattr`, with a `ConfigError` on a system that can only run clients.
     pid, status = os.waitpid(child, optional.node_only_call(os, "WNOHANG"))
     return os.waitstatus_to_exitcode(status) if pid else None
 

@@ -36,6 +36,7 @@ _TCP_CONNECTION_INFO: Final = struct.Struct("=88xQ16x")
 
 def new_poll() -> Any:
     """A `select.poll`, for a few descriptors."""
+    # `node_only_call` returns a function that clients never need, or raises if the system lacks it.
     return optional.node_only_call(select, "poll")()
 
 

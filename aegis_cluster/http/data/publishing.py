@@ -70,7 +70,7 @@ _OTHER_BODY: Final = (
 
 
 class RequestSequence(NamedTuple):
-    """The unique id of a request: the name of its producer, and its number there."""
+    """The unique id (stamp) of a request: the name of its producer, and its number there."""
 
     name: str
     number: int

@@ -122,6 +122,7 @@ class DataRoutes:
         return answer(description_of(self.table) | {"servers": [{"url": prefix or "/"}]})
 
     async def _handle(self, row: RouteDescription, request: Request) -> Response:
+        # `glossary` has the JSON schema and the description of each parameter.
         lists = [name for name in row.parameters if row.glossary[name][0]["type"] == "array"]
         parameters.check(request, row.parameters, lists, stores=row.stores)
         entrance: GatewayListener = request.app.state.entrance
@@ -138,6 +139,7 @@ class DataRoutes:
             if isinstance(result, Response):
                 return result
             if request.method == "HEAD":
+                # `form` is the class of the streaming response.
                 return Response(media_type=row.form.media_type)
             return row.form(call, result, opened.pop_all())
 

@@ -62,7 +62,7 @@ async def _store(call: HttpCall) -> tuple[EventStore, TopicInfo]:
 
 async def append(call: HttpCall) -> Response:
     items = await call.parse_body(Any, or_any=True)
-    visit = request_access(call.request)
+    access = request_access(call.request)
     stream = path_parameter(call.request, "stream")
     expected = _expected(call)
     check_stream(stream)
@@ -75,10 +75,10 @@ async def append(call: HttpCall) -> Response:
     except TopicNotFound:
         store = EventStore(call.engine, call.topic_name)
         creating = Permission(Operation.CREATE, Kind.TOPIC, store.topic)
-        visit.require(creating, Permission(Operation.CREATE, Kind.CLUSTER))
+        access.require(creating, Permission(Operation.CREATE, Kind.CLUSTER))
         await store.info()
         # Writes the creation to the audit log.
-        visit._replace(need=creating).done("an event store")
+        access._replace(need=creating).done("an event store")
     try:
         done = await store.append(stream, events, expected_version=expected, timeout=WRITE_S)
     except AegisError as error:

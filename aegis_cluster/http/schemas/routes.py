@@ -301,6 +301,7 @@ class SchemaRoutes:
         subject = _subject(request)
         posted = await _posted(request)
         if posted.id is not None:
+            # Choosing an id needs a permission on the cluster, since all subjects share the ids.
             request_access(request).require(IMPORT)
             posted = replace(posted, may_share_id=await self._may_share(posted.id, subject))
         register = _visibility(request).guarding(decisions.register)

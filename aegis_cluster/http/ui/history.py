@@ -141,7 +141,7 @@ class History:
         self._amend(self._last._replace(queues=lengths))
 
     def _amend(self, last: Sample) -> None:
-        if last == self._last:  # so the samples of idle readers share their tables
+        if last == self._last:  # so the samples of idle readers share their dicts of lags
             return
         self._last = last
         if self._detailed and self._detailed[-1].time_ms == last.time_ms:

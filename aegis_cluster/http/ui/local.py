@@ -1,4 +1,4 @@
-"""The dashboard of `aegis ui`: a gateway on this machine that acts with the key of its command.
+"""The dashboard of `aegis ui`: a gateway on this machine that acts with the command's client key.
 
 The rule it protects: only who has the secret of its link gets the permissions of that key. The
 secret is no cookie, because a browser would send that to every port of this machine.
@@ -106,31 +106,31 @@ async def dashboard(
     watch = ClusterMonitor(session)
     engines = Engines(lambda _: connect())
     metrics = MetricRoutes(session, None)
-    table = [
+    route_table = [
         metrics.of_cluster(),
         *DataRoutes(engines, dashboard_routes(watch)).routes(),
         *page_routes(AccessLevel.TO_ALL),
         *SchemaRoutes(session, SchemaJobRunner(workers.answer)).routes(),
     ]
-    app = application(table, GatewayListener(gate, has_users=True), host=host)
+    app = application(route_table, GatewayListener(gate, has_users=True), host=host)
 
     async def with_login(scope: Scope, receive: Receive, send: Send) -> None:
         await _with_login(app, scope, receive, send)
 
     state = ServerState()
-    async with AsyncExitStack() as ends:
+    async with AsyncExitStack() as cleanup:
         for part in (gate, workers, watch, metrics, engines):
-            ends.push_async_callback(part.close)
-        ends.push_async_callback(_end_requests, state)
+            cleanup.push_async_callback(part.close)
+        cleanup.push_async_callback(_end_requests, state)
         accept = partial(HttpConnection, config_of(with_login), state, {})
         server = await asyncio.get_running_loop().create_server(accept, sock=listener)
-        ends.callback(server.close)
+        cleanup.callback(server.close)
         if for_metrics is not None:
             monitor = GatewayListener(gate, has_users=False, is_monitor=True)
             only = application([metrics.of_cluster()], monitor, host=for_metrics.getsockname()[0])
             accept = partial(HttpConnection, config_of(only), state, {})
             server = await asyncio.get_running_loop().create_server(accept, sock=for_metrics)
-            ends.callback(server.close)
+            cleanup.callback(server.close)
         watch.start_recording()
         yield f"http://{host}:{port}/ui/#secret={secret}"
 

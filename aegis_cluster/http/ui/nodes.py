@@ -2,7 +2,8 @@
 
 `ClusterMonitor` is the shared cache of the cluster's status, and its `node_liveness` is the last
 liveness check of the nodes' worker processes (shards). Running backups are known by their leases,
-which the cluster view lists. `request_access` gives a request's user and permissions.
+which are listed in the cluster view, a summary that the nodes share. `request_access` gives a
+request's user and permissions.
 """
 
 from __future__ import annotations
@@ -39,47 +40,47 @@ PROBLEM_TOPICS_MAX: Final = 20
 
 
 async def me(watch: ClusterMonitor, call: HttpCall) -> shapes.Me:
-    visit = request_access(call.request)
-    # The watch's engine is the gateway's own client of the cluster.
+    access = request_access(call.request)
+    # The monitor's engine is the gateway's own client of the cluster.
     metadata = watch.engine.cluster.metadata
-    acls = visit.authorizer.acls()
+    acls = access.authorizer.acls()
     return shapes.Me(
-        None if visit.caller.user == ANONYMOUS else visit.caller.user,
+        None if access.caller.user == ANONYMOUS else access.caller.user,
         versions.PROGRAM,
         metadata.cluster_id,
         embedded=isinstance(metadata.routes, OneNodeRoutes),
         sql=all(find_spec(name) for name in ("duckdb", "pyarrow")),
         data=True,
-        sees_nodes=visit.authorizer.permits(visit.caller, SEE_NODES),
+        sees_nodes=access.authorizer.permits(access.caller, SEE_NODES),
         has_acls=metadata.has_acls or acls.mode is Mode.ENFORCE,
-        may_create=visit.permits(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME)
-        or decide_for_any(acls.rules, visit.caller, Operation.CREATE, Kind.TOPIC).is_allowed,
+        may_create=access.permits(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME)
+        or decide_for_any(acls.rules, access.caller, Operation.CREATE, Kind.TOPIC).is_allowed,
     )
 
 
 async def cluster(watch: ClusterMonitor, call: HttpCall) -> shapes.Cluster:
     snapshot = await watch.snapshot_soon()
-    pulse = await watch.node_liveness.get()
+    liveness = await watch.node_liveness.get()
     names = list(filterfalse(is_internal_topic, snapshot.topics))
     seen = {name: snapshot.topics[name] for name in filter(visibility(call), names)}
-    # `hidden` has the partitions whose names the watch's client may not see.
+    # `hidden` has the partitions whose names the monitor's client may not see.
     rows = [*(row for name in names for row in snapshot.topics[name]), *snapshot.hidden]
     internal = [row for name in snapshot.topics.keys() - names for row in snapshot.topics[name]]
     leaders = Counter(row.leader for row in rows)
     replicas = Counter(node for row in rows for node in row.replicas)
     nodes = []
-    for info, shards in pulse.nodes.items():
-        fields = node_json(pulse, info)
+    for info, shards in liveness.nodes.items():
+        fields = node_json(liveness, info)
         disk = disk_of(snapshot.nodes.get(info, ()))
         fields["disk"] = disk and disk | {"total_bytes": disk["bytes"]}
         fields |= {"leaders": leaders[info.node] * any(shards), "replicas": replicas[info.node]}
         nodes.append(msgspec.convert(fields, shapes.Node))
     with_problems = [name for name in seen if any(row.is_under_replicated for row in seen[name])]
     with_problems.sort(key=lambda name: all(row.leader for row in seen[name]))
-    controller = pulse.metadata.leader
+    controller = liveness.metadata.leader
     visible = sum(map(len, seen.values()))
     return shapes.Cluster(
-        pulse.name_of(controller) if controller else None,
+        liveness.name_of(controller) if controller else None,
         nodes,
         len(seen),
         visible,

@@ -172,6 +172,7 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
         row(
             "send", "POST /topics/{topic}/messages", _WRITE, partial(sending.send, HttpPublisher()),
             "Publish a message, or a stored one again with changes.", Receipt,
+            # `REPEATS` are the headers that make a request idempotent.
             REPEATS, shapes.Draft, stores=True,
         ),
         row(

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 FOUND: Final = 100
+"""The default number of matches in a response, and the most that are buffered at a time."""
 PROGRESS_S: Final = 0.25
 KEYS_MAX: Final = 200_000
 TAIL_S: Final = 0.5
@@ -91,7 +92,7 @@ def _line(line: shapes.Line) -> bytes:
 class _UserSearcher(Searcher):
     """A search for the user of a request.
 
-    ranges: where, if not as the search says.
+    ranges: the offsets to read in each partition, in place of those of `search`.
     """
 
     def __init__(

@@ -4,7 +4,7 @@ The rule it protects: what is not changed stays as it is stored, and what is typ
 schema of the stored message or of the topic, so the readers of the topic can read it.
 
 A `Draft` is the request's body, whose `like` names the stored message. `request_access` checks the
-user's permissions (`Permission`). The shared status cache (`ClusterMonitor`) is not used.
+user's permissions. The shared status cache (`ClusterMonitor`) is not used.
 """
 
 from __future__ import annotations

@@ -125,7 +125,7 @@ async def describe(watch: ClusterMonitor, call: HttpCall) -> shapes.TopicDetails
 
 async def _queues_of(watch: ClusterMonitor, call: HttpCall, topic: str) -> list[str] | None:
     with suppress(AegisError):
-        # The watch's engine is the gateway's own client of the cluster.
+        # The monitor's engine is the gateway's own client of the cluster.
         found = await watch.engine.list_subscriptions(topic, timeout=ANSWER_S)
         return list(filter(visibility(call, Kind.QUEUE), (queue.name for queue in found)))
     return None

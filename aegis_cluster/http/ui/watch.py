@@ -69,6 +69,7 @@ class ClusterMonitor:
         self._consumer_collector = ConsumerCollector(session, self._collector)
         self.consumers = Cached(self._collect_consumers, fresh_s=FRESH_S, share=HURRIED_SHARE)
         self._tasks = Tasks()
+        # The number of dead letters of each queue.
         self.letter_counts = self._consumer_collector.letter_counts
         self._dialled: set[str] = set()
         self._silent: set[str] = set()

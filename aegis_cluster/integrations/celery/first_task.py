@@ -110,7 +110,7 @@ class FirstTask:
 
 
 def _is_worthwhile() -> bool:
-    """Sandboxes and tracing, which need the engine's way, have imported it too."""
+    """Whether to bypass the engine. Test sandboxes and tracing need it, and have imported it."""
     others = {"aegis_cluster.client.session", "aegis_cluster.client.tracing", "gevent.monkey"}
     is_new = not _has_sent and others.isdisjoint(sys.modules)
     return is_new and python_internals.running_loop() is None

@@ -1,7 +1,8 @@
-"""Queues that end with their consumer: those of remote control, events, broadcasts and replies.
+"""Mailboxes: Celery queues that end with their consumer.
 
-They are too many and too brief for a topic each. So the messages of an exchange go to one topic,
-which a process follows while it has mailboxes on that exchange, and sorts into them in memory.
+Remote control, events, broadcasts and replies use them. They are too many and too brief for a topic
+each. So the messages of an exchange go to one topic, which a process follows while it has mailboxes
+on that exchange, and sorts into them in memory.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class Mailbox:
 
     @property
     def next_rank(self) -> int | None:
-        """Commands and replies go before tasks; see `ranking`."""
+        """The next message's priority. Commands and replies go before tasks; see `ranking`."""
         return -1 if self._messages else None
 
     @property

@@ -41,9 +41,10 @@ GATHER_S: Final = 0.01
 """A consumer that holds `BUSY` messages has work for this time, so it asks for more and
 acknowledges no more often."""
 LOOK_S: Final = 0.02
-"""After this time without a message, a consumer that other queues wait for counts its own."""
+"""After this time without a message, a consumer that other queues wait for checks whether its own
+queue has any."""
 HOLD_BACK_S: Final = 2.0
-"""The longest time for which they wait, since its queue may be paused."""
+"""The longest time for which the other queues wait, since this queue may be paused."""
 
 log = logging.getLogger(__name__)
 

@@ -2,6 +2,7 @@
 
 The engine is the Aegis client, and its `Portal` lets blocking code run coroutines on its event
 loop. It is opened late, since `FirstTask` can send a new process's first task without it.
+A `Broker` provides AMQP's exchanges, bindings and queues on top of the engine.
 """
 
 from __future__ import annotations
@@ -97,6 +98,7 @@ class Transport(base.Transport):
         return None if self._opened is None else self._opened[0]
 
     def verify_connection(self, connection: object) -> bool:
+        # A portal is inherited if it was opened before this process was forked.
         return self.portal is None or not (self.portal.is_inherited or self.portal.is_closed)
 
     def close_connection(self, connection: object) -> None:

@@ -61,12 +61,12 @@ class TaskAdmin(admin.ModelAdmin):
         asked = request.GET
         topic = asked.get("topic") or next(iter(topics), "")
         state = asked.get("state") or None
-        is_any_name = (
+        unrestricted_backends = (
             candidate
             for candidate in _backends()
             if not candidate.queues and _has(candidate, topic)
         )
-        backend = topics.get(topic) or next(is_any_name, None)
+        backend = topics.get(topic) or next(unrestricted_backends, None)
         if backend is None or state not in (None, *STATUSES):
             raise Http404("There is no such queue or state.")
         found = []
@@ -133,7 +133,7 @@ def _has(backend: Any, topic: str) -> bool:
 
 
 def _create_permission(using: str = DEFAULT_DB_ALIAS, **signal: Any) -> None:
-    """Django creates only those of the models that it knows."""
+    """Django creates only the permissions of the models that it knows."""
     try:
         registry = signal.get("apps", apps)
         kinds = registry.get_model("contenttypes", "ContentType")

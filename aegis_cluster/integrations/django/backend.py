@@ -193,6 +193,7 @@ class TaskBackend(BaseTaskBackend):
         task_options = options_of(found)
         if (key := task_options.key_of(found, args, kwargs or {})) is not None:
             options["key"] = key
+        # A task's `terms` are its keyword arguments for `engine.enqueue`.
         options |= task_options.terms | when
         return Schedule(f"{self.prefix}.{found.queue_name}", name, as_json(call), **options)
 

@@ -64,7 +64,7 @@ class Executor:
     def __init__(self, backend: TaskBackend) -> None:
         self._backend = backend
         self._without_ttl: set[str] = set()
-        """The topics whose queues were opened before `finalize`, when they could not store it."""
+        """The topics whose queues were opened before the upgrade let them store `result_ttl`."""
 
     def jobs(self, queues: Sequence[str]) -> list[Runnable]:
         """Create the topics, and return what serves these queues; by default all."""
@@ -77,7 +77,7 @@ class Executor:
         has_tasks = backend.can_store_tasks()
         if not has_tasks:
             self._without_ttl = {*topics}
-        # In a sandbox, every commit sends its tasks.
+        # With a test's in-process broker (a sandbox), every commit sends its tasks.
         outbox = None if ACTIVE_SANDBOXES else backend.outbox
         return [
             *(

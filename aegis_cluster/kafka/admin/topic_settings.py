@@ -124,6 +124,7 @@ def write_rules(settings: TopicSettings) -> WriteRules:
 
 def configs_of(settings: TopicSettings, replicas: int) -> dict[str, str]:
     """Return all configs of a topic, sorted by name."""
+    # `INTERNAL` is `internal.segment.bytes`, which is listed only if it is set.
     defaults = {name: config.default for name, config in CONFIGS.items() if name != INTERNAL}
     native_configs = {
         name: kind.write(getattr(settings, kind.field)) for name, kind in SETTINGS.items()

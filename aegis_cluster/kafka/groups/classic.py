@@ -10,7 +10,7 @@ The rule it protects: a generation begins only when each member of the one befor
 is removed, or is static and silent. Nobody gets an assignment of a generation that is over.
 
 The group is stored as one `HostedMember` row for each member, and a `GroupHeader` with the group's
-own fields. A commit `in_transaction` a transaction is checked less strictly.
+own fields. An offset commit within a transaction is checked less strictly.
 """
 
 from __future__ import annotations

@@ -147,7 +147,7 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
 
 
 class ConsumerGroup(GroupBase[ConsumerMember]):
-    """No request waits here."""
+    """A KIP-848 consumer group, which answers every request at once."""
 
     kind = CONSUMER
     member_type = ConsumerMember

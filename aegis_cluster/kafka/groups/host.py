@@ -154,7 +154,7 @@ class GroupHost:
         self.numbers = itertools.count(1)
         self._gateway = gateway
         self._arrived: list[_HostRequest] = []
-        self._unanswered: dict[asyncio.Future[Any], None] = {}  # ordered, so that a seed repeats
+        self._unanswered: dict[asyncio.Future[Any], None] = {}  # ordered, for repeatable tests
         self._woken = asyncio.Event()
         self._stored: dict[str, tuple[MemberBase | None, int]] = {}
         """Each member as the coordinator has it, and its bytes there."""

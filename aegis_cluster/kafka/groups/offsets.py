@@ -77,6 +77,7 @@ TRIES_MAX: Final = 3
 _DELETED: Final = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 _EPOCH_CHANGED: Final = ErrorCode.STALE_MEMBER_EPOCH
 """The error for an offset whose member had another epoch when the coordinator got it."""
+# The errors about the sender's membership in the group.
 _OF_MEMBERS: Final = (
     ErrorCode.ILLEGAL_GENERATION,
     ErrorCode.UNKNOWN_MEMBER_ID,
@@ -180,8 +181,8 @@ async def _commit_as(
     offsets: Mapping[TopicPartition, Offset],
     txn: Within | None = None,
 ) -> Codes:
-    """Commit for a member or an outsider, and return the code of each offset. If the member's epoch
-    ends before they are stored, the group decides on them again."""
+    """Commit for a member or a non-member, and return the code of each offset. If the member's
+    epoch ends before they are stored, the group decides on them again."""
     codes: Codes = {}
     try:
         await _renew_topics(gateway)
@@ -263,7 +264,7 @@ async def _commit(
         for key, offset in offsets.items()
         if not codes[key]
         and (log := topics.log_of(key)) is not None
-        # A reader of the empty topic commits its beginning, which need not be stored.
+        # A reader of the empty `OFFSETS_TOPIC` commits its beginning, which need not be stored.
         and key.topic != OFFSETS_TOPIC
     ]
     stored: set[TopicPartition] = set()

@@ -23,6 +23,7 @@ from aegis_cluster.limits import TOPIC_PATTERN_CHARS_MAX
 STEPS_MAX: Final = 2_000
 """The size of an expression once its counted repeats are written out."""
 MOVES_KEPT: Final = 1_000
+"""The number of NFA transitions that each pattern caches."""
 PATTERNS_KEPT: Final = 64
 
 _ALL: Final = frozenset(map(chr, range(128)))
@@ -44,7 +45,7 @@ _MATCHED: Final = 0
 
 
 class _PatternStep(NamedTuple):
-    """Takes a character; or, if it is free, nothing where `anchor` holds.
+    """Consumes a character. A free step is an epsilon transition, taken where `anchor` holds.
 
     then: the next steps.
     """

@@ -119,8 +119,8 @@ def _session_for(
     session.reading.isolate(request.isolation_level)
     lengths = (len(topic.topic) for topic in request.topics)
     session.name_bytes += sum(size for size in lengths if size > limits.TOPIC_NAME_CHARS_MAX)
-    is_alone = (request.session_id, request.session_epoch) == (NO_SESSION, NO_EPOCH)
-    if body is not None and is_alone and caller.version >= COMPARED_SINCE:
+    is_sessionless = (request.session_id, request.session_epoch) == (NO_SESSION, NO_EPOCH)
+    if body is not None and is_sessionless and caller.version >= COMPARED_SINCE:
         with contextlib.suppress(PeerViolation):
             session.repeated = RepeatedFetch(caller.version, body, request)
     return session, request

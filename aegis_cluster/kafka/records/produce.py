@@ -76,7 +76,7 @@ _WOULD_REORDER: Final = (
     "A write has failed, and later ones would overtake it. The client connects again; with"
     " enable.idempotence, it could stay."
 )
-_PASSING: Final = frozenset(
+_RETRIABLE: Final = frozenset(
     {
         ErrorCode.KAFKA_STORAGE_ERROR,
         ErrorCode.NOT_ENOUGH_REPLICAS,
@@ -214,8 +214,8 @@ class ProduceWriter:
         checked."""
         release = self._gateway.cluster.metadata.release
         access = self._access = self._access or self._acl_rules.of(self._peer, ProduceRequest)
-        is_checked = access.is_checked
-        if is_checked and not write.routes:
+        checks_acls = access.is_checked
+        if checks_acls and not write.routes:
             _check_transaction(access, write)
         while len(write.routes) < len(write.items):
             if self._checked_bytes >= CHECKED_BYTES_MAX:
@@ -223,7 +223,7 @@ class ProduceWriter:
             item = write.items[len(write.routes)]
             route = routes[len(write.routes)]
             topic = write.partitions[len(write.routes)][0]
-            if is_checked and not access.may(Kind.TOPIC, topic):
+            if checks_acls and not access.may(Kind.TOPIC, topic):
                 _forbid(write, access.refusal(Kind.TOPIC, topic))
                 continue
             write.routes.append(route)
@@ -275,9 +275,9 @@ class ProduceWriter:
     def _note_failure(self, partition: tuple[str, int], item: Item, header: BatchHeader) -> None:
         code = item.response.error_code
         if header.producer_id < 0:
-            if code in _PASSING:
+            if code in _RETRIABLE:
                 self._plain.failed(partition, item.given)
-        elif code not in _PASSING and code != ErrorCode.CORRUPT_MESSAGE and item.ahead is None:
+        elif code not in _RETRIABLE and code != ErrorCode.CORRUPT_MESSAGE and item.ahead is None:
             self._firsts.settled(partition, header)  # no client repeats it
 
     def _forward(self, write: Write, sub: SubRequest) -> None:

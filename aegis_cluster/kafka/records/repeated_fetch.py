@@ -2,7 +2,8 @@
 
 The idea: librdkafka has no fetch sessions. It names all its partitions each time, in the same order
 but from another one on. So long spans of a request have the bytes of an earlier one, which takes a
-few comparisons of memory to see.
+few comparisons of memory to see. A row is the entry of one partition, and a run is the entry of a
+topic with its rows.
 
 The rule it protects: a request counts as a change only if it names each partition of the earlier
 one exactly once, and agrees with it in all other fields. Any other is decoded as a whole.

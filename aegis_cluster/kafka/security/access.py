@@ -3,8 +3,9 @@
     access = access_of(gateway, caller, request)
     access.require(Kind.GROUP, request.group_id)  # the operation is the one in `permissions`
 
-The idea: the brokers trust the gateway, whose connections, caches and groups serve all its users at
-once. So each handler asks here before it acts for a client, or reveals a name.
+The idea: the brokers trust the gateway (the server for Kafka's protocol), whose connections, caches
+and groups serve all its users at once. So each handler asks here before it acts for a client, or
+reveals a name.
 
 The rule it protects: a refusal is the same whether the resource exists or not.
 """
@@ -140,7 +141,7 @@ class Access:
         self._authorizer = rules.copy.authorizer
         self._caller = caller
         self._request = request.__name__.removesuffix("Request")
-        # For some requests, one on the cluster suffices.
+        # For some requests, a permission on the cluster suffices.
         self._operations, on_cluster = REQUIRED_PERMISSIONS[request]
         self._instead = [] if on_cluster is None else [Permission(on_cluster, Kind.CLUSTER)]
         self._allowed: set[tuple[Kind, str]] = set()

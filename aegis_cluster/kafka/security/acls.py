@@ -40,8 +40,8 @@ KINDS: Final = {
     6: Kind.DELEGATION_TOKEN,
     7: Kind.USER,
 }
-"""Kafka has no numbers for queues and subjects, and its clients fail at unknown ones. So they
-neither see nor delete rules about these."""
+"""Kafka has no numbers for queues and schema registry subjects, and its clients fail at unknown
+ones. So they neither see nor delete rules about these."""
 PATTERNS: Final = {3: Pattern.LITERAL, 4: Pattern.PREFIXED}
 EFFECTS: Final = {2: Effect.DENY, 3: Effect.ALLOW}
 EACH: Final = 1
@@ -58,7 +58,7 @@ _NUMBERS: Final = {
 class Filter(NamedTuple):
     """Chooses rules. None stands for any value.
 
-    covers: for `MATCH`.
+    covers: also choose the prefix and wildcard rules that apply to the name (`MATCH`).
     """
 
     principal: str | None
@@ -136,13 +136,13 @@ async def _present_rules(gateway: Gateway, access: Access) -> list[Rule]:
     """Return the rules that Kafka's ACLs can express. Raises `Refusal`, `Unavailable`."""
     access.require(Kind.CLUSTER)
     cluster = gateway.cluster
-    copy = access.rules.copy
+    cache = access.rules.copy
     # ACLs can be stored once the upgrade to their release is complete (finalized).
     if not await can_store(cluster, versions.ACLS, cluster.deadline_in(ANSWER_S)):
         why = str(versions.not_finalized("ACLs", cluster.metadata.release))
         raise Refusal(ErrorCode.SECURITY_DISABLED, why)
-    await copy.refresh(cluster.deadline_in(ANSWER_S))
-    return [rule for rule in copy.acls.rules if rule.kind in _NUMBERS]
+    await cache.refresh(cluster.deadline_in(ANSWER_S))
+    return [rule for rule in cache.acls.rules if rule.kind in _NUMBERS]
 
 
 async def _change(

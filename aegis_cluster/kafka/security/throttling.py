@@ -5,9 +5,8 @@ still owed then is in its `throttle_time_ms`, and delays the connection's next w
 
 The rule it protects: a quota causes no error, and closes no connection.
 
-A budget is a quota's rate together with the clients that share it. The `RateLimiter` is a rate
-limiter that books (reserves) bytes of a budget at the controller, and a `ThrottledTransfer` is one
-entry in its queue.
+A budget is a quota's rate together with the clients that share it. The `RateLimiter` books
+(reserves) bytes of a budget at the controller, and a `ThrottledTransfer` is one entry in its queue.
 """
 
 from __future__ import annotations
@@ -177,6 +176,7 @@ class ThrottledCalls:
                 response.throttle_time_ms = max(pause_ms, waited_ms)
             self._end(call, response)
 
+        # The delayed records count as held and as unsent bytes in the gateway's memory pool.
         pacing.pool.count(kept, kept)
         pacing.pacer.wait(
             budget, ThrottledTransfer(size, go, since_ms + hold_ms, OWED_MS_MAX), since_ms

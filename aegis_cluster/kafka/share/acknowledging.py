@@ -1,7 +1,7 @@
 """Forwards a share-group member's acknowledgements to the coordinator of the group's queue.
 
 The member's `ShareConsumer` knows which records it has acquired. Each acknowledged range of offsets
-becomes a `SettleRange`: an ack, a nack, or an extension of the lock.
+becomes a *mark* (`SettleRange`): an ack, a nack, or an extension of the lock.
 """
 
 from __future__ import annotations

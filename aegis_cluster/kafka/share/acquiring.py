@@ -4,9 +4,9 @@ Each *round* reads ahead where the coordinator knows no more messages, offers it
 and loads their batches. Only the reading waits, so nothing is locked for a member that has gone.
 
 A share group has a queue for each topic, whose coordinator locks offsets but does not read the log.
-An `Offer` lists offsets that hold messages, a `ShareConsumer` is the member's consumer of a queue,
-and a `SettleRange` acknowledges or releases a range of offsets. A queue's token, its id, shows
-whether a Kafka client has created it.
+An `Offer` lists offsets that hold messages, a holder (`ShareConsumer`) is the member's consumer of
+a queue, and a mark (`SettleRange`) acknowledges or releases a range of offsets. A queue's token,
+its id, shows whether a Kafka client has created it.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ class RecordAcquirer:
         self._search = Search(session.gateway, session.caller.connection)
         self._want = request.max_records
         self._bytes = request.max_bytes
+        # Whether the member may get more than it asks for, up to the end of a batch.
         self._is_whole = request.share_acquire_mode != RECORD_LIMIT
         self._routes: dict[bytes, dict[int, Route]] = {}
         """The routes of the partitions without a code, by topic."""

@@ -1,11 +1,12 @@
-"""One member's consumer of one queue, with the messages that it holds through this gateway.
+"""A share group member's consumer of one queue, with the messages it holds at this gateway.
 
 Kafka's acknowledgements name only offsets, so the number of each delivery is kept here. The
 coordinator alone knows whether its lock still holds.
 
 A queue holds a share group's delivery state for one topic, and is identified by a token. An `Offer`
-reports to its coordinator which offsets of a log hold messages, and a `SettleRange` settles a range
-of them. The prefix `GATEWAY_PREFIX` distinguishes these consumers from native ones.
+reports to its coordinator which offsets of a log hold messages, and a *mark* (`SettleRange`)
+reports the outcome for a range of them. The gateway is the process that serves Kafka clients, and
+`GATEWAY_PREFIX` distinguishes its consumers from native ones.
 """
 
 from __future__ import annotations

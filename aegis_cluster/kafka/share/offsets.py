@@ -156,6 +156,7 @@ async def alter(
                 for partition in moved.partitions:
                     partition.error_code = _REFUSED
             if not all(partition.error_code for partition in moved.partitions):
+                # Write the change to the audit log.
                 access.record(Kind.GROUP, group, row.topic_name)
     except (AegisError, Refusal) as error:
         is_used = isinstance(error, SubscriptionInUse)

@@ -3,8 +3,8 @@
 A session ends when its member closes it or its connection. Others then get its records at once.
 
 A group keeps its delivery state in one queue for each topic, which a member consumes through a
-`ShareConsumer`. A queue's token is its id, and begins with `GATEWAY_PREFIX` if a Kafka client has
-created it.
+`ShareConsumer` (a holder). A queue's token is its id, and begins with `GATEWAY_PREFIX` if a Kafka
+client has created it.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ Partition = tuple[bytes, int]
 
 OPENS: Final = 0
 CLOSES: Final = -1
+"""The epochs with which a request opens or closes a session."""
 EPOCH_MAX: Final = 2**31 - 1
 CONFIGS_S: Final = 2.0
 """A session asks for its group's configs this often, and whenever an answer depends on them."""

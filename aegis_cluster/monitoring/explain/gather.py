@@ -4,6 +4,7 @@ Nothing here waits for the broken part. Each shard (a worker process of a node) 
 partitions (`aegis cluster status`), and a coordinator has a few seconds to answer.
 
 Progress is measured between two observations (looks). In a status, "group" is a Raft log's id.
+A queue is a persistent subscription.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """A node with an empty disk, until it belongs to a cluster.
 
 The idea: an empty node stores a random id of its disk, the incarnation. It gets a cluster in one of
-three
-ways: the first peer creates it when asked by `aegis cluster init`; another initial member finds its
-incarnation in the list of initial members that a peer has; any other node is admitted by the
-controller.
+three ways: the first peer creates it when asked by `aegis cluster init`; another initial member
+finds its incarnation in the list of initial members that a peer has; any other node is admitted by
+the controller.
 
 The rule it protects: an empty node takes one cluster, and only by an answer that it has asked for
 since the last roll call (the status request of `cluster init`). So whoever has twice heard "empty"

@@ -74,10 +74,10 @@ NO_DATA: Final = {
     SHARED_NAME,
     *FILE_SYSTEM_ENTRIES,
     ADDRESSES_NAME,
-    DEATHS_NAME,
+    DEATHS_NAME,  # the recent crashes of the node's processes
     NEW_DEATHS_NAME,
     CANDIDATE_NAME,
-    DUPLICATE_NAME,
+    DUPLICATE_NAME,  # records that the node was refused as a copy of a running one
     HOME_NAME,
     LOCK_NAME,
     LOG_NAME,

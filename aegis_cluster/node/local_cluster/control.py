@@ -311,23 +311,23 @@ class LocalCluster:
     def kill(self, name: str) -> LocalNode:
         """Kill a node's supervisor and shards at the same time, as a crash would."""
         node = _named(load_nodes(self._directory), name)
-        mark = running_process(node.config.data)
-        if mark is None or not processes.kill(mark, _KILL_MS):
+        identity = running_process(node.config.data)
+        if identity is None or not processes.kill(identity, _KILL_MS):
             raise NotReady(f"{name} does not run", node=name)
         return node
 
     def pause(self, name: str) -> None:
         """Suspend all processes of a node. Raises `NotReady` unless it runs."""
-        mark = running_process(_named(load_nodes(self._directory), name).config.data)
-        if mark is None:
+        identity = running_process(_named(load_nodes(self._directory), name).config.data)
+        if identity is None:
             raise NotReady(f"{name} does not run", node=name)
-        processes.suspend(mark, is_paused=True)
+        processes.suspend(identity, is_paused=True)
 
     def resume(self, name: str) -> None:
         """Let a node continue, if it is paused."""
-        mark = running_process(_named(load_nodes(self._directory), name).config.data)
-        if mark is not None:
-            processes.suspend(mark, is_paused=False)
+        identity = running_process(_named(load_nodes(self._directory), name).config.data)
+        if identity is not None:
+            processes.suspend(identity, is_paused=False)
 
     def stop(self, name: str) -> None:
         """Stop a node in order, if it runs."""
@@ -438,7 +438,7 @@ class LocalCluster:
 
     def _wait_for_voters(self, nodes: list[LocalNode], deadline: float) -> None:
         """Return when the metadata of a new cluster has all its voters; it begins with three."""
-        if len(nodes) >= USUAL_MAX:
+        if len(nodes) >= USUAL_MAX:  # the usual number of voters in a large cluster
             for _ in tries_until(deadline):
                 with contextlib.suppress(AegisError):
                     metadata_status = self._probe(nodes[0].config.endpoint, _PROBE_SECONDS).get(
@@ -487,17 +487,17 @@ class LocalCluster:
         """Ask all nodes at once to stop. Kill those that still run after the time limit."""
         ending = {}
         for node in nodes:
-            mark = running_process(node.config.data)
-            process = processes.find(mark) if mark else None
-            if mark is not None and process is not None:
+            identity = running_process(node.config.data)
+            process = processes.find(identity) if identity else None
+            if identity is not None and process is not None:
                 self._notify(f"stopping {node.name}")
-                ending[process] = (node.name, mark)
+                ending[process] = (node.name, identity)
         for process in ending:
             processes.terminate(process, at_once=not hand_over)
         for process in processes.wait_for_end(list(ending), limits.NODE_STOP_MS):
-            name, mark = ending[process]
+            name, identity = ending[process]
             self._notify(f"{name} does not exit; it is killed")
-            processes.kill(mark, _KILL_MS)
+            processes.kill(identity, _KILL_MS)
         for node in nodes:
             remove_run_file(node.config.data)
 

@@ -1,10 +1,10 @@
-"""The messages between the views of two nodes, and the checks before the library gets them.
+"""The messages between the views of two nodes, and the checks before PySyncObj gets them.
 
-The view is the table of live nodes and leases, which the library PySyncObj replicates.
+The view is the table of live nodes and leases, which the Raft library PySyncObj replicates.
 
     frame: [version, cluster id, sender, incarnation, sender's term, message or None (a ping)]
 
-The idea: the library trusts its input, so it gets only messages that it can handle: those of the
+The idea: PySyncObj trusts its input, so it gets only messages that it can handle: those of the
 kinds and types that it sends itself. Commands must be small and regular (no membership or version
 change), and parts of large entries are refused, because we never send any.
 
@@ -23,7 +23,7 @@ from aegis_cluster.errors import PeerViolation
 
 VERSION: Final = versions.VIEW_FRAMES.newest
 FRAME_BYTES_MAX: Final = 512 * limits.KIB
-"""An append of the library has up to 64 KiB and one more command."""
+"""An append of PySyncObj has up to 64 KiB and one more command."""
 _COMMAND_BYTES_MAX: Final = limits.VIEW_OP_BYTES_MAX + limits.KIB
 _REGULAR = 0
 _NO_OP = 1
@@ -68,7 +68,7 @@ def decode(part: bytes, cluster_id: str) -> Frame:
 def admits(
     message: Mapping[str, Any], *, term: int, our_term: int, from_voter: bool, blank: bool
 ) -> bool:
-    """Whether the library may get a message.
+    """Whether PySyncObj may get a message.
 
     term: the term in its frame.
     from_voter: whether a voter sent it. Other nodes take no part in elections, but a leader may be

@@ -2,7 +2,7 @@
 
 It replicates the cluster view: the table of live nodes and leases.
 
-The library implements Raft for nodes that keep their state. Ours lose it when they restart, so
+PySyncObj implements Raft for nodes that keep their state. Ours lose it when they restart, so
 three things differ.
 
 A restarted node is *blank*: it does not vote or stand for election until it has the current
@@ -10,10 +10,10 @@ leader's log, or until it is certain that there is no leader. Then it starts in 
 the time of day, which is higher than every term that it has forgotten, and waits once more. A node
 that was not restarted adopts that term, stands for election first and wins with its longer log.
 
-The library neither undoes nor reapplies entries that were applied here and then replaced by others.
+PySyncObj neither undoes nor reapplies entries that were applied here and then replaced by others.
 So this class notices them (`has_diverged`), and the owner discards the replica.
 
-The voters are those in the table (`voters`). The library's own changes of members would be lost
+The voters are those in the table (`voters`). PySyncObj's own changes of members would be lost
 with its log, and could not make a voter of a node that reads.
 
 A process that was paused reads all waiting messages before it stands for election.
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
     Answer = Callable[[LeaseResult | AegisError], None]
 
-no_pickle.install()  # before any object of the library is created
+no_pickle.install()  # before any object of PySyncObj is created
 
 LIBRARY_VERSIONS: Final = ("0.3.16", "0.3.17")
 """The supported versions of PySyncObj, as in pyproject.toml."""
@@ -71,19 +71,19 @@ ELECTION_S_MAX: Final = 1.2
 LEADER_ALONE_S: Final = 1.2
 """A leader steps down if no majority has answered for this long."""
 _CONNECTION_S: Final = 3.5
-"""The library only checks this value. The transport monitors the links."""
+"""PySyncObj only checks this value. The transport monitors the links."""
 _COMMANDS_QUEUED_MAX: Final = 1_024
 _FOLLOWER: Final = 0
 _IN_STEP: Final = 64
 """A node that lacks more entries than this is not made a voter yet."""
 
-# The library checks these with `assert`, which `python -O` removes.
+# PySyncObj checks these with `assert`, which `python -O` removes.
 invariant(ELECTION_S_MIN > 3 * APPEND_S, "a follower waits for more than three appends")
 invariant(APPEND_S < LEADER_ALONE_S <= ELECTION_S_MAX <= _CONNECTION_S, "a leader alone steps down")
 
 
 def library_settings() -> SyncObjConf:
-    """Return settings for the library: in memory, without threads or batches."""
+    """Return settings for PySyncObj: in memory, without threads or batches."""
     return SyncObjConf(
         autoTick=False,
         appendEntriesUseBatch=False,
@@ -101,14 +101,14 @@ def library_settings() -> SyncObjConf:
     )
 
 
-class ReplicatedTable(SyncObjConsumer):  # type: ignore[misc]  # the library ships no types
-    """The table for the library, with one replicated method and snapshots."""
+class ReplicatedTable(SyncObjConsumer):  # type: ignore[misc]  # PySyncObj ships no types
+    """The table for PySyncObj, with one replicated method and snapshots."""
 
     def __init__(self) -> None:
         super().__init__()
         self.table = ViewTable()
         self.unreadable = False
-        """Whether a snapshot could not be read, which the library does not notice."""
+        """Whether a snapshot could not be read, which PySyncObj does not notice."""
 
     @replicated  # type: ignore[untyped-decorator]
     def op(self, blob: bytes) -> LeaseResult:
@@ -126,7 +126,7 @@ class ReplicatedTable(SyncObjConsumer):  # type: ignore[misc]  # the library shi
             raise
 
 
-class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
+class ViewReplica(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     """The replica of one node between two restarts. Only one thread may use it."""
 
     def __init__(self, setup: Setup, context: zmq.Context[zmq.Socket[bytes]]) -> None:
@@ -141,7 +141,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
         self.cut_back = False
         """Whether entries that were applied here have been replaced by others."""
         self.failures = 0
-        """The number of turns in a row in which the library raised an exception."""
+        """The number of turns in a row in which PySyncObj raised an exception."""
         self.failure = ""
         self._cut: dict[int, tuple[bytes, int]] = {}
         self._snapshot_bytes = 0
@@ -201,7 +201,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
         return min(max(left_s, 0.005), APPEND_S)
 
     def step(self) -> None:
-        """Read messages, maintain the links and run the library.
+        """Read messages, maintain the links and run PySyncObj.
 
         The order matters: after a pause, a node must read messages before its own timeouts count.
         """
@@ -219,14 +219,14 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
             self._follow_table()
             self.doTick(0.0)
             self._follow_table()
-        except Exception as error:  # noqa: BLE001 - of the library, counted in `failures`
+        except Exception as error:  # noqa: BLE001 - of PySyncObj, counted in `failures`
             self.pysyncobj_raised(error)
         self._compare_cut()
 
     def propose(self, command: Sequence[Any], answer: Answer) -> None:
         """Send a command to all replicas. The answer may never come, so the caller needs a timeout.
 
-        Raises `MessageTooLarge`, because the library splits larger commands and handles the parts
+        Raises `MessageTooLarge`, because PySyncObj splits larger commands and handles the parts
         wrongly.
         """
         blob = msgpack.packb(command)
@@ -239,7 +239,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
         self.replicated.op(blob, callback=lambda *result: answer(_answer(*result)))
 
     def end(self) -> None:
-        """Close the sockets, and descriptors that the library does not close."""
+        """Close the sockets, and descriptors that PySyncObj does not close."""
         self.destroy()
         notifier = self._SyncObj__pipeNotifier
         for descriptor in (notifier._PipeNotifier__pipeR, notifier._PipeNotifier__pipeW):
@@ -278,7 +278,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
 
     def pass_unknown_terms(self) -> None:
         """Take a term from the time of day, as a blank replica does. The lost voters may have had
-        later epochs than this one knows, and no token of theirs may be given again."""
+        later epochs than this one knows, and no lease token of theirs may be given again."""
         if not self.blank and int(time.time()) > self.raftCurrentTerm:
             self._SyncObj__setCurrentTerm(int(time.time()), None)
             self._SyncObj__setState(_FOLLOWER)
@@ -347,7 +347,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
     # ---- checks on messages
 
     def accepts(self, frame: Frame, *, from_voter: bool) -> bool:
-        """Whether the library may get the message of a frame."""
+        """Whether PySyncObj may get the message of a frame."""
         message = frame.message
         if message is None or not frames.admits(
             message,
@@ -360,14 +360,14 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
         return self._has_capacity(message.get("serialized"))
 
     def _has_capacity(self, chunk: tuple[bytes, bool, bool] | None) -> bool:
-        """Limit the total size of a snapshot, which the library collects in memory."""
+        """Limit the total size of a snapshot, which PySyncObj collects in memory."""
         if chunk is not None:
             data, is_first, _is_last = chunk
             self._snapshot_bytes = len(data) + (0 if is_first else self._snapshot_bytes)
         return self._snapshot_bytes <= limits.VIEW_SNAPSHOT_BYTES_MAX
 
     def pysyncobj_raised(self, error: Exception) -> None:
-        """Count an exception of the library. After several, the owner discards this object."""
+        """Count an exception of PySyncObj. After several, the owner discards this object."""
         self.failures += 1
         self.failure = f"{type(error).__name__}: {error}"
 
@@ -392,7 +392,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
 
 
 def _library_s() -> float:
-    """Return the seconds on the clock that the library uses for deadlines.
+    """Return the seconds on the clock that PySyncObj uses for deadlines.
 
     NTP does not adjust it, so it may differ from `time.monotonic` by seconds a day.
     """

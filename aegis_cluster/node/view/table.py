@@ -1,5 +1,7 @@
 """The view's table: the nodes' latest announcements, leases, and its own clock.
 
+The view is the soft state that all nodes share. A node announces its processes and load there.
+
 The idea: a pure state machine that applies the log replicated by PySyncObj. It uses no wall clock
 and no random numbers, so equal logs give equal tables. Its time is the sum of the ticks that
 leaders write. A leader measures from the start of its own *epoch*, ticks of another epoch are
@@ -9,7 +11,7 @@ never make it jump ahead.
 Each tick contains the leader's digest of the table after the previous tick. If a replica has
 another digest at that point, it sets `diverged`, and its host discards it.
 
-The rule it protects: `apply` never raises and never stops half-way. The library would repeat the
+The rule it protects: `apply` never raises and never stops half-way. PySyncObj would repeat the
 same exception at every tick, for ever.
 """
 

@@ -9,7 +9,7 @@ one has not heard yet. A link is up while frames arrive, and each side sends at 
 With keys, every link is encrypted, and the ROUTER accepts only nodes' keys, as a shard's listener
 for peers does.
 
-The rules it protects: the library ignores whether a message was sent, so a failed send must count
+The rules it protects: PySyncObj ignores whether a message was sent, so a failed send must count
 as a lost link at once. A restarted node is never confused with its earlier start, because it has
 lost its state (`replica`).
 
@@ -84,10 +84,10 @@ class Receiver(Protocol):
         """Note that a node is in this term."""
 
     def accepts(self, frame: Frame, *, from_voter: bool) -> bool:
-        """Whether the library may get the message of a frame."""
+        """Whether PySyncObj may get the message of a frame."""
 
     def pysyncobj_raised(self, error: Exception) -> None:
-        """Count an exception that the library raised while it handled a message."""
+        """Count an exception that PySyncObj raised while it handled a message."""
 
 
 class _ViewSocket(LinkSocket):
@@ -126,8 +126,8 @@ class _ViewLink:
         return None if opened is None else opened.socket
 
 
-class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no types
-    """The transport, which the library creates. Only one thread may use it."""
+class ZmqTransport(Transport):  # type: ignore[misc]  # PySyncObj ships no types
+    """The transport, which PySyncObj creates. Only one thread may use it."""
 
     def __init__(
         self,
@@ -164,7 +164,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             )
         self.dropped = 0
         """The number of dropped frames and closed connections."""
-        for node in list(others):  # a copy, because the library changes the set
+        for node in list(others):  # a copy, because PySyncObj changes the set
             self.addNode(node)
 
     # ---- sockets
@@ -175,7 +175,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         routers = [] if self._router is None else [self._router]
         return routers + [link.socket for link in self._links.values() if link.socket is not None]
 
-    # ---- methods for the library
+    # ---- methods for PySyncObj
 
     def addNode(self, node: Node) -> None:
         """Start to send to a voter."""
@@ -252,7 +252,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             return
         try:
             self._received(link, frame)
-        except Exception as error:  # noqa: BLE001 - the library's, caused by a peer's message
+        except Exception as error:  # noqa: BLE001 - PySyncObj's, caused by a peer's message
             self._receiver.pysyncobj_raised(error)
 
     def _link_of(self, frame: Frame, socket: zmq.Socket[bytes], origin: list[bytes]) -> _ViewLink:

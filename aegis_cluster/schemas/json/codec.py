@@ -51,7 +51,7 @@ class JsonCodec:
         return data
 
     def write(self, text: bytes, like: bytes | None) -> bytes:
-        from aegis_cluster.schemas.json.validation import validate  # reading needs no library
+        from aegis_cluster.schemas.json.validation import validate  # only writing needs a validator
 
         compact = msgspec.json.format(text, indent=-1)
         validate(self._source, compact)
@@ -74,6 +74,7 @@ class _Walk:
     """A walk through a schema.
 
     others: the documents that a schema refers to, by their addresses.
+    budget: has one item for each `$ref` that may still be followed.
     """
 
     def __init__(self, others: dict[str, Any], budget: Iterator[int]) -> None:

@@ -49,6 +49,7 @@ class ProtobufSchema:
         return self.normal() if _is_descriptor(self._given) else self._given.strip()
 
     def faults(self) -> list[str]:
+        """The reasons why the schema is invalid, although it could be parsed."""
         if _is_descriptor(self._given):
             try:
                 self._pool()

@@ -56,6 +56,7 @@ class Kind(StrEnum):
     TRANSACTIONAL_ID = "transactional_id"
     QUEUE = "queue"
     """A persistent subscription, by its name on whichever topic."""
+    # A subject of the schema registry.
     SUBJECT = "subject"
     CLUSTER = "cluster"
     DELEGATION_TOKEN = "delegation_token"

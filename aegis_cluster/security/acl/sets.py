@@ -1,6 +1,7 @@
 """ACL presets: the permissions of each role, also on the topics and ids that its client generates.
 
-A feed is the topic of a CDC connector.
+A feed is the topic of a CDC connector, and its control topic holds the connector's state.
+A subject is a name in the schema registry.
 
 Names are written as for people: `orders`, the prefix `orders*`, or `*`.
 """
@@ -19,7 +20,7 @@ READ = Operation.READ
 WRITE = Operation.WRITE
 CREATE = Operation.CREATE
 _CONFIGS: Final = (Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS)
-_SEEN: Final = (Operation.ALL, Operation.DESCRIBE)
+_ALL_AND_DESCRIBE: Final = (Operation.ALL, Operation.DESCRIBE)
 _NAMED: Final = (Kind.TOPIC, Kind.GROUP, Kind.QUEUE, Kind.TRANSACTIONAL_ID, Kind.SUBJECT)
 REGISTRY_ID: Final = "schema-registry"
 WORKER_IDS: Final = "-/"
@@ -27,13 +28,21 @@ WORKER_IDS: Final = "-/"
 other application. The hyphen keeps the ACLs of release 0.3 valid."""
 
 OPERATIONS: Final = {
-    Kind.TOPIC: (*_SEEN, READ, WRITE, CREATE, Operation.DELETE, Operation.ALTER, *_CONFIGS),
-    Kind.GROUP: (*_SEEN, READ, Operation.DELETE, *_CONFIGS),
-    Kind.TRANSACTIONAL_ID: (*_SEEN, WRITE),
-    Kind.QUEUE: (*_SEEN, READ, Operation.ALTER, Operation.DELETE),
-    Kind.SUBJECT: (*_SEEN, READ, WRITE, Operation.DELETE, *_CONFIGS),
+    Kind.TOPIC: (
+        *_ALL_AND_DESCRIBE,
+        READ,
+        WRITE,
+        CREATE,
+        Operation.DELETE,
+        Operation.ALTER,
+        *_CONFIGS,
+    ),
+    Kind.GROUP: (*_ALL_AND_DESCRIBE, READ, Operation.DELETE, *_CONFIGS),
+    Kind.TRANSACTIONAL_ID: (*_ALL_AND_DESCRIBE, WRITE),
+    Kind.QUEUE: (*_ALL_AND_DESCRIBE, READ, Operation.ALTER, Operation.DELETE),
+    Kind.SUBJECT: (*_ALL_AND_DESCRIBE, READ, WRITE, Operation.DELETE, *_CONFIGS),
     Kind.CLUSTER: (
-        *(*_SEEN, WRITE, CREATE, Operation.ALTER, *_CONFIGS),
+        *(*_ALL_AND_DESCRIBE, WRITE, CREATE, Operation.ALTER, *_CONFIGS),
         *(Operation.CLUSTER_ACTION, Operation.IDEMPOTENT_WRITE),
     ),
 }
@@ -135,7 +144,7 @@ def operator() -> list[Permission]:
     """An operator can neither read nor delete messages, nor give itself the permission."""
     return [
         *monitor(),
-        OPERATE,
+        OPERATE,  # change nodes and move replicas
         Permission(Operation.ALTER_CONFIGS, Kind.CLUSTER),
         *_each([Operation.ALTER, Operation.ALTER_CONFIGS], Kind.TOPIC, [ANY]),
     ]

@@ -2,7 +2,7 @@
 
 The idea: all I/O of this package uses `Disk` and `File`, so a simulated disk can lose unsynced
 writes, write only a part, flip bits, fill up or fail an fsync, all from a seed. Errors are plain
-`OSError`s, and the store decides what they mean.
+`OSError`s, and the caller decides what they mean.
 
 The rules it protects: a write is complete or raises an error. Nothing is durable before `fdatasync`
 (bytes of a file) or `sync_dir` (names in a directory) has returned. A file uses one descriptor for
@@ -200,7 +200,7 @@ class RealFile:
         """Reserve space, and write some zeros.
 
         The first write into space that was only reserved changes metadata, which would slow every
-        fdatasync of a new journal.
+        fdatasync of a new write-ahead log.
         """
         self._write_zeros(min(written, size), size)
         have = self.size()

@@ -32,7 +32,7 @@ LOOKS_LEFT_OUT: Final = 30
 """The number of checks to skip after a quota has refused the space, since an attempt briefly takes
 what is left."""
 STEPS: Final = 4_096
-"""The smallest step is the size divided by this: one block, of 16 MB."""
+"""The smallest step is the size divided by this: one 4 KiB block of a 16 MiB reserve."""
 SLACK: Final = 64
 """The size divided by this is left free for the node's log, which cannot take from the reserve."""
 

@@ -122,6 +122,7 @@ class ShardFile:
         self.is_dirty = True
 
     def forget(self, start: int, end: int) -> None:
+        """Let the system drop a range from its page cache."""
         if (file := self.opened) is not None:
             file.forget(start, end)
 
@@ -213,6 +214,7 @@ class ShardDisk:
                 limit = self.count.limit
                 self.count.measure(1)
                 is_raised = self.count.limit > limit
+                # `relieve` waits briefly for surplus network connections to be closed.
                 if not (is_raised or self._close(CLOSED_AT_ONCE) or self.count.relieve()):
                     raise
         return operation()

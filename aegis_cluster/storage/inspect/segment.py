@@ -186,20 +186,20 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
     chain = header.before.chain if header is not None else None
     last_index = header.before.index if header is not None else 0
     last_term = header.before.term if header is not None else 0
-    after_gap = header is None
+    after_damage = header is None
     for part in walk(segment.log_id, data, HEADER_BYTES, chain):
         match part:
-            case Gap(position, end, reason):
+            case Gap(position, end, reason):  # damaged bytes, unlike compaction's `GAP` frame
                 yield Problem(position, end - position, reason, last_index)
-                after_gap = True
+                after_damage = True
             case ValidFrame(position, frame, continues):
                 newer = frame.index > last_index and frame.term >= last_term
-                if not newer or not (continues or after_gap):
+                if not newer or not (continues or after_damage):
                     yield len(data) - position
                     return
                 last_index = frame.index
                 last_term = frame.term
-                after_gap = False
+                after_damage = False
                 removed = decode_gap(data, frame, position) if frame.kind is FrameKind.GAP else None
                 yield SeenFrame(position, frame, _batch_of(frame, data, position), removed)
 

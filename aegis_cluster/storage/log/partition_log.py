@@ -1,7 +1,9 @@
 """The log of one replica: segments on disk, the newest frames in memory, and reads from both.
 
 A frame is a log entry. Each has the chain, a running hash of the log up to there. A gap is a
-placeholder frame for entries that compaction has removed, and a cut is a truncation.
+placeholder frame for entries that compaction has removed, and a cut is a truncation. The store
+owns the logs and their journal (a write-ahead log). A segment is sealed when the next one begins,
+and settled once a checkpoint covers it.
 
 The idea: changes are *operations* (frames, a truncation, a new start). `stage_*` makes an operation
 visible to readers at once, in memory. `write` applies it to the segments' files when the store
@@ -573,12 +575,12 @@ class PartitionLog:
         metas = []
         point = self.end
         size = 0
-        are_landmarks = not self._marks.terms or self._marks.terms[-1][1] != point.term
+        changes_metadata = not self._marks.terms or self._marks.terms[-1][1] != point.term
         for framed in frames:
             header = framed.header
             frame = framed.data
             if header.kind is not DATA or header.term != point.term:
-                are_landmarks = True
+                changes_metadata = True
                 if header.kind is FrameKind.GAP:
                     frame = self._gap_after(point, frame, header)
             meta = read_meta(frame, point.offset, 0, header)
@@ -588,7 +590,7 @@ class PartitionLog:
             metas.append(meta)
             point = meta.after
             size = size + meta.size
-        if are_landmarks:  # only now, when no frame can be refused any more
+        if changes_metadata:  # only now, when no frame can be refused any more
             for meta, frame in zip(metas, staged, strict=True):
                 self._marks.note(meta, frame)
                 self._marks.note_term(meta.first, meta.after.term)

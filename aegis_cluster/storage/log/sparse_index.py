@@ -139,7 +139,7 @@ class SparseIndex:
     def frame_around(self, position: int) -> tuple[int, int] | None:
         """Return the start and the end of the frame with this byte, if both have an entry."""
         slot = self._count_up_to(_POSITION_AT, position)
-        # One slice, because the loop may cut the index while another thread is here.
+        # One slice, because the event loop may cut the index while another thread is here.
         both = self._packed[max(slot - 1, 0) * ENTRY_BYTES : (slot + 1) * ENTRY_BYTES]
         if len(both) < 2 * ENTRY_BYTES:
             return None
@@ -167,7 +167,7 @@ class SparseIndex:
         def number(slot: int) -> int:
             try:
                 return int(read(packed, slot * ENTRY_BYTES + field)[0])
-            except struct.error:  # the loop has cut the index while a helper thread searches
+            except struct.error:  # the event loop has cut the index during this thread's search
                 return value + 1
 
         return bisect_right(range(len(self)), value, key=number)

@@ -1,4 +1,4 @@
-"""Restores one log's segments to the state in checkpoint and journal.
+"""Restores one log's segments to the state in checkpoint and journal (the write-ahead log).
 
 The idea: frames (log entries) that the checkpoint covers are trusted and found with the sparse
 index; only later ones are scanned. There, the journal's frames replace those in the segment, other
@@ -459,9 +459,9 @@ class LogRecovery:
         """Write frames again that may be only in the page cache, so that the next sync includes
         them.
 
-        After a failed sync, the system treats such pages as written. If a marker reports the
-        failure, these frames were not accepted in the first place. This is for a marker that could
-        not be written.
+        After a failed sync, the system treats such pages as written. If a marker file records the
+        failure, these frames were not accepted in the first place. This is for a marker file that
+        could not be written.
         """
         for segment in self.segments:
             if segment.base_index > self._trusted:

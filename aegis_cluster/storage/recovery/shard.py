@@ -123,6 +123,7 @@ def _frozen(
     if damage is None:
         return None
     old = state or LogState(log.log_id, hard_state, LOG_BEGIN, LogIndex(1), NO_INDEX)
+    # `watermark` is the last index that was durable.
     last = old.last._replace(watermark=max(journal.durable, damage.index))
     return old._replace(hard_state=hard_state, last=last, damage=damage)
 

@@ -1,7 +1,8 @@
 """Makes the staged work of many logs durable with few syncs.
 
 A round is one such group commit. The work consists of frames (log entries), truncations ("cuts")
-and Raft hard states.
+and Raft hard states. The journal is the write-ahead log that the logs share. A log is synced
+*directly* if its frames bypass the journal, and its work is *forced* if it must use the journal.
 
 The idea: `begin` writes all of it to the journal and to the segments, or only to the segments if
 that is cheaper (`sync_plan`). A small round costs one write for all its logs: their frames go to
@@ -266,7 +267,7 @@ class GroupCommitter:
             if self._space.can_spare(more) and journal.grow(more):
                 self._space.free_bytes -= more
             else:
-                journal.stay()
+                journal.stay()  # at its present size
         return journal.free_bytes - _ITEM_BYTES_MAX
 
     def _write_segments(self, stored: StoredLog, ops: list[LogOp], current: GroupCommit) -> None:

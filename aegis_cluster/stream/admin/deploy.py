@@ -289,7 +289,7 @@ class _Inspection:
     def _require_deployable(self) -> None:
         stored = self._stored
         revision = self._settings.revision
-        if stored.unfinished:
+        if stored.unfinished:  # a reset or a deletion has begun
             raise TopologyChanged(self._app.unfinished(stored))
         if revision < stored.revision:
             raise TopologyChanged(
@@ -352,6 +352,7 @@ class _Inspection:
         )
 
     async def _busy(self, stored: Deployment, *, has_workers: bool) -> frozenset[str]:
+        """Return the repartition topics that may have unprocessed records."""
         topics = {step.topic for step in stored.steps}.intersection(stored.repartitions)
         if has_workers:
             return frozenset(topics)

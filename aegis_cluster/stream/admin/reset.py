@@ -1,4 +1,4 @@
-"""Resets or deletes an application: its offsets, its state and its internal topics together.
+"""Resets or deletes a stream application: its offsets, state and internal topics together.
 
 The rule it protects: from the first change to the last, the stored deployment says that the work is
 unfinished, and no worker starts. So a call that was interrupted can simply be repeated.

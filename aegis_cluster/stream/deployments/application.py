@@ -141,7 +141,7 @@ class Application:
     # ---- its topics
 
     def logs(self, topics: Iterable[str]) -> dict[TopicPartition, int]:
-        """Return the log id of each partition of those topics that the engine knows."""
+        """Return the log id of each partition of those topics in the client's metadata."""
         known = self.engine.cluster.metadata.topics
         return {
             TopicPartition(topic, placed.partition): placed.log_id

@@ -1,12 +1,12 @@
 """Decides what becomes of one step's state. No decision depends on that for another step.
 
 The rule it protects: state is kept, or backfilled ("filled") from the start of its sources. It is
-dropped, or begins with less, only if the application names the step in `drop=` or `partial=`. Live
-tables, which are maintained incrementally, need neither: any change of theirs, and a higher
-revision, has them rebuilt from their current rows.
+dropped, or begins with less, only if the application names the step in the `drop=` or `partial=`
+argument of its `StreamProcessor`. Live tables, which are maintained incrementally, need neither:
+any change of theirs, and a higher revision, has them rebuilt from their current rows.
 
-A step's shape describes the settings on which its state depends. Automatic steps are added by the
-library; one of them is the output, which sends a table's changes. "Behind" means downstream.
+A step's shape describes the settings on which its state depends. Aegis itself adds the automatic
+steps; one of them is the output, which sends a table's changes. "Behind" means downstream.
 """
 
 from __future__ import annotations

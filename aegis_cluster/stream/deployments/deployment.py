@@ -47,9 +47,9 @@ class StoredStep(Struct, frozen=True):
 
     topic: the one whose tasks run it.
     behind: the steps with state and the sinks that it feeds.
-    inputs: the `origins` of each input; empty if they are not known.
+    inputs: where the records of each input come from (`origins_of`); empty if not known.
     fields: what its keys and aggregates read, in words, unless a function does that.
-    is_automatic: whether the library has added the step.
+    is_automatic: whether Aegis has added the step, and not the user.
     digest: of a live table's functions, or of the address of a table sink; empty if not known.
     """
 
@@ -94,6 +94,7 @@ class Deployment(Struct, frozen=True):
 
     number: counts these records.
     generation: rises whenever the steps with state change.
+    revision: the version number that the user has given the application.
     unfinished: "reset" or "delete" while that command works.
     is_deployed: False if no worker has stored its topology since the beginning, or since a reset.
     tables: the sources that only feed the tables of joins.

@@ -1,8 +1,8 @@
 """Computes the differences between the stored deployment and a new topology, as a pure function.
 
 A step's shape describes the settings on which its state depends, and `behind` names the steps and
-sinks downstream of it. Live tables are maintained incrementally. Their outputs are steps that the
-library adds (`is_automatic`) to send the changed rows.
+sinks downstream of it. Live tables are maintained incrementally. Their outputs are steps that are
+added implicitly (`is_automatic`) to send the changed rows.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def diff(
 ) -> Diff:
     """Compare two versions.
 
-    topology: with the names of `stored_names`.
+    topology: as `with_stored_names` returns it, with the step names of the stored deployment.
     blank: the table sinks whose databases lack their rows.
     """
     old = {step.name: step for step in stored.steps}
@@ -84,8 +84,7 @@ def diff(
             and any(_is_edited(old[name], nodes[name]) for name in old if name in new)
         )
     )
-    # `_live_places` has the name, shape and topic of each step of a live table.
-    has_changed_tables = is_revised or _live_places(old) != _live_places(new)
+    has_changed_tables = is_revised or _live_table_steps(old) != _live_table_steps(new)
 
     # Each of these three reasons to give up state follows from those before it.
     removed = [name for name in old if _is_removed(old[name], new.get(name), is_revised=is_revised)]
@@ -164,8 +163,8 @@ def _is_removed(old: StoredStep, new: StoredStep | None, *, is_revised: bool) ->
     state and need not."""
     if new is None:
         return True
-    is_free = old.is_live and (old.is_automatic or is_revised)
-    return is_free and mismatch(old, new) is not None
+    may_drop_state = old.is_live and (old.is_automatic or is_revised)
+    return may_drop_state and mismatch(old, new) is not None
 
 
 def _fed_by_results(steps: Collection[StoredStep]) -> set[str]:
@@ -174,5 +173,5 @@ def _fed_by_results(steps: Collection[StoredStep]) -> set[str]:
     return {name for step in with_results for name in step.behind}
 
 
-def _live_places(steps: Mapping[str, StoredStep]) -> set[tuple[str, str, str]]:
+def _live_table_steps(steps: Mapping[str, StoredStep]) -> set[tuple[str, str, str]]:
     return {(step.name, step.shape, step.topic) for step in steps.values() if step.is_live}

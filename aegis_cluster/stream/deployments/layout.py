@@ -3,8 +3,8 @@
 The internal topics are named after the application: `….repartition` (records on their way to the
 task of their key), `….changelog` (state), `….progress` (event time of other processes),
 `….questions` (queries of state that other processes hold), `….view` (the rows of a view), `….shown`
-(how far the views have come). The stored topology and the offsets of
-sources are in topics that are named like changelogs, so that nodes of all releases treat them so.
+(how far the views have come). The stored topology and the offsets of sources are in topics that
+are named like changelogs, so that nodes of all releases treat them so.
 """
 
 from __future__ import annotations
@@ -44,8 +44,7 @@ class TopicLayout:
     message_bytes: the largest message that each topic accepts to which tasks write results, records
         or dead letters.
     ordered: the repartition topics whose records a join sorts by log append time; empty while the
-    cluster may go back to a release that cannot
-        hold records for a join.
+        cluster may go back to a release that cannot hold records for a join.
     deployment: the topology as it is stored.
     """
 

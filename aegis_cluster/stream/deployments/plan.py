@@ -124,7 +124,7 @@ def _fill(diff: Diff, decisions: Collection[StepDecision]) -> Backfill:
 
 
 def _is_shown(diff: Diff, name: str, decision: StepDecision) -> bool:
-    """Show the steps that the library adds automatically only if they have a problem."""
+    """Show the steps that were added to the topology automatically only if they have a problem."""
     step = diff.new.get(name) or diff.old[name]
     return not step.is_automatic or decision.action in ("partial", "rejected")
 

@@ -119,6 +119,7 @@ def _check_key(topology: Topology, node: Node, target: Any) -> None:
     from aegis_cluster.stream.sinks import managed_tables
 
     sink = node.spec.target
+    # The SQL view whose rows the sink gets unchanged, if there is one.
     view = view_before(topology, node)
     may_change = sink.migrate and view is not None and not view.spec.topics
     if not sink.key or (may_change and managed_tables.is_created(target, sink.table)):
@@ -136,7 +137,8 @@ def _check_key(topology: Topology, node: Node, target: Any) -> None:
 
 
 def _check_columns(topology: Topology, node: Node, target: Any) -> None:
-    """A sink adds columns to its own tables only. Those of an aggregate are known beforehand."""
+    """A sink adds columns only to tables that it has created (`is_own`). The columns of an
+    aggregate are known beforehand."""
     sink = node.spec.target
     output = topology.nodes[node.inputs[0].node]
     # A `TableOutput` sends a table's changes, after its filters and maps (`transforms`).

@@ -85,7 +85,7 @@ class Output:
 
     dropped: the number of records that came too late and were dropped, by step.
     ahead: the number of records that are dated too far ahead to move event time.
-    counts: by field of `Totals`.
+    counts: increments of the process's record counters (`Totals`), by name.
     states: how often a window's state was taken up to be changed.
     """
 
@@ -141,7 +141,7 @@ class Context:
     spill: Callable[[], Awaitable[None]] = _keep_in_memory
     """Moves results and changes of state out of memory, if there are many. It commits nothing."""
     in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _at_once
-    """Runs long work of a library, so that the worker stays in its group meanwhile."""
+    """Runs a long DuckDB call in a thread, so that the worker stays in its consumer group."""
     now_ms: Callable[[], int] = int
     """The worker's clock, which only views read."""
     catalogs: Mapping[str, Catalog] | None = None

@@ -82,8 +82,8 @@ class SourceStep(Step):
         copies: other sources get the same values.
         """
         # Steps for SQL views take the stored records (`needs_records`), and others decoded rows.
-        whole = [step for step, _ in self.next.get(0, ()) if step.needs_records]
-        for step in whole:
+        view_steps = [step for step, _ in self.next.get(0, ()) if step.needs_records]
+        for step in view_steps:
             await step.prepare()
         if self.decodes:
             batch = await self.read(records, before, now_ms)
@@ -94,7 +94,7 @@ class SourceStep(Step):
             self._marks(
                 [newest] if newest <= self.context.time.latest else records.timestamps, before
             )
-        for step in whole:
+        for step in view_steps:
             await step.take_records(records)
 
     async def read(self, records: Records, before: int, now_ms: int) -> Columns:
@@ -142,6 +142,7 @@ class SourceStep(Step):
         clock = self.context.time
         if max(times) > clock.latest:
             times = [time if time <= clock.latest else NO_TIME for time in times]
+            # Count the records that are dated too far ahead to move event time.
             self.context.output.ahead += times.count(NO_TIME)
         marks = [before := time if time > before else before for time in times]
         if marks[-1] > self.ceiling:

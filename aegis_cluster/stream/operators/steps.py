@@ -97,7 +97,7 @@ class Step:
         return None
 
     def metadata(self, batch: Columns, index: int) -> tuple[Any, ...]:
-        """Return the last arguments of `Columns.add` for a result of this record."""
+        """Return this record's window and headers for `Columns.add`, if a later step needs them."""
         return batch.metadata(index) if self.has_metadata else ()
 
     def flush(self) -> None:

@@ -7,7 +7,7 @@ The rule it protects: only what cannot fail is put off. A record with anything b
 size has no term, and is added alone, after the terms before it.
 
 The states are in a `DueTimeIndex`, which stores them by the window's due time and the encoded key
-(`name`). A slot's `fresh` values are those that have yet to be flushed.
+(`name`). A slot has the states of one due time, and its `fresh` ones have yet to be flushed.
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ class Collected(dict[bytes, list[Any]]):
         return entry
 
     def apply_terms(self, *names: bytes) -> None:
-        """Add the terms of these keys to their states. Call it before the agenda is flushed."""
+        """Add the terms of these keys to their states. Call this before the index is flushed."""
         for name in names:
             entry = self.pop(name, ())
             if len(entry) > 1:

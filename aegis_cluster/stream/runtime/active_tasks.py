@@ -116,6 +116,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
     def _task(self, partition: TopicPartition, store: SqliteStore | None) -> Task:
         info = self.engine.cluster.metadata.topics.get(partition.topic)
         logs = [] if info is None else [placed.log_id for placed in info.partitions]
+        # The offsets that the task still has to backfill.
         left = self.offsets.to_fill(partition)
         # `writers` are the upstream tasks, and `ordered` the topics that joins sort by append time.
         # `may_page` lets views store their inputs in batches, a newer format.
@@ -313,7 +314,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         await subscriber.seek(partition, details["offset"] + 1)
 
     def next_backfill(self, subscriber: Subscriber) -> BackfillTask | None:
-        """End the fills that are committed, and return the one that is furthest behind."""
+        """End the backfills that are committed, and return the one that is furthest behind."""
         # If the subscriber has to go back, the next poll does that first.
         if not self.layout.deployment.fill.topics or subscriber.consumer.transactional.must_rewind:
             return None

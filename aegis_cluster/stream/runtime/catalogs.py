@@ -186,6 +186,7 @@ class Catalogs:
         if found.catalog is not known or self._is_released != self._is_finalized:
             self._catalogs[feed] = found.catalog
             await self._derive(deadline)
+        # `NEVER` is higher than any offset.
         return NEVER if found.since is None else found.since
 
     async def _derive(self, deadline: float) -> None:

@@ -34,7 +34,7 @@ LOG = logging.getLogger(__name__)
 ASK_EVERY_S: Final = 0.25
 ASK_TIMEOUT_S: Final = 2.0
 UNMARKED_WARNING_S: Final = 5.0
-"""The wait before a warning if the feed has no mark at all, as that of an earlier release."""
+"""The wait before a warning if no record marks a consistent point, as with older connectors."""
 
 
 class FeedEnds:

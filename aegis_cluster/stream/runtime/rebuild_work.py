@@ -29,6 +29,7 @@ def delete_stale(task: Task) -> int:
     stale = task.rebuild.progress.stale
     former = task.rebuild.progress.former
     prefix = prefix_of(stale[-1], b"")
+    # `RESULTS_TAG` begins the keys that queries read, which sort last in a group-by's state.
     end = prefix + RESULTS_TAG if stale[-1] in former.values() else prefix_end(prefix)
     page = task.state.scan(prefix, end, STREAM_PAGE_ROWS)
     for key, _ in page:
@@ -50,10 +51,10 @@ async def send_rows(task: Task) -> int:
     count = max(1, STREAM_PAGE_ROWS // base.row_weight)
     page = await base.rows_from(progress.cursor, count) if is_read else []
     batch = Columns.empty()
-    mark = context.watermark - base.delay
+    watermark = context.watermark - base.delay
     for name, row in page:
         if row is not None:
-            batch.add(split_key(name)[0], row, mark, mark, task.position - 1)
+            batch.add(split_key(name)[0], row, watermark, watermark, task.position - 1)
     for step, side in base.next.get(0, ()):
         # A derived step computes its state from the rows of other tables.
         if len(batch) and is_derived(step.node.spec):  # these do not change their rows in place

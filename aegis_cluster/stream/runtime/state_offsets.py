@@ -230,9 +230,9 @@ class OwnOffsets:
             return
         if entry is not None:
             await _require_history(self._app, partition, entry, group, self._deployment)
-        is_free = has_gap and partition.topic in table_feeds(self._topology)
-        offset = group.offset if is_free else await self._right_offset(partition, task, group)
-        if has_gap and not is_free:  # its streams would miss records, too
+        may_skip_gap = has_gap and partition.topic in table_feeds(self._topology)
+        offset = group.offset if may_skip_gap else await self._right_offset(partition, task, group)
+        if has_gap and not may_skip_gap:  # its streams would miss records, too
             await _require_continuity(self._app, partition, Point(offset))
         if offset != group.offset:
             assert subscriber.consumer.membership is not None
@@ -269,7 +269,7 @@ class OwnOffsets:
     async def _right_offset(
         self, partition: TopicPartition, task: Task, group: GroupPosition
     ) -> int:
-        state_offset = self._own_offset(partition, task)
+        state_offset = self._state_offset(partition, task)
         if state_offset is None or state_offset == group.offset:
             return group.offset
         kept = await stored_offsets(self._app.engine, partition)
@@ -300,7 +300,7 @@ class OwnOffsets:
             *(self._app.id, state_offset, group.offset - 1, partition),
         )
 
-    def _own_offset(self, partition: TopicPartition, task: Task) -> int | None:
+    def _state_offset(self, partition: TopicPartition, task: Task) -> int | None:
         entry = self._entries.get(partition)
         saved = task.position or (0 if entry is None else entry.offset)
         floor = self._deployment.floors.get(self._app.logs([partition.topic]).get(partition, -1))

@@ -8,7 +8,8 @@ The table of a view that rejects a row keeps its earlier rows, and is tried agai
 results replace the waiting ones meanwhile, so a correction at the source ends the wait.
 
 A sink's changes wait in the task's state as numbered pages. The `commit_cycle` is the uncommitted
-work.
+work. A step is the operator that runs a sink in one task, and its position is the progress that
+the database stores with the rows.
 """
 
 from __future__ import annotations
@@ -72,13 +73,13 @@ class Databases:
         from aegis_cluster.stream.sinks.table_writer import TableWriter  # it imports all of CDC
 
         has_lost = False
-        for place in dict.fromkeys(step.sink.address for step in steps):
-            if place not in self._writers:
-                self._writers[place] = TableWriter(
-                    place, self._application, self._histories, self._recent, self._on_rejected
+        for address in dict.fromkeys(step.sink.address for step in steps):
+            if address not in self._writers:
+                self._writers[address] = TableWriter(
+                    address, self._application, self._histories, self._recent, self._on_rejected
                 )
-            some = [step for step in steps if step.sink.address == place]
-            has_lost |= await self._writers[place].write(some, confirm)
+            some = [step for step in steps if step.sink.address == address]
+            has_lost |= await self._writers[address].write(some, confirm)
         return has_lost
 
     def close(self) -> None:
@@ -219,6 +220,7 @@ class TableSinks:
             is_live = step.node.number in step.context.topology.behind_tables
             step.may_empty = not (is_live and self._absent(step, steps))
         try:
+            # `member.confirm` asks the consumer group whether this worker still has a partition.
             return await self._databases.write(steps, self._tasks.member.confirm)
         except NeedsAllTasks as signal:
             (first,) = signal.args
@@ -233,14 +235,18 @@ class TableSinks:
         tasks = self._tasks
         if tasks.settings.on_error == "dead_letter":
             topic = tasks.layout.dead_letter_topic
-            letters = [left.dead_letter(tasks.layout.message_bytes[topic]) for left in rejected]
+            letters = [
+                rejection.dead_letter(tasks.layout.message_bytes[topic]) for rejection in rejected
+            ]
             await tasks.engine.publish_many(topic, letters)
         self._notices.count_skipped(len(rejected))
-        for left in rejected:
-            context = left.change.step.context
+        for rejection in rejected:
+            context = rejection.change.step.context
             context.failures += 1
-            context.last_error = left.error
-            self._warning.warn("skips", f"{tasks.application_id} skips {left}. {left.error}")
+            context.last_error = rejection.error
+            self._warning.warn(
+                "skips", f"{tasks.application_id} skips {rejection}. {rejection.error}"
+            )
 
     def _absent(self, step: WriteTableStep, steps: list[WriteTableStep]) -> list[TopicPartition]:
         """Return the tasks of a sink that none of these steps belongs to."""

@@ -2,7 +2,8 @@
 
 A task takes records, and collects results, changes of state and failures until `take` returns them.
 It uses no clock, socket or random number: the same records give the same results, wherever batches
-end. Only a view may ask its worker for the time. It is `async` because users' functions may be.
+end. Only a SQL view may ask its worker for the time. A task is `async` because users' functions
+may be. Its steps are the operators of the topology.
 
 On the way to a join with a table, a task also has a *stamp*: the log append time of its current
 records, by which the join sorts its input.
@@ -79,7 +80,7 @@ class Task:
     max_ahead_ms: None: every record moves event time.
     ordered: the repartition topics that are sorted by stamp.
     deployment: the stored topology.
-    key_checks: those of its worker.
+    key_checks: keep partial results for one key from overwriting each other in a sink.
     may_page: whether the cluster's release lets SQL views store their inputs in batches.
 
     Raises `TopologyChanged` if the state in the store is from another topology.

@@ -3,9 +3,9 @@
 The rule it protects: an offset is published only once all results of the records before it are
 committed, and written to the table sinks.
 
-Each task has a `Shown` record: the offset up to which its results are visible, with the id of its
-log and the version (generation) of the deployment. An SQL view `is_computed` if its source database
-runs the query, and is held while it shows an earlier result.
+Each task has a `ViewProgress` record: the offset up to which its results are visible (shown), with
+the id of its log and the version (generation) of the deployment. An SQL view `is_computed` if its
+source database runs the query, and is held while it shows an earlier result.
 """
 
 from __future__ import annotations

@@ -328,7 +328,9 @@ class StreamWorker(BackgroundActivity):
                 if self._member.failure.error is None and self._member.broken is None:
                     await self._committer.commit(is_last=True)
                     await self._table_sinks.write(is_last=True)
+                    # Check whether a sink's database has lost rows.
                     await self._tasks.look_for_lost_rows(is_last=True)
+                    # Let release 0.4 run the application again if all rebuilds have ended.
                     await self._rebuilds.lift_guard()
                     await self._shown.finish(subscriber)
                     await self._tasks.maintain_views(is_last=True)
@@ -348,7 +350,8 @@ class StreamWorker(BackgroundActivity):
                 from aegis_cluster.stream.runtime.view_verification import verify_first_loads
 
                 yield verify_first_loads(self._tasks)
-            # An edit has no revision, so nothing else says that this worker is to be replaced.
+            # Editing a view does not raise the application's `revision` number, so nothing else
+            # says that this worker is to be replaced.
             app = Application(self._tasks.engine, self._tasks.application_id)
             yield app.watch(self._tasks.layout.deployment)
         if replicas := self._tasks.settings.standby_replicas:
@@ -388,6 +391,7 @@ class StreamWorker(BackgroundActivity):
                 is_due = partial(committer.is_due, is_behind=is_behind)
                 # A stop may have interrupted the subscriber on its way back to the last commit.
                 if is_joining and not member.is_stopping and (is_tick or is_due(now())):
+                    # Keep joins from waiting for sources that were read to their end.
                     await self._joins.pass_ends(subscriber)
                 # This comes last: after a refused transaction, the subscriber has to go back first.
                 if is_due(now()):

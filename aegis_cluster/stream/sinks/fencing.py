@@ -55,7 +55,7 @@ class Member(Protocol):
 class Written(NamedTuple):
     """A task's count of rows for one sink.
 
-    database: the `Connector.identity` of the last.
+    database: the `Connector.identity` of the database that got the last of these rows.
     """
 
     rows: int = 0
@@ -106,6 +106,7 @@ class _Fenced(BatchWriter):
         if self.is_first:
             self.first = written
             self.is_first = False
+        # `done` is the index of the batch's next row; `refused` has rejected rows' errors by index.
         self.done = written - self.first
         while self.done in self.refused:
             self.done += 1

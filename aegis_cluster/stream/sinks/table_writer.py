@@ -2,8 +2,8 @@
 
 The database's table of offsets has the number of pages from each task, and the *history* that these
 belong to. A new history, as after a reset, begins with an empty table.
-
-The table of a view is written again from the view's stored rows whenever it cannot be continued.
+A step is a sink's operator in one task, and its log is its stored pages. The table of a view is
+written again from the view's stored rows whenever it cannot be continued.
 """
 
 from __future__ import annotations
@@ -535,7 +535,7 @@ def target_of(place: Address) -> PostgresTarget | SQLiteTarget:
 
 
 def _key_of(target: Target, sink: TableSink, application_id: str) -> str:
-    """Return the name of a sink's offsets. No feed has a colon in its name."""
+    """Return the name of a sink's offsets. No CDC topic has a colon in its name."""
     return f"sink:{quote(target.spelled(sink.table), safe='')}/{application_id}"
 
 

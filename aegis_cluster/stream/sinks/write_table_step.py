@@ -66,6 +66,7 @@ class WriteTableStep(Step):
         self.sink: TableSink = node.spec.target
         self._prefix = context.state.prefix_of(node.number, b"o")
         saved = context.state.get(self._prefix)
+        # `_nulls` maps each column seen so far to None.
         self.first, self.end, self._nulls = unpack(saved or pack([0, 0, {}]))
         self.written = -1
         self._changes: dict[bytes, bytes] = {}
@@ -134,10 +135,10 @@ class WriteTableStep(Step):
         return (key,) if is_array else key
 
     def _row_of(self, key: Any, value: Any, window: dict[str, Any]) -> dict[str, Any] | None:
-        """The values of a view are left to the database, whose rejection holds only that table."""
+        """The values of a view are left to the database, whose rejection stops only that table."""
         if self.view is None:
             return row_of(self.sink, key, value, window)
-        if not self.sink.migrate:  # otherwise an edit deletes the rows by their earlier key
+        if not self.sink.migrate:  # otherwise an edit of the view deletes rows by their old key
             key_columns(self.sink.key, key, value)
         return None if value is None else dict(value)
 

@@ -10,6 +10,8 @@ A step keeps its number when its index in the topology changes: the task saves t
 (the settings that its state depends on) of the step under each number. A step without a name from
 the user is identified by its index only. Such steps are found again only if no other step without a
 name is new. So no step ever continues with the state of another, and no state is silently lost.
+
+A step is an operator (node) of the topology. Its label is its name and shape.
 """
 
 from __future__ import annotations
@@ -125,7 +127,7 @@ class TaskState:
     changes: new values by key since the last commit; None for deleted keys.
     numbers: the number under which each step's state is stored, by node. A missing node is stored
         under its own number.
-    weight: large values among the changes count as so many more.
+    weight: the number of additional changes that large values count as.
     """
 
     def __init__(self, store: Store) -> None:
@@ -184,8 +186,8 @@ class TaskState:
         """Return the event time up to which a step's windows were closed under an earlier topology.
         That is void once the task's watermark was taken back for a wrongly dated record."""
         data = self.get(self.prefix_of(node, CLOSED_UNTIL_TAG))
-        since, mark = (NEVER, NO_TIME) if data is None else unpack(data)
-        return mark if watermark >= since else NO_TIME
+        since, closed_time = (NEVER, NO_TIME) if data is None else unpack(data)
+        return closed_time if watermark >= since else NO_TIME
 
 
 def prefix_of(number: int, tag: bytes) -> bytes:

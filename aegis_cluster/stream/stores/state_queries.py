@@ -35,7 +35,7 @@ class StateQuery(NamedTuple):
 
     kind: `"key"` or `"range"`.
     arguments: the key, or low and high.
-    step: None: all steps.
+    step: the name of an operator in the topology; None: all operators.
     """
 
     kind: str

@@ -7,6 +7,7 @@ step also stores each row's *origin*, which is its part and the key of its recor
 The feed is the database's CDC topic, and its catalog has the table definitions. Parts are
 partitions or inheritance children. A consistent point is a transaction boundary outside any
 snapshot. Long values are those in TOAST storage, which an update may send as `UNCHANGED`.
+A row's `name` in the state store is its encoded primary key.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class CapturedStep(QueriedStep):
         self._origins = self._prefix(b"o")
         self._unplaced = self._prefix(b"u")
         self._has_unplaced = has_entries(self._state, self._unplaced)
-        """Whether rows wait for their keys, which others have or which they lack."""
+        """Whether rows are unplaced: their primary key is incomplete, or another row has it."""
         reading, is_early = self._load(self._prefix(b"g")) or (None, False)
         self._reading: TableReadPlan | None = reading and TableReadPlan(*reading)
         self.is_early: bool = is_early

@@ -3,6 +3,8 @@
 A feed is a CDC topic. A consistent point is a transaction boundary at which no snapshot of the
 task's tables is under way. The connector marks these points; see `cdc.consistency`. Any other topic
 is consistent after each batch.
+
+A step is an operator of the task's topology, and a view is a table that a SQL query defines.
 """
 
 from __future__ import annotations
@@ -74,7 +76,8 @@ class ConsistencyTracker:
         self._has_views = bool(topology.views)
         self.commit: list[Any] | None = unpack(state.get(_COMMIT) or pack(None))
         """For views, the position, transaction and time of the last change before a point."""
-        # Tables may lag behind their source unless a stream joins them.
+        # Tables may lag behind their source unless a stream joins them. `is_of_views` finds the
+        # views, and the steps that store or send their input.
         self._merges = topology.may_lag and any(
             is_of_views(topology, node, has_pages=True) for node in topology.stateful(topic)
         )
@@ -105,7 +108,7 @@ class ConsistencyTracker:
     def take(self, values: Sequence[Any], end: int) -> None:
         """Note the next records of the feed.
 
-        values: those of `Changes`.
+        values: for each record, an `Envelope`, None for a tombstone, or a decoding error.
         end: the offset after them.
         """
         changes = [value for value in values if type(value) in ENVELOPES]
@@ -152,7 +155,7 @@ class ConsistencyTracker:
         self.is_settled = False
 
     def expect(self, offset: int, position: int, tables: Iterable[str]) -> None:
-        """Follow a new catalog.
+        """Follow a new version of the feed's table definitions.
 
         offset: see `awaited`.
         position: the task's.

@@ -64,6 +64,7 @@ class OutputStep(LiveStep):
         self._is_checked = False
         readers = context.topology.fed_by(NodeOutput(node.number))
         self._is_for_topic = {type(reader.spec) for reader in readers} == {Sink}
+        # Maps each message key to the row that uses that key.
         self._owners = self._prefix(b"k")
         # An output is final if no later table or join waits for its rows.
         self._is_final = is_final(context.topology, node)
@@ -141,6 +142,7 @@ class OutputStep(LiveStep):
         self._fresh = {}
 
     async def _settle(self) -> None:
+        """Send the changes that have waited for the source to be consistent."""
         is_held = self._is_final and self.context.rebuild.is_active
         # It also waits for any SQL view upstream that has no result yet.
         is_held |= any(self.node.number in later for later in self.context.awaiting_views.values())

@@ -2,7 +2,7 @@
 
 Live tables are maintained incrementally, usually from a feed (a CDC topic). A `Route` step keys
 their rows by foreign key or group, and `Collect` brings joined rows back to their own keys. A
-`NodeOutput` is one output of a node, and an input's `lineage` names the steps that it comes from.
+port (`NodeOutput`) is one output of a node, and an input's `lineage` names its upstream steps.
 """
 
 from __future__ import annotations

@@ -55,10 +55,10 @@ class Progress(msgspec.Struct):
     is_repeat: whether its tables have had rows before.
     stale: the numbers of steps whose state is yet to be deleted.
     bases: the steps that have yet to send their rows; the first one those from the key `cursor` on.
-    writers: those that are ready.
+    writers: the upstream tasks that are ready.
     resent: the outputs that send all rows.
     intact: the steps whose rows are still the old result.
-    former: for each group, the number under which its old result is kept.
+    former: for each group-by step, the step number under which its old result is kept.
     """
 
     epoch: int = 0

@@ -54,7 +54,8 @@ class TableSpec:
     """
 
     is_automatic: ClassVar[bool] = True
-    """Whether the library adds the step, so that it comes and goes without `drop=`."""
+    """Whether Aegis adds the step, and not the user. The state of such a step may be discarded
+    although `StreamProcessor(drop=…)` does not name the step."""
 
     inputs: tuple[Input, ...] = (Input(),)
     detail: str = ""

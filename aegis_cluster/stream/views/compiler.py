@@ -1,4 +1,4 @@
-"""Splits a query into relations that can follow changes.
+"""Splits a query into relations that are maintained incrementally.
 
 A `SELECT` becomes a `JoinRelation` for its FROM and WHERE, and relations of `groups` on top of it.
 What this does not cover becomes a `RecomputedQuery`. DuckDB has the last word on each part: unless
@@ -35,7 +35,7 @@ class Compiler:
 
     Its queries read only the tables that `define` has named.
 
-    only_whole: a reason to split none.
+    only_whole: if not empty, the reason why every query is recomputed as a whole.
     """
 
     def __init__(self, tables: Tables, *, only_whole: str = "") -> None:
@@ -81,6 +81,7 @@ class Compiler:
         )
 
     def _following(self, query: SyntaxTree) -> Relation:
+        # Compiles a relation that follows the changes of its inputs incrementally.
         if self._only_whole:
             raise Unsupported(self._only_whole)
         self._read_definitions(query)

@@ -1,6 +1,6 @@
 """Holds the tables of a task's views in one file of DuckDB.
 
-DuckDB writes no log for this file, so it changes only by a checkpoint, which is atomic. `save`
+DuckDB writes no WAL for this file, so it changes only by a checkpoint, which is atomic. `save`
 takes one, with the positions of all inputs in it. After a crash the file is as it was last saved.
 
 Its methods block; one caller at a time may use them.
@@ -99,7 +99,7 @@ class _Saved(msgspec.Struct):
 
 
 class ViewDatabase:
-    """The tables of some views. Its methods raise the errors of `explained`.
+    """The tables of some views. Its methods raise `ViewError` or `StorageFailed`.
 
     path: that of its file, which it replaces if that is of no use; None: it stays in memory.
     memory_bytes: the limit for DuckDB, which keeps the rest in files.
@@ -136,6 +136,7 @@ class ViewDatabase:
             shutil.rmtree(self._spill, ignore_errors=True)
             settings["temp_directory"] = str(self._spill)
         self._connection = duckdb.connect(config=settings)
+        # Runs the statements that belong to no single view or input.
         self._own = Tables(self._connection, "")
         if self._path is not None:
             options = f"ROW_GROUP_SIZE {GROUP_ROWS}, RECOVERY_MODE 'no_wal_writes'"

@@ -100,12 +100,12 @@ class _FileStatement:
 
     def apply(self, views: dict[ViewName, ViewDefinition]) -> None:
         words = [lexeme.word for lexeme in self.lexemes[:_HEAD_MAX]]
-        subject = _object_of(self.lexemes)
-        if words[0] == "create" and subject == "view":
+        object_kind = _object_of(self.lexemes)
+        if words[0] == "create" and object_kind == "view":
             self._create(views, words[1 : words.index("view")])
-        elif words[0] == "create" and subject == "index":
+        elif words[0] == "create" and object_kind == "index":
             self._index(views, is_unique="unique" in words[:2])
-        elif words[0] == "drop" and subject == "view":
+        elif words[0] == "drop" and object_kind == "view":
             self._skip_past("view")
             self._accept("if", "exists")
             views.pop(self._name().key, None)
@@ -113,7 +113,7 @@ class _FileStatement:
                 views.pop(self._name().key, None)
         elif words[0] == "set":
             self._check_setting(words)
-        elif words[0] in ("create", "drop") and subject:
+        elif words[0] in ("create", "drop") and object_kind:
             return
         elif words[0] not in _IGNORED and words[:2] != ["select", "pg_catalog"]:
             raise self.unknown()

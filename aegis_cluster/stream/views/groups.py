@@ -150,7 +150,7 @@ class RunningAggregates(Relation):
     """Adds each change to the state of its group. Only a group that loses its minimum or maximum is
     read again.
 
-    Its columns are the key and the results; without totals, it has the distinct keys.
+    Its columns are the key and the results; without aggregates, it has the distinct keys.
 
     keys: the numbers of the input's columns that are the key.
     """

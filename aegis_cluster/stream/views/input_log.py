@@ -116,7 +116,7 @@ class LogHeader(msgspec.Struct):
     small_pages: how many were written since the last merge.
     parts: the names under which its table may have rows.
     deleted: the key of the last change, if that is a deletion.
-    senders: the partitions of which it has only a part of a transfer; see `transfers`.
+    senders: the source partitions whose changes up to a consistent point have only partly arrived.
     unsent: the sequence number of the first message that other tasks have yet to get.
     """
 

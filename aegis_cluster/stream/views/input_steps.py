@@ -7,7 +7,7 @@ once.
 A log has an input's changes in compressed batches ("pages"). A captured table comes from a feed, a
 CDC topic whose catalog defines its tables. The table is indirect if its rows come from several
 parts, such as partitions, or are keyed by a replica identity. A row's origin is then its part and
-record key.
+record key. A `mark` is a step's watermark.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ SCHEMA: Final = pa.schema(
         "version": pa.int64(),
     }
 )
-"""The columns of a topic's log. Only the events of a store have the last two."""
+"""The columns in which views store a topic's messages. Only event stores fill the last two."""
 
 
 def of_records(partition: int, batches: Sequence[RecordColumns]) -> Any:

@@ -232,7 +232,8 @@ class QueryPlan:
                 self.follow()
             except duckdb.Error as error:
                 # The query itself may never look at the value at which a part has failed.
-                is_final = self._has_failed or self.view.parsers is not None  # the source steps in
+                # For a translated view, the source database runs the query instead.
+                is_final = self._has_failed or self.view.parsers is not None
                 # `OF_THE_MACHINE` are errors of memory or files, which no row causes.
                 if is_final or isinstance(error, OF_THE_MACHINE):
                     raise

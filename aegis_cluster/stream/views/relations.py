@@ -1,4 +1,4 @@
-"""Keeps the parts of a view up to date, each as a table of DuckDB.
+"""Keeps the parts (relational operators) of a materialized view up to date, as DuckDB tables.
 
 All parts follow one rule: find the rows that a change may concern, compute these rows again, and
 pass on the difference. A part's table has its columns `c0`, `c1`, …, then what it needs to find its
@@ -100,7 +100,7 @@ class Relation(ABC):
     """A part of a view.
 
     width: the number of its columns.
-    note: for `plan`, unless its work follows the change.
+    note: tells the user why the part is not fully incremental; empty if it is.
     sorted_by: the column by which its rows are looked up, if there is one.
     is_written: whether its table has its last delta.
     """
@@ -136,7 +136,7 @@ class Relation(ABC):
         return
 
     def look_up_by(self, column: str) -> None:
-        """Note that rows are looked up by a column. Only one such wish counts."""
+        """Note that rows are looked up by a column. Only the first such column counts."""
         self.sorted_by = self.sorted_by or column
 
     def rows(self) -> str:

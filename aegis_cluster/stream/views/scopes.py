@@ -3,7 +3,8 @@
 Leaving out an equality costs only time, so whatever is in doubt is left out.
 
 A relation is an incrementally maintained part of a query, and a `SyntaxTree` is a node of DuckDB's
-syntax tree. A table is preserved if no outer join can leave it out.
+syntax tree. A table is preserved if no outer join can leave it out. An item is one use of a
+relation, in FROM or as a subquery.
 """
 
 from __future__ import annotations

@@ -158,6 +158,7 @@ class Select:
 
     def _grouped_by(self, expression: SyntaxTree) -> SyntaxTree:
         name = syntax.bare_name(expression)
+        # A column's owners are the tables in FROM that have the column.
         if name and not self._scope.owners(expression):
             return self._sorted_by(expression)
         return self._numbered(expression)

@@ -1,4 +1,4 @@
-"""Keeps the rows that views read: each table once, and for each view the columns that it names.
+"""Keeps the rows that SQL views read: each table once, and for each view the columns it names.
 
 Changes are *staged*, and then paired with the rows that they replace. These pairs give each view
 its delta. They are written to the table when it is next read, which is often after the commit.
@@ -68,6 +68,7 @@ class TableState(msgspec.Struct):
     position: LogPosition
     version: int
     misfit_rows: int
+    # The numbers of all rows and of unsorted rows.
     counts: list[int]
 
 
@@ -80,7 +81,7 @@ class SharedTable(Relation):
     lists for each column the text that does not fit its type, if any does not.
 
     end: the sequence number of the next change to stage.
-    saved: the position that the file has.
+    saved: the position in the input's change log that the DuckDB file has reached.
     version: rises by 1 with each delta, and by more with any other change.
     """
 
@@ -201,6 +202,7 @@ class SharedTable(Relation):
         if self._added:
             names = ", ".join([*self.columns, "misfits, sequence, part, number, name, id"])
             rows = f"SELECT {names} FROM {self.pairs} WHERE NOT is_deleted"
+            # `GROUP_ROWS` is the size of a row group in DuckDB.
             order = f" ORDER BY {self.sorted_by or 'number'}" * (self._added > GROUP_ROWS)
             self.tables.run(f"INSERT INTO {self.name} {rows}{order}")
 

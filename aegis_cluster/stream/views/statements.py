@@ -120,13 +120,13 @@ def _sources(
     query: SyntaxTree, earlier: Mapping[str, View], feed: str | None
 ) -> tuple[set[ViewSource], list[View]]:
     """Return the sources and the views of a query. Afterwards it names each source by its path."""
-    by_small = {other.lower(): view for other, view in earlier.items()}
+    by_lowercase_name = {other.lower(): view for other, view in earlier.items()}
     sources = set()
     views = set()
     for table in [*tables_in(query)]:
         path = table["qualified_name"]["path"]
-        if len(path) == 1 and path[0].lower() in by_small:
-            views.add(by_small[path[0].lower()])
+        if len(path) == 1 and path[0].lower() in by_lowercase_name:
+            views.add(by_lowercase_name[path[0].lower()])
             continue
         topic, *rest = path if feed is None or (path[1:] and path[0] == feed) else [feed, *path]
         sources.add(source := ViewSource(topic, ".".join(rest)))

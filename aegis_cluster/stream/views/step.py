@@ -55,10 +55,10 @@ class SharedViews(Protocol):
 
 
 class ViewReading(NamedTuple):
-    """The result that DuckDB computes for a view.
+    """The query that DuckDB computes for a view, with its inputs.
 
-    view: None: nothing.
-    inputs: what it reads of each source; or of none.
+    view: None if there is nothing to compute.
+    inputs: what the query reads of each source; may be empty.
     problem: why the view cannot be computed.
     """
 
@@ -71,7 +71,7 @@ class _Failure(NamedTuple):
     """The last attempt at a view that has failed.
 
     cause: its error, without the rows.
-    rows: see `ViewError`.
+    rows: the sequence number of each failing row, by the index (side) of its input.
     """
 
     text: str
@@ -223,7 +223,7 @@ class ViewStep(ResultStep):
             if last and last.cause == cause and last.rows and await self._has_rows(last):
                 rows = last.rows
             else:
-                # Search for the rows at which the query fails. A side is the index of an input.
+                # Search for the rows at which the query fails.
                 rows = await self._views.in_thread(failing_rows, self.plan)
         places = " with ".join(self._row_name(side, number) for side, number in rows.items())
         advice = "Correct the row or the query"

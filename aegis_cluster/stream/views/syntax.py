@@ -30,15 +30,17 @@ def parser() -> Any:
 
 def query_of(text: str) -> SyntaxTree:
     """Return the tree of one valid query. Equal expressions have equal trees."""
-    node: SyntaxTree = _without_places(tree_of(parser(), text)["statements"][0]["node"])
+    node: SyntaxTree = _without_locations(tree_of(parser(), text)["statements"][0]["node"])
     return node
 
 
-def _without_places(tree: Any) -> Any:
+def _without_locations(tree: Any) -> Any:
     if isinstance(tree, list):
-        return [*map(_without_places, tree)]
+        return [*map(_without_locations, tree)]
     if isinstance(tree, dict):
-        return {name: _without_places(child) for name, child in tree.items() if name not in _PLACES}
+        return {
+            name: _without_locations(child) for name, child in tree.items() if name not in _PLACES
+        }
     return tree
 
 

@@ -1,4 +1,4 @@
-"""Runs the database that the views of one task share.
+"""Runs the database that the materialized views of one stream task share.
 
 The database follows the logs of the inputs only at consistent points, and is saved only after a
 commit. So its file is never ahead of the task's state, and a start replays just each log's end.
@@ -235,7 +235,7 @@ class TaskViews:
         table = self._tables[given]
         start = table.end
         self._is_saved = False
-        # `rows` also writes the table's pending delta.
+        # Apply the table's pending delta first.
         if not table.is_written:
             await self.in_thread(table.write)
         while pages := given.log.chunk(start, end):

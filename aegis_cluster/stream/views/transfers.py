@@ -61,6 +61,7 @@ class TableSenderStep(LiveStep):
         context.consistency.is_refused |= context.catalogs is None
 
     async def _settle(self) -> None:
+        # A step sends nothing while it is being backfilled.
         if self.node.name in self.context.consistency.filling:
             return
         await self._table.prepare()

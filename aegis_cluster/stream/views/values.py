@@ -38,6 +38,7 @@ _OWN: Final = {
         "boolean": "BOOLEAN",
     },
 }  # fmt: skip
+"""DuckDB's types for some types of each source database. These take precedence over `_DUCKDB`."""
 _DIGITS: Final = re.compile(r"\((\d+)(?:, ?(\d+))?\)")
 _DIGITS_MAX: Final = 38
 _WHOLE: Final = ("SMALLINT", "INTEGER", "BIGINT", "UBIGINT")

@@ -1,9 +1,9 @@
-"""Clients of a simulated cluster: they use the real library, and record what they did and saw.
+"""Clients of a simulated cluster: they use the real client code, and record calls and results.
 
 The idea: each client is a process with its own connection (engine), and makes the public calls that
 a program would make: publish, read, ask for offsets. Everything goes into the `History`.
 
-The rule it protects: a client records only what the library has reported.
+The rule it protects: a client records only what those calls have reported.
 """
 
 from __future__ import annotations

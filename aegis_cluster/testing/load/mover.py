@@ -1,7 +1,7 @@
 """Simulated clients that move money in transactions, with all the ways in which transactions can
 end.
 
-The idea: they use transactions as a program does, and record what the library reports of each.
+The idea: they use transactions as a program does, and record the reported outcome of each.
 Errors mean what their documentation says: after a `Refused` the transaction is not committed, and
 after an `OutcomeUnknown` the method `outcome` returns the result.
 """

@@ -9,7 +9,7 @@ among the late ones. A reading is late only if an earlier one with a correct dat
 window.
 
 In this simulated workload, `keep` runs a process and restarts it after faults, `running_programs`
-names those that still run, and
+names those that still run, and `disturb` kills, cancels, pauses or replaces one.
 """
 
 from __future__ import annotations

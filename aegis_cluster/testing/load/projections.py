@@ -4,8 +4,8 @@ The rule it protects: streams have no gaps. An append is stored once and whole, 
 was acknowledged to its writer. A follower gets each event once and in order, from any position. A
 projection has the state that a plain pass over the streams gives.
 
-In this simulated workload, `keep` restarts a process after faults, until these end
-(`have_faults_ended`), and
+In this simulated workload, `keep` runs a function in a process with its own cluster client
+(engine), and restarts the process after faults until the function returns.
 """
 
 from __future__ import annotations

@@ -223,7 +223,7 @@ class TransactionRun:
             elif mover.closed:
                 self._start_process_for(name)
         for mover in self._movers:
-            mover.hurries = True
+            mover.hurries = True  # no more deliberate aborts or delays
 
     def is_drained(self) -> bool:
         """Whether the group has committed the position after every order."""

@@ -403,7 +403,7 @@ def _check_plain(options: dict[str, Any]) -> None:
 
 
 class SimulatedLoopThread:
-    """Replaces `client.background.LoopThread` by another loop of the same program."""
+    """Replaces `host.loop_thread.LoopThread` by another loop of the same program."""
 
     def __init__(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
         running = asyncio.get_running_loop()

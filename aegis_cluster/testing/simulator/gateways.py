@@ -83,10 +83,12 @@ class SimulatedGateway:
     def _begin(self, program: Program) -> None:
         """Serve once the new cluster has all its nodes, for which `aegis cluster up` waits too."""
         node = self._node
-        is_whole = any(
-            len(shard.table.nodes) >= len(self._arguments.nodes) for shard in node.running()
+        has_all_nodes = any(
+            # A shard's `table` is the cluster's metadata.
+            len(shard.table.nodes) >= len(self._arguments.nodes)
+            for shard in node.running()
         )
-        if not is_whole and node.scheduler.now_us < FORMING_US:
+        if not has_all_nodes and node.scheduler.now_us < FORMING_US:
             node.scheduler.after(10 * MS, self._begin, program)
         elif program is self.program and not node.paused:
             program.resume()
@@ -153,7 +155,7 @@ def _http(given: GatewayArguments) -> Factory:
     from aegis_cluster.schemas.examiner import SchemaJobRunner, in_this_process
 
     # Checks schemas for the registry, here without a child process.
-    examiner = SchemaJobRunner(in_this_process)
+    schema_runner = SchemaJobRunner(in_this_process)
     state = ServerState()
-    config = HttpGateway(session_of(given), given, examiner).configured(given.advertised.host)
+    config = HttpGateway(session_of(given), given, schema_runner).configured(given.advertised.host)
     return lambda: HttpConnection(config, state, {})

@@ -78,6 +78,7 @@ class SimulatedSocket:
         self._program.at_end[self] = self.close
         host = host_of(endpoint) or FIRST_HOST
         port, listener = ADDRESSES.get(endpoint.replace(host, FIRST_HOST), NOWHERE)
+        # With `repeats=False`, the connection neither duplicates nor silently drops messages.
         self._connection = self._network.dial(
             self._program.port, port, listener, _SocketSink(self), repeats=False, host=host
         )
@@ -150,7 +151,7 @@ class SimulatedSocket:
 
 
 class _SocketSink:
-    """The `Sink` of a socket's connection."""
+    """Passes the events of a simulated connection to its socket."""
 
     def __init__(self, socket: SimulatedSocket) -> None:
         self.connected = socket.connected

@@ -6,7 +6,8 @@ loss ends all of them.
 
 A shard is a worker process that holds partitions, and a turn is one iteration of its loop.
 `settled` and `older` are copies of the synced segments, for faults that corrupt them. A disk has
-"gone back" if it was rolled back to an old copy.
+"gone back" if it was rolled back to an old copy. A member is a node's identity in Raft: its id and
+the incarnation of its data directory.
 """
 
 from __future__ import annotations
@@ -153,7 +154,7 @@ class SimulatedNode(Machine):
     def lose_power(self, why: str = "power lost") -> None:
         """End all processes; any subset of the unsynced data is lost."""
         if self.up:
-            self._powers += 1
+            self._powers += 1  # the number of power losses
             self.disk.crash(self.rng)
             self._ended(why, silent=self.rng.random() < 0.5)
 

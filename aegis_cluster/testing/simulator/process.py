@@ -124,6 +124,7 @@ class SimulatedProcess:
         self._links = {}
         self._reads = deque()
         self._syncing = self._checkpointing = self._turn_planned = self._is_stuck = False
+        # `guarded` turns a simulated crash or a storage failure into the end of the process.
         self.node.guarded(self.number, self._open_shard)
         self._plan_tick()
 

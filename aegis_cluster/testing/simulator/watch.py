@@ -107,7 +107,7 @@ class _Log:
         while self.young and self.young[0][0] < self.log_start:
             offset, born_ms = self.young.popleft()
             if now_ms is None or self.retention_ms is None:
-                continue  # the leader died before the time was auxiliary_states
+                continue  # the leader died before the time was noted
             if now_ms - born_ms < self.retention_ms:
                 self.broken.append(f"offset {offset} went after {now_ms - born_ms} ms")
 
@@ -131,12 +131,12 @@ class ReplicaWatch:
         self._real_ms = real_ms
         self._logs: defaultdict[LogId, _Log] = defaultdict(_Log)
         self._promises: dict[tuple[Member, LogId], tuple[int, int, object]] = {}
-        """(member, log) -> the start of the process at the last check, the term and the vote."""
+        """(member, log) -> the process's boot number at the last check, the term and the vote."""
         self._kept: dict[tuple[Member, LogId], tuple[int, int]] = {}
-        """(member, log) -> the start of the process at the last check, the last index that was
+        """(member, log) -> the process's boot number at the last check, the last index that was
         applied and durable."""
         self._states: dict[tuple[int, int], dict[LogId, tuple[object, ...]]] = {}
-        """(node, start of the process) -> the state of each log at the last check."""
+        """(node, boot number) -> the state of each log at the last check."""
         self._applied: dict[tuple[int, int, LogId], tuple[Partition, int | None]] = {}
         self._commits: dict[tuple[Member, LogId, int], int] = {}
         """(member, log, term that it leads) -> the commit index at the last check."""
@@ -151,7 +151,7 @@ class ReplicaWatch:
         return self._logs[log_id].members.newest
 
     def forget(self, node: SimulatedNode) -> None:
-        """Hold a node to none of its promises, because its disk has gone back in time."""
+        """Forget a node's durable terms, votes and entries, because its disk was rolled back."""
         for known in (self._promises, self._kept):
             for key in [key for key in known if key[0].node == node.number]:
                 del known[key]
@@ -490,8 +490,8 @@ def content_of(state: PartitionState) -> bytes:
 
 
 def _content(name: str, state_machine: StateMachine) -> list[Any]:
-    """Return the snapshot chunks (slices) of a state machine. Those of streams depend on when a
-    replica has written its sorted files, so they are joined as a loader would.
+    """Return the snapshot chunks (slices) of a state machine. Those of event streams depend on when
+    a replica has written its sorted files, so they are joined as a loader would.
     """
     if name != "events":
         return list(state_machine.slices())

@@ -5,6 +5,8 @@ written by hand. A check returns a sentence for each violation.
 
 Names follow Jepsen's: lost-write, duplicate, inconsistent-offsets, G1a, poll-skip,
 nonmonotonic-poll, nonmonotonic-send.
+
+A history's `starts` are the log start offsets, and `expires` says whether retention is on.
 """
 
 from __future__ import annotations

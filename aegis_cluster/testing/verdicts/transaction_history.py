@@ -4,6 +4,8 @@ transactions use.
 The idea: every value is written by only one transaction, so each value that is read identifies its
 transaction. Times are microseconds. An outcome is `ok` (certainly committed), `refused` (certainly
 aborted), `unknown`, or `open` if it was never determined.
+
+The clients model a bank: they move money between accounts, some for orders that they consume.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ class Append:
 
 
 class Poll(NamedTuple):
-    """A list as a transaction has read it, from the beginning to its end at that time."""
+    """A partition's values as a transaction has read them, from the start to the end then."""
 
     partition: TopicPartition
     values: tuple[bytes, ...]

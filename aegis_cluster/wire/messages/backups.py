@@ -149,7 +149,7 @@ class NoteBackup(Request[MetadataChanged]):
 
     age_ms: of its cut, since clocks may differ.
     has_failed: only for a cluster that has completed its upgrade to release 0.6; older nodes would
-    overlook it.
+        overlook it.
     """
 
     api = Api.BACKUP_NOTE

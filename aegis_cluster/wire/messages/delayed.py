@@ -67,6 +67,7 @@ SCHEDULE: Final = CommandCodec(Schedule, versions.DELAYED_COMMANDS)
 class DelayedRequest(CoordinatorRequest[R]):
     """A request about the messages that wait for one topic."""
 
+    # The internal topic whose leaders answer the request.
     home: ClassVar = DELAYED_TOPIC
     topic: TopicName
 

@@ -60,7 +60,7 @@ def numbers_by_topic(partitions: Iterable[TopicPartition]) -> NumbersByTopic:
 
 
 class GroupRequest(CoordinatorRequest[R]):
-    home: ClassVar = GROUPS_TOPIC
+    home: ClassVar = GROUPS_TOPIC  # the internal topic with the coordinators' state
     group: GroupName
 
     @property
@@ -136,7 +136,7 @@ class CommitOffsets(GroupRequest[EmptyReply]):
     """
 
     api = Api.GROUP_COMMIT
-    knows_repeats = False
+    knows_repeats = False  # the coordinator does not recognise a retry
     member: Text
     session: Text
     epoch: Number
@@ -167,6 +167,7 @@ class GroupPosition(PartitionItem):
 class GroupPositions(Message):
     positions: tuple[GroupPosition, ...]
     has_hidden: bool = False
+    """Whether topics were left out that the user may not see."""
 
 
 class AskOffsets(GroupRequest[GroupPositions]):

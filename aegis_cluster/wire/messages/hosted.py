@@ -64,7 +64,7 @@ class HostedMember(Message):
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
-    """The state in the stored heading. New fields are only added at the end, with a default.
+    """The `state` of a `GroupHeader`. New fields are only added at the end, with a default.
 
     protocol: the one that classic members have agreed on, or the assignor.
     """
@@ -102,7 +102,7 @@ class GroupHeader(Message):
 
 
 class MembersChange(Message):
-    """A new heading, the members that are new or have changed, and the names of those that left."""
+    """A new header, the members that are new or have changed, and the names of those that left."""
 
     heading: GroupHeader
     put: Annotated[tuple[HostedMember, ...], Meta(max_length=GROUP_MEMBERS_MAX)] = ()

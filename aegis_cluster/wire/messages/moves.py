@@ -232,7 +232,8 @@ class ShardReplicaReport(Message):
 
     index: of the shard's metadata.
     free_bytes: the bytes that its disk can take.
-    led: in lists of `ROWS_MAX`.
+    led: the logs that the shard leads, in lists of `ROWS_MAX`.
+    ties: what still needs the nodes that leave or are drained.
     """
 
     index: Number

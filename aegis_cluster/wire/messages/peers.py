@@ -137,9 +137,9 @@ RELAYED: Final = frozenset(
         Api.WRITE_MARKERS,
         Api.VERIFY_TRANSACTION,
         Api.TRANSACTION_OWNER,
-        Api.LATER_SHIP,
-        Api.SUBSCRIPTION_HOLDS,
-        Api.QUOTA_BOOK,
+        Api.LATER_SHIP,  # appends a batch to another log, without duplicates
+        Api.SUBSCRIPTION_HOLDS,  # asks which records queues keep from retention
+        Api.QUOTA_BOOK,  # reserves bytes of a quota
         Api.AUDIT_RECORD,
     }
 )

@@ -160,4 +160,4 @@ class ThrottleNotice(Message):
 NOTICE: Final = NUMBER_MAX
 NOTICE_EVERY_MS: Final = 250
 RESERVATION_TIMEOUT_MS: Final = 500
-"""The longest wait for the answer to a booking."""
+"""The longest wait for the answer to a `ReserveQuota`."""

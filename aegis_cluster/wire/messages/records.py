@@ -303,7 +303,7 @@ class AskNodeState(Request[NodeState]):
     """Asked by a Kafka gateway.
 
     asker: its node, for which this is the gateway's sign of life.
-    tables: the entries of the gateway's tables; only its own node gets them.
+    tables: the gateway's numbers of connections, groups and so on, for its own node's metrics.
     """
 
     api = Api.NODE_STATE

@@ -60,7 +60,7 @@ class Report(Message):
     source, sinks: databases, without passwords.
     offsets: partitions of its topic with the next offset to read, if it stores them outside the
         cluster; None: not known yet.
-    identity: that of the topic.
+    identity: the topic's id, which changes if the topic is deleted and created again.
     is_partial: it reads only these partitions.
     lag_ms: how far a connector is behind its database.
     due_ms: a schedule's next tick.
@@ -125,7 +125,7 @@ class ReportedConsumer(Message):
 
     report: that of the process that is worst off, or the last one; its state may also be `SILENT`.
     silent_ms, still_ms, fault_ms: the times since that report, since its offsets last changed, and
-        since the fault.
+        since the last error (`fault`).
     """
 
     subject: ConsumerIdentity

@@ -67,6 +67,8 @@ class PartitionProgress(Message):
 class ConsumerState(Message):
     """A consumer of a subscription.
 
+    holds: the number of messages that it has locked.
+    reading: the partitions that it reads ahead for all consumers.
     silent_ms: time since its last request.
     """
 
@@ -199,7 +201,7 @@ class DismissParked(SubscriptionRequest[Replayed]):
 class PurgeSubscription(SubscriptionRequest[Replayed]):
     """Drop the messages below these offsets that wait for a consumer or for a retry.
 
-    starts: those of the logs, below which no message is counted.
+    starts: the first offsets of the logs, below which no message is counted.
     """
 
     api = Api.SUBSCRIPTION_PURGE
@@ -286,6 +288,7 @@ class ResetSubscription(SubscriptionRequest[EmptyReply]):
 
 class DeleteSubscription(SubscriptionRequest[EmptyReply]):
     api = Api.SUBSCRIPTION_DELETE
+    # The coordinator cannot recognise a retry of this request.
     knows_repeats = False
 
 

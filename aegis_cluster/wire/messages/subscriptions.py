@@ -4,7 +4,8 @@ Topic and name decide which coordinator answers. An operator's requests are in `
 
 A subscription is a work queue on a topic. Its coordinator never reads the topic: consumers read
 ahead, report which offsets hold messages, and are then given ranges of offsets to handle. A parked
-message has failed, and is set aside until an operator replays it.
+message has failed, and is set aside until an operator replays it. A gateway consumes on
+behalf of Kafka clients.
 """
 
 from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeVar

@@ -204,7 +204,8 @@ class BindTasks(TaskRequest[TaskTableOwner]):
 
     creates: also if there is none.
     handler: names that of the queue's worker.
-    is_new: the queue is about to be created, and gets the table only as a successor.
+    is_new: the queue is about to be created, and gets the table only if it continues a renamed
+        queue.
     """
 
     api = Api.TASK_BIND
@@ -275,7 +276,7 @@ class TaskViews(Message):
 
 
 class AskTasks(TaskRequest[TaskViews]):
-    """Describe tasks. Without any, the reply has the queue's reach, and what is unsent."""
+    """Describe tasks. Without any, the reply has the queue's progress, and what is unsent."""
 
     api = Api.TASK_DESCRIBE
     is_read = True
@@ -409,7 +410,7 @@ class ListRemoved(DelayedRequest[RemovedTasks]):
 
 
 class WatchReply(Message):
-    """The tasks that have a final state, or a place.
+    """The tasks that have a final state, or `State.PLACED`.
 
     is_lost: begin again as another watcher.
     """
@@ -435,9 +436,11 @@ class WatchTasks(TaskRequest[WatchReply]):
 
 
 class ValueChange(Message):
-    """A change of a value.
+    """A change of a stored value or counter.
 
-    member: for a count, a digest of the ID and the member.
+    kind: "open" stores an interim value, "final" one that ends a client's wait, and "sealed" a
+        final one that cannot be overwritten. "count" adds an item to a counter of distinct items.
+    member: for "count", a digest of the counter's ID and the item.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A(open|final|sealed|delete|count)\Z")]
@@ -447,7 +450,7 @@ class ValueChange(Message):
 
 
 class Counted(Message):
-    """For each change, the number of its member, or 0."""
+    """For each change, the count at which its item was first added to the counter, or 0."""
 
     numbers: tuple[Number, ...]
 

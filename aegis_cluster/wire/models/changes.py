@@ -2,7 +2,7 @@
 
 A model is a dataclass, a msgspec struct or a Pydantic model. Its reader checks more than its schema
 can say: the bounds of decimals and times, the format of a text, and which member of a union a
-record is. Its schema has that as annotations, which validators and other registries ignore.
+record is. Its schema has that as annotations, which validators and other schema registries ignore.
 
 Schemas of release 0.3 have no annotations. They are taken to have the reader's limits, or a program
 could not register its unchanged class after an upgrade.

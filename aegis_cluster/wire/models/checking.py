@@ -154,7 +154,7 @@ def _is_expected(difference: Difference, name: str) -> bool:
     value = difference.value
     if any(field.is_excluded for _, field in fields):
         return True
-    if fields and has_variables(fields[0][1].kind):  # only the reader knows its type
+    if fields and has_variables(fields[0][1].kind):  # only the reader resolves a `TypeVar`
         if is_model(type(value)):
             check_model(value, encode_model(value, name), f"In {name}, {type(value).__name__}")
         return True

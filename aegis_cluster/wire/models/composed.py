@@ -1,7 +1,7 @@
-"""Reads JSON as a type, and puts readers together for types that no library reads as a whole.
+"""Reads JSON as a type, and composes readers where neither msgspec nor Pydantic reads it whole.
 
 msgspec takes no union of two dataclasses, and no Pydantic model within a dataclass. Such a type is
-taken apart here, until a library can read each part.
+taken apart here, until one of the two libraries can read each part.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ _ENTRIES = msgspec.json.Decoder(dict[str, Raw]).decode
 
 def is_for_pydantic(kind: Any) -> bool:
     parts = [class_of(part) for part in parts_of(kind)]
+    # `is_table` recognises the table models of SQLModel.
     if any(map(is_struct, parts)) or any(map(is_table, parts[1:])) or _has_open_choice(kind):
         return False
     return any(map(is_pydantic, parts))
@@ -247,6 +248,7 @@ class UnionReader:
         if name is not None and len(named := self._members.named(name)) == 1:
             return self._readers[named[0]](data)
         value = _VALUE(data)
+        # While `HAS_NAMES` is set, an object may name its union member under `NAME_KEY`.
         if type(value) is dict and NAME_KEY in value and HAS_NAMES.get():
             name = value.pop(NAME_KEY)
             entries = _ENTRIES(data)

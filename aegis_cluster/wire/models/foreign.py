@@ -4,7 +4,7 @@ Avro and Protobuf name the branches of their unions, and have NaN. Pydantic writ
 or in base64's alphabet for URLs, and durations with years; msgspec reads none of these.
 
 `Types` is a tree with the shape of a JSON value, which says where text stands for bytes, a decimal
-or another type that JSON lacks.
+or another type that JSON lacks. A `kind` is a type annotation, and a place is a key or an index.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ class Branch(dict[str, Any]):
 class Prepared:
     """A decoded value that can be encoded for a reader.
 
-    has_nan: it has such floats, as text.
-    has_names: it names members of unions.
+    has_nan: the value has NaN or infinite floats, as text.
+    has_names: the value names members of unions.
     """
 
     def __init__(self, value: Any, kind: Any, *, omits_none: bool) -> None:
@@ -129,9 +129,9 @@ def as_written(result: Any, written: Any, kind: Any) -> Any:
     is. It changes `result`."""
     if type(result) is type(written) and type(result) in (list, dict):
         kind = members(kind).likeliest(written)
-        type_by_place = dict(places_of(written))
+        written_items = dict(places_of(written))
         for place, item in places_of(result):
-            result[place] = as_written(item, type_by_place.get(place), kind_at(kind, place))
+            result[place] = as_written(item, written_items.get(place), kind_at(kind, place))
     elif type(result) is not type(written) and (type(written) is str or type_of(written)):
         possible = members(kind).kinds
         if type(written) in possible or Any in possible or object in possible:

@@ -75,6 +75,7 @@ class Model:
             for union in self._unions
         )
         self._texts = types_of_fields(kind) if bytes in parts or timedelta in parts else None
+        """The types of the fields, if some are bytes or durations, which JSON holds as text."""
 
     def __repr__(self) -> str:
         return self.name
@@ -122,6 +123,7 @@ class Model:
         """Check a payload. Raises `CorruptRecord` if a reader would not get this payload, or would
         get a member of a union in the place of another class. Also raises `UnsupportedPayload`."""
         again = self.decode(*encode_payload(payload))
+        # A union is a choice if several members are JSON objects, or several are arrays.
         choices = [
             class_of(member) for union in self._unions if union.is_choice for member in union.kinds
         ]
@@ -164,7 +166,7 @@ class Model:
     def _converted(
         self, read: Callable[[bytes], Any], data: bytes, headers: Sequence[Header]
     ) -> Any:
-        """Read bytes and durations, for which another library may have another text."""
+        """Read bytes and durations, which the writer's library may encode as other text."""
         written = declared_types(headers)
         if written == self._texts or not has_bytes(written):
             with suppress(Exception):

@@ -75,7 +75,7 @@ def _document(kind: Any) -> Schema:
 
 
 class _Schemas:
-    """Takes a type apart as `composed` does, and collects the definitions of its parts."""
+    """Splits a type into its fields, items or union members, and collects their definitions."""
 
     def __init__(self) -> None:
         self.defined: dict[str, Schema] = {}
@@ -140,7 +140,7 @@ class _Schemas:
         return reference
 
     def _adopted(self, schema: Schema) -> Schema:
-        """A library's schema, whose definitions move to ours."""
+        """Take over a schema from msgspec or Pydantic, and move its definitions to `defined`."""
         nested = schema.pop("$defs", {})
         names = {name: self._reserved(name) for name in nested}
         self.defined |= {names[name]: _comparable(part, names) for name, part in nested.items()}

@@ -69,6 +69,7 @@ def _writer(kind: Any) -> Callable[[Any], bytes]:
 
 
 def written(model: Any) -> bytes:
+    # `is_table` recognises the table models of SQLModel.
     if is_table(type(model)) and type(model).__pydantic_fields__.keys() - vars(model).keys():
         raise ValueError("some fields are not loaded; after a commit, call session.refresh(…)")
     return _writer(model.__class__)(model)
@@ -118,6 +119,7 @@ def reader_of(kind: Any) -> Callable[[bytes], Any]:
 
     def checked(data: bytes) -> Any:
         value = exact_json.read(data)
+        # With `HAS_NAMES`, an object may name its member of a union under `NAME_KEY`.
         if HAS_NAMES.get() and _NAME in data:  # only an instance shows Pydantic its member
             return adapter.validator.validate_python(_as_read(value, kind), strict=False)
         result = validate(exact_json.write(_as_read(value, kind)) if has_two_names else data)

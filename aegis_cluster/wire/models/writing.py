@@ -1,7 +1,7 @@
 """Encodes a model (a dataclass, msgspec struct or Pydantic model) as JSON.
 
-The rule it protects: a value that the libraries would replace in silence is refused. They write
-`null` for NaN, and Pydantic writes stars for a secret.
+The rule it protects: a value that msgspec or Pydantic would replace in silence is refused. Both
+write `null` for NaN, and Pydantic writes stars for a secret.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A unique name is a deduplication key, a claim is a task's place in line for it, and a position is
 the log and offset of the task's message. The claims of a name are ordered, and only the first one
 whose task has a position may run. The log replaces whole *entries*. A name's first two claims share
-the entry with that name. A replay can add thousands more, so each of those has a numbered entry,
-and finishing one writes only that entry.
+the entry with that name. A replay of failed tasks can add thousands more, so each of those has a
+numbered entry, and finishing one writes only that entry.
 """
 
 from __future__ import annotations

@@ -143,6 +143,7 @@ def finish_deliveries(
             if position not in parked and not (mark and mark.reason):
                 failure = LetterFailure(error if mark is None else "")
                 failures.append(RecordFailure(state.key, log, (offset,), failure))
+        # `at_ms` is the earliest time of a retry; 0 while a consumer may hold the message.
         elif mark.kind == "nack" if mark else lock and not lock.unseen and not delivery.at_ms:
             until_ms = keep_ms + (mark.delay_ms if mark else 0)
             why = _failure(mark, NO_RESULT).encode()

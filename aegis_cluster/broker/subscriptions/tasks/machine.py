@@ -3,7 +3,7 @@
 A task's key is its position (log and offset), or the name that its caller chose. A named task first
 has a `Submission`, and travels as a delayed message (a schedule). Its departure records where that
 was delivered, and its `Placement` links the name to the position. A claim is a task's place in line
-for a unique name, its deduplication key.
+for a unique name, its deduplication key. An `OffsetRun` is a range of consecutive offsets.
 
     enqueue ──▶ waiting ◀──▶ running ──▶ succeeded
                    ▲  ╲         │ ▲
@@ -420,7 +420,7 @@ class TaskMachine:
         self.effects.cancelled.append(OffsetRun(log, offset, offset + 1))
 
     def purge(self, runs: Sequence[OffsetRun], prefetched: Iterable[Position]) -> int:
-        """Cancel all tasks in these runs, which the queue settles. No worker has any of them.
+        """Cancel all tasks in these ranges, which the queue settles. No worker has any of them.
 
         prefetched: further tasks to cancel, which workers have but have not begun.
 

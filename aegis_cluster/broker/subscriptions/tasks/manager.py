@@ -95,7 +95,7 @@ class TaskManager:
         return Lookup(self.table, keys, self._time.age)
 
     def machine(self, queue: QueueView | None, lookup: Lookup | None = None) -> TaskMachine:
-        """Return a machine for one decision."""
+        """Return a task state machine for one decision."""
         return TaskMachine(
             self.table,
             queue,
@@ -167,6 +167,7 @@ def view_of(key: str, status: TaskSnapshot, lookup: Lookup) -> TaskView:
         rows = tuple(
             [row for row in rows if row.slot != Slot.OUTCOME or row.state == State.EXPIRED]
         )
+    # `implied` is an outcome or placement that follows from other records.
     if status.implied is not None:
         implied = status.implied.row()
         rows = (*(row for row in rows if row.slot != implied.slot), implied)

@@ -205,6 +205,7 @@ class TaskRequests:
             raise Throttled("Tasks come faster than they reach their topics.")
 
         def enqueue(lookup: Lookup) -> None:
+            # The state machine decides one request, and collects the changes in `effects`.
             machine = manager.machine(coordinator.deliveries_of(manager), lookup)
             answers = machine.enqueue(request.tasks, schedules)
             coordinator.apply_effects(manager, machine.effects)
@@ -245,6 +246,7 @@ class TaskRequests:
             views = manager.views(coordinator.deliveries_of(manager), request.keys, lookup)
             left = REPLY_BYTES
             for view in views:
+                # `within` omits the data of a row that is too large for the remaining bytes.
                 view.rows = tuple([row.within(left) for row in view.rows])
                 left -= sum([len(row.data or b"") for row in view.rows])
             queue = None if request.keys else coordinator.queue_of(manager)

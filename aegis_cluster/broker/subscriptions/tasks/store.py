@@ -5,6 +5,8 @@ On disk, rows are delayed messages in the internal topic `__later+`, which expir
 The rule it protects: a row is in its table, on disk or in both until it is forgotten. Flushing one
 twice does no harm, because the highest version counts.
 
+A manager (`TaskManager`) is such a table with its uncommitted changes.
+
 A shard is one of a node's broker processes.
 """
 
@@ -158,7 +160,7 @@ class RowStore:
             except AegisError as error:
                 otherwise(error)
 
-        if log is None and manager.is_written:
+        if log is None and manager.is_written:  # the coordinator's log has the table
             raise NotReady(f"This node does not know {DELAYED_TOPIC} yet.")
         confirmed = partial(answered, None)
         if log is not None and keys:
@@ -171,7 +173,7 @@ def _is_usable(coordinator: LiveSubscriptions, manager: TaskManager) -> bool:
     return (
         coordinator.is_current
         and coordinator.managers.get(manager.key) is manager
-        and manager.is_here
+        and manager.is_here  # the table has not moved to another coordinator
     )
 
 

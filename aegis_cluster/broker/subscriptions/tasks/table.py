@@ -5,7 +5,8 @@ claim is a task's lock on its unique name. `Ownership` says which queue has the 
 successor is a renamed queue that continues an old one.
 
 The rule it protects: its size does not depend on the number of waiting or finished tasks. Rows
-stay only until they are flushed, and claims and cancellations have limits.
+stay only until they are flushed to the internal topic `__later+`, and claims and cancellations have
+limits.
 """
 
 from __future__ import annotations

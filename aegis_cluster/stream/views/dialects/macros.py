@@ -1,7 +1,7 @@
-"""Defines the functions that translations call in DuckDB.
+"""Defines the functions that queries call once they are translated to DuckDB's SQL.
 
-A *guard* passes its value on, or fails. The source then computes the view, so a translation has to
-be right only for the values that its guards let through.
+A *guard* passes its value on, or fails. After a failure the source database computes the view, so a
+translation has to be right only for the values that its guards let through.
 
 Each use of a macro's parameter repeats the argument. Long macros bind theirs once, by a lambda.
 """

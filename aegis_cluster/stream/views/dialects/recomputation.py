@@ -32,7 +32,7 @@ PAUSE_PART_S: Final = 1.0
 QUERIES_MAX: Final = 3
 """So many queries run on one source at the same time."""
 LOOK_S = 1.0
-"""The interval between looks at the source, for changes that no feed reports."""
+"""The interval between polls (looks) of the source, for changes that no feed reports."""
 RETRY_S: Final = 30.0
 """A query that has failed is also tried again without a change, since it may have timed out."""
 

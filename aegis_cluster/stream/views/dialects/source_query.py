@@ -1,7 +1,8 @@
-"""Decides how a view in its source's dialect is kept: by a translation, or by the source.
+"""Decides how a materialized view in the SQL dialect of its source database is maintained.
 
-A translation is the query in DuckDB's SQL, which is maintained incrementally. The `outline` has the
-query's tables and columns; `unfollowed` names something it reads that is not captured.
+Either the source computes the view, or a translation of the query into DuckDB's SQL is maintained
+incrementally. The `outline` has the query's tables and columns; `unfollowed` names something the
+query reads that is not captured.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def session_at(address: str) -> Iterator[SourceSession]:
 class ViewPlan(NamedTuple):
     """How a view is kept while its tables stay as they are.
 
-    way: that in words.
+    way: a description of the plan, for users.
     view: its translation; None if the source computes it.
     inputs: what the translation reads of each source.
     is_provisional: the source has not answered, so it is to be asked again.

@@ -2,7 +2,8 @@
 
 The translation is the query in DuckDB's SQL, which is maintained incrementally. Its guards fail at
 values for which it may be wrong. An objection is a verification's reason not to use it, and a plan
-is provisional until the source database has answered.
+is provisional until the source database has answered. To *follow* is to maintain the result by the
+translation; a view is *computed* while the source database runs the query instead.
 """
 
 from __future__ import annotations

@@ -256,6 +256,7 @@ class ViewVerification:
                 is_changed = await stored.catch_up()
             finally:
                 report = HoldReport(*await link.ask(EndHold(hold)))
+            # `is_computed`: the source database computes the view.
             if (
                 fresh is None
                 or (is_changed and target)

@@ -1,10 +1,10 @@
 """Translates the supported functions and operators of MySQL and MariaDB to DuckDB's SQL.
 
-Its further types are those of `numbers`, `date`, `datetime` and `blob`. A text without a
+The dialect adds the types in the module `numbers`, `date`, `datetime` and `blob`. A text without a
 `collation` is a literal, which takes that of the other side. An enum is a text with `members`.
 
 A `Term` is a translated expression with its source type, and `Over` writes an aggregate's call. The
-macro `aegis_ordinary` fails outside the years 1000 to 9999.
+macro `aegis_ordinary` fails outside the years 1000 to 9999, and `aegis_ascii` outside ASCII.
 """
 
 from __future__ import annotations
@@ -257,7 +257,7 @@ class MySQLRules(DialectRules):
 
     def passed_on(self, term: Term, *, is_combined: bool = False) -> Term:
         if term.type == "text" and term.collation is None and not is_combined:
-            # A subquery's literal may keep its low rank, or take that of a column.
+            # A subquery's literal may keep its own coercibility, or take that of a column.
             return replace(term, collation=self._keys(None).name)
         return term
 

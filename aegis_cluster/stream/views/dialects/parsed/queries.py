@@ -1,6 +1,7 @@
 """Translates the clauses of sqlglot's tree, and finds the column that each name means.
 
-A `Term` is an expression in DuckDB's SQL with its source type. Of a `model`, only the type counts.
+A `Term` is an expression in DuckDB's SQL with its type in the source database. A `model` is a
+`Term` of which only the type is used. The results of a query are the items of its SELECT list.
 """
 
 from __future__ import annotations
@@ -437,7 +438,7 @@ class ParsedQuery(ParsedExpressions):
         return self._over(node, select, is_distinct=bool(node.args.get("distinct")))
 
     def _over(self, node: Any, select: ParsedSelect, *, is_distinct: bool) -> ParsedSelect:
-        """Return a query over the results of another, with the ending of a node."""
+        """Return a query over the results of another, with a node's ORDER BY and LIMIT."""
         if not is_distinct and not node.args.get("limit"):
             return select
         sql, item = self._derived(select, "")
@@ -528,7 +529,8 @@ def _renamed(select: ParsedSelect, node: Any) -> ParsedSelect:
 
 
 def _only_spelling(key: Term) -> Term:
-    """Return the text of a group. If it has several, the source's plan decides which it shows."""
+    """Return a group's key. The query fails if equal keys differ in spelling, because the source
+    database could show any of them."""
     is_alone = f"count(DISTINCT {key.sql}) < 2"
     # The macro `aegis_guard` fails unless its condition holds.
     return key.computed(

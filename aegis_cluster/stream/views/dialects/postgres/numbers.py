@@ -1,7 +1,8 @@
 """Has the rules for PostgreSQL's integers, floats and numerics.
 
 A rule translates a function or operator to a `Term`: an expression in DuckDB's SQL with its source
-type. Its `places` is SQL for a numeric's decimal places, where they vary by row.
+type. Its `places` is SQL for a numeric's decimal places, where they vary by row. Its `text`, if
+set, is SQL for the number as PostgreSQL prints it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Looks up the types, functions and relations that a tree names by their ids.
 
-The tree is PostgreSQL's analyzed query (`pg_node_tree`).
+The tree is PostgreSQL's analyzed query (`pg_node_tree`). The allow-list names the functions and
+operators that can be translated to DuckDB's SQL.
 """
 
 from __future__ import annotations
@@ -131,23 +132,24 @@ class PgObjects:
 
     def _relation(self, oid: int) -> PgRelation:
         (row,) = self._ask(_RELATION, oid, oid)
-        schema, name, kind, has_policies, is_owned, is_own, has_parts, is_shared, has_key, tree = (
-            row
-        )
+        (
+            schema, name, kind, has_policies, has_owner_role, is_owner, has_parts,
+            is_name_ambiguous, has_key, tree,
+        ) = row  # fmt: skip
         full_name = f"{schema}.{name}"
         obstacle = ""
         if kind not in "rp" or oid < FIRST_USER_OID:
             obstacle = "is no table of the database's users"
         elif not has_key:
             obstacle = "has no primary key, no log, or row security"
-        elif not is_owned:
+        elif not has_owner_role:
             obstacle = "belongs to another user"
         elif {*full_name} & {*"*?["} or "." in name:
             obstacle = "has a name that looks like a pattern"
-        feed_name = name if schema == "public" and not is_shared else full_name
+        feed_name = name if schema == "public" and not is_name_ambiguous else full_name
         query = tree and tree_in(tree)[0]
         return PgRelation(
-            full_name, feed_name, obstacle, has_parts, has_policies, not is_own, query
+            full_name, feed_name, obstacle, has_parts, has_policies, not is_owner, query
         )
 
     def label(self, oid: int) -> str:

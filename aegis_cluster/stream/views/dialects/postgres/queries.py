@@ -1,7 +1,7 @@
 """Translates the clauses of a tree: FROM, GROUP BY, windows, subqueries and set operations.
 
 The tree is PostgreSQL's analyzed query (`pg_node_tree`). A `Term` is an expression in DuckDB's SQL
-with its source type. Of a `model`, only the type counts.
+with its source type. A `model` is a `Term` that only describes the type of a column.
 """
 
 from __future__ import annotations

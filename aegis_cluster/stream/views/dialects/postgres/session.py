@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.views.dialects.session import CapturedInput
 
 _VERSIONS: Final = range(14, 19)
-"""The versions of PostgreSQL whose trees are known."""
+"""The versions of PostgreSQL whose parse trees are known."""
 _FORMS: Final = "SET bytea_output = 'hex'; SET extra_float_digits = 1"
 _CANNOT_CREATE: Final = ("25006", "42501", "0A000", "42P16")
 """The codes for a read-only server, a missing privilege, and a column that no view can have."""

@@ -29,14 +29,14 @@ _SIMPLE_EXPRESSION: Final = re.compile(
     r"|\((?![?*]))*",
     re.ASCII,
 )
-"""Regular expressions that mean the same to both programs."""
+"""Regular expressions that mean the same to PostgreSQL and DuckDB."""
 _JSON_KEY: Final = re.compile(r"[^\W\d][\w -]*")
 
 
 def written(term: Term) -> str:
     """Return SQL for the text that PostgreSQL prints for a value."""
     if term.type in (*TEXTS, "anyenum"):
-        return padded(term)
+        return padded(term)  # with the trailing spaces of a `char(n)`
     if term.type == "numeric":
         return numeric_text(term)
     if term.type in (*INTEGERS, "uuid") or term.is_null:
@@ -50,7 +50,7 @@ def written(term: Term) -> str:
 
 def _cased(function: str, sql: str, call: RuleCall) -> str:
     # The macro `aegis_matching` fails unless a text matches: here, has only letters whose case both
-    # programs change alike.
+    # databases change alike.
     pattern = call.locales.cased(call.collation, function)
     return f"{function}(aegis_matching({sql}, {pattern}, 'a letter whose case is in doubt'))"
 

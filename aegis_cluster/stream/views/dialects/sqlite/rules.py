@@ -1,6 +1,6 @@
 """Translates the supported functions and operators of SQLite to DuckDB's SQL.
 
-Its further types are `float`; `number` for a value that may be an integer or a float, as in a
+The dialect adds the types `float`; `number` for a value that may be an integer or a float, as in a
 NUMERIC column; `moment` for a text in a column with numeric affinity, such as a DATETIME; and
 `blob`.
 
