@@ -814,3 +814,18 @@ def test_misuse_of_transactions_is_refused(engine_run: Run, topic: str, name: st
                 await tx.send(topic, Message(payload=2))
 
     engine_run(work)
+
+
+@everywhere
+def test_the_outcome_of_a_transaction_that_never_reaches_the_coordinator(engine_run, name):
+    async def work(engine):
+        async with engine.producer(transactional_id=name) as producer:
+            with suppress(OutcomeUnknown):
+                async with producer.transaction() as failed:
+                    raise OutcomeUnknown("Another call in the block got no answer.")
+            assert await failed.outcome() is TransactionOutcome.ABORTED
+            async with producer.transaction() as empty:
+                pass
+            assert await empty.outcome() is TransactionOutcome.COMMITTED
+
+    engine_run(work)

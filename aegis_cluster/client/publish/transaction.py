@@ -126,6 +126,8 @@ class Transaction(LoopPostMixin, LegacyMethods):
         self._accumulator: Accumulator | None = None
         self._joined = False
         """Whether the coordinator may have this transaction."""
+        self._local_outcome = TransactionOutcome.ABORTED
+        """The outcome of a transaction that ends before it reaches the coordinator."""
         self._registered: set[TopicPartition] = set()
         """The partitions that are registered with the coordinator."""
         self._used: set[TopicPartition] = set()
@@ -418,6 +420,7 @@ class Transaction(LoopPostMixin, LegacyMethods):
         if failure is not None:
             await self._abort_after(failure)
         if not self._joined:
+            self._local_outcome = TransactionOutcome.COMMITTED
             await self._drop(self._identity)
             return
         await self._end_committed()
@@ -563,7 +566,7 @@ class Transaction(LoopPostMixin, LegacyMethods):
         if not self._over or identity is None:
             raise Misuse("Ask for the outcome after the transaction's block.")
         if not self._joined:
-            return TransactionOutcome.COMMITTED
+            return self._local_outcome
         ended = await transaction_calls.end(
             owner.cluster, owner.name, identity, committed=False, deadline=self._deadline(timeout)
         )
