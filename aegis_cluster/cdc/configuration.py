@@ -140,6 +140,7 @@ _OUTBOX_KEYS: Final[_Keys] = {
     "payload": _COLUMN,
     "headers": (_are_texts_or_none, 'a list of columns: ["id", "type"]'),
     "snapshot": _SWITCH,
+    # What to do with a row that may have been published already.
     "on_doubt": (_is(str), '"stop", "skip" or "publish"'),
     "dead_letter": (_is(str), "a topic's name, in quotes"),
 }

@@ -73,7 +73,7 @@ class Decoding:
         subject = f"{self._topic}-value"
 
         def read(codec: Codec, data: bytes) -> bytes:
-            text = codec.json(data, is_bare=True)
+            text = codec.json(data, unwrap_unions=True)
             types = codec.declared(data)
             of_schemas[id(types)] = types
             return _LONE % text if type(types) is str and not text.startswith(b"{") else text

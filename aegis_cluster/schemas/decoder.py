@@ -40,13 +40,13 @@ class Codec(Protocol):
     """
 
     # A branch is the member of an Avro union that a value belongs to.
-    def read(self, data: bytes, *, is_bare: bool = False) -> Any:
+    def read(self, data: bytes, *, unwrap_unions: bool = False) -> Any:
         """The JSON value.
 
-        is_bare: only records name their branch, so other values keep a type.
+        unwrap_unions: only records name their branch, so other values keep a type.
         """
 
-    def json(self, data: bytes, *, is_bare: bool = False) -> bytes:
+    def json(self, data: bytes, *, unwrap_unions: bool = False) -> bytes:
         """The JSON value, as text."""
 
     def write(self, text: bytes, like: bytes | None) -> bytes:

@@ -30,8 +30,8 @@ _IDS_AHEAD_MAX: Final = 100
 
 
 def typed_value(codec: Codec, data: bytes) -> Any:
-    # With `is_bare`, scalars in an Avro union are not wrapped with the name of their type.
-    return declared.typed(codec.read(data, is_bare=True), codec.declared(data))
+    # With `unwrap_unions`, scalars in an Avro union are not wrapped with the name of their type.
+    return declared.typed(codec.read(data, unwrap_unions=True), codec.declared(data))
 
 
 class Payloads(Decoder):

@@ -2,8 +2,7 @@
 
 Each class wraps its asyncio namesake (`_inner`). `blocking`, `blocking_health_check` (health
 checks) and `blocking_close` make methods that run on the engine's event loop thread, through its
-*portal*, and wait. `_recreate` recreates an object in a forked process, and `_own` is `_inner`
-after a check for such a fork. The engine is the cluster's client.
+*portal*, and wait. `_recreate` recreates an object in a forked process.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ class ChangeSubscription(BlockingReader[cdc.ChangeSubscription]):
 
     def transactions(self) -> Iterator[cdc.ChangeTransaction]:
         """See `aegis_cluster.cdc.ChangeSubscription.transactions`."""
-        return self._stepped(self._own.transactions())
+        return self._stepped(self._inner_of_this_process.transactions())
 
     def __iter__(self) -> Iterator[Any]:
         return self._iterator(self.__next__)

@@ -2,8 +2,7 @@
 
 A persistent subscription is a work queue whose progress the server keeps. To *settle* a message is
 to ack, nack or *park* it (set it aside for an operator). A *portal* runs the calls of the asyncio
-object (`_inner`) on the engine's event loop thread, and waits. `_own` is the same object, but is
-first recreated in a forked process.
+object (`_inner`) on the engine's event loop thread, and waits.
 """
 
 from __future__ import annotations
@@ -138,11 +137,11 @@ class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Gen
 
     def name_handler(self, handler: object) -> None:
         """Name the handler before the queue opens. It is for this package."""
-        self._own.name_handler(handler)
+        self._inner_of_this_process.name_handler(handler)
 
     def stop(self) -> None:
         """See `aegis_cluster.PersistentSubscription.stop`."""
-        self._own.stop()
+        self._inner_of_this_process.stop()
 
     def healthy(self, *, timeout: Timeout = None) -> Health:
         """See `aegis_cluster.PersistentSubscription.healthy`."""

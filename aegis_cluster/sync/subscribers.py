@@ -3,8 +3,7 @@
 A *portal* runs calls of the asyncio object (`_inner`) on the engine's event loop thread, and waits;
 `blocking`, `on_event_loop`, `blocking_health_check` and `loop_property` make such methods and
 properties. A *run* is the rest of a fetched batch, which the reading thread takes without such
-calls. After a fork, an object takes the state of a newly made object. `_own` returns `_inner`
-after that check for a fork.
+calls. After a fork, an object takes the state of a newly made object.
 """
 
 from __future__ import annotations
@@ -157,10 +156,10 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
     def batches(self) -> Iterator[MessageBatch[ModelT]]:
         """See `aegis_cluster.Subscriber.batches`."""
         self._close_abandoned_members()
-        return self._stepped(self._own.batches())
+        return self._stepped(self._inner_of_this_process.batches())
 
     def __iter__(self) -> Iterator[ReceivedMessage[ModelT]]:
-        return BlockingIterator(self._own.consumer.delivery, self._step_with_run)
+        return BlockingIterator(self._inner_of_this_process.consumer.delivery, self._step_with_run)
 
     def __next__(self) -> ReceivedMessage[ModelT]:
         self._close_abandoned_members()

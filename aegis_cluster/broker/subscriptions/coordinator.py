@@ -413,7 +413,7 @@ def _in_use(live: LiveSubscription) -> SubscriptionInUse:
     count = len(live.consumers)
     return SubscriptionInUse(
         f"Subscription {key} has {count} consumers, which hold messages or wait for some. Stop them"
-        " first; one that was killed is forgotten within a second, or ten at last.",
+        " first; one that was killed is forgotten within a second, or ten at most.",
         topic=key.topic,
         subscription=key.name,
         consumers=count,

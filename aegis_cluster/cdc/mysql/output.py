@@ -104,7 +104,7 @@ class Output:
         stream = self.stream
         progress.number += 1
         # `needed` is the binlog position from which a restart has to read.
-        progress.at = stream.needed
+        progress.at = stream.restart_at
         progress.gtids = stream.gtids_needed
         progress.identity = stream.identities.get(progress.at.file, progress.identity)
         self.marked = progress.at

@@ -415,7 +415,7 @@ class MySQLReader:
         stream = self._stream
         stop = self._snapshots.stop
         size = 0
-        stream.has_news = False
+        stream.saw_schema_event = False
         while len(stream.out) <= self._rows_max and size < CHUNK_BYTES:
             # `releasing` emits the changes of a committed transaction into `out`.
             if stream.releasing is not None:
@@ -445,7 +445,11 @@ class MySQLReader:
 
     def _has_work(self) -> bool:
         """Whether the reader should not wait for the next transaction."""
-        if self._stream.has_news or self._overlap or (not self._is_live and self._is_settled):
+        if (
+            self._stream.saw_schema_event
+            or self._overlap
+            or (not self._is_live and self._is_settled)
+        ):
             return True
         self._is_behind = system.is_readable(self._dump._sock)
         return not self._is_behind or system.monotonic() >= self._watched_at + 2 * WATCH_S
@@ -497,7 +501,7 @@ class MySQLReader:
             has_changed = True
         now = system.monotonic()
         due_at = min(output.marked_at + MARK_S, self._changed_at + QUIET_S)
-        if has_changed or (stream.needed > output.marked and now >= due_at):
+        if has_changed or (stream.restart_at > output.marked and now >= due_at):
             output.mark()
         elif snapshots.stop is not None or now >= self._later:
             with self._postponing_altered_tables():
@@ -570,7 +574,7 @@ class MySQLReader:
             self._snapshots.forget_rows()
             position = output.reserve(count)
         return BatchBoundary(
-            position, json.dumps([stream.at, str(stream.gtids)]), {**self._snapshots.passes}
+            position, json.dumps([stream.at, str(stream.gtids)]), {**self._snapshots.scan_times}
         )
 
     def is_left(self) -> bool:
@@ -586,7 +590,7 @@ class MySQLReader:
     def lag(self) -> MySQLLag:
         """See `MySQLSource.lag`."""
         sizes = {number: size for number, (_, size) in log_files(self._control).items()}
-        behind = bytes_behind(sizes, self._stream.needed)
+        behind = bytes_behind(sizes, self._stream.restart_at)
         since = self._stream.waits_since or self._read_at
         seconds = max(0.0, time.time() - since) if behind and since else 0.0
         return MySQLLag(behind, seconds, kept_seconds(self._control))

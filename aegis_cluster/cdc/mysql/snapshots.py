@@ -106,7 +106,7 @@ class Snapshots:
         self._empty: set[str] = set()
         """Tables without a key of which the feed is known to have no row."""
         self._began: dict[str, float] = {}
-        self.passes: dict[str, float] = {}
+        self.scan_times: dict[str, float] = {}
         """When the last complete reading of each stale table began."""
         self._rests_until: dict[str, float] = {}
         self._rows_next = min(ROWS_AT_FIRST, rows_max)
@@ -168,7 +168,7 @@ class Snapshots:
         is_due = progress.asked or needs.read or needs.rebuilt or self._schema.doubted
         if is_due or progress.reading is not None or self.work is not None:
             return False
-        return all(self.passes.get(name, 0.0) >= end.passed_at for name in end.stale)
+        return all(self.scan_times.get(name, 0.0) >= end.passed_at for name in end.stale)
 
     # ---- what the feed has
 
@@ -508,7 +508,7 @@ class Snapshots:
         if name in self._began:
             now = system.monotonic()
             began = self._began.pop(name)
-            self.passes[name] = began
+            self.scan_times[name] = began
             self._rests_until[name] = now + max(REST_S, REST_FACTOR * (now - began))
         self._output.mark()
 

@@ -83,7 +83,7 @@ class ChangeStream:
     """`identity` is another one in each file. These are those of the files that are `needed`."""
     gtid: str = ""
     """The last transaction's GTID."""
-    has_news: bool = False
+    saw_schema_event: bool = False
     """Whether there was a statement or a gap, after which the reader may have work."""
     out: list[RowChange] = field(default_factory=list)
     releasing: Iterator[int] | None = None
@@ -106,7 +106,7 @@ class ChangeStream:
     _prepared: dict[str, Prepared] = field(default_factory=dict)
 
     @property
-    def needed(self) -> LogPosition:
+    def restart_at(self) -> LogPosition:
         """The place from which the log has to be read again after a crash."""
         return self._oldest.at if self._prepared else self.at
 
@@ -136,7 +136,7 @@ class ChangeStream:
         if event.type == binlog.FORMAT:
             self.identity = f"{event.seconds}-{event.server}"
             kept = {
-                file: text for file, text in self.identities.items() if file >= self.needed.file
+                file: text for file, text in self.identities.items() if file >= self.restart_at.file
             }
             self.identities = kept | {self.at.file: self.identity}
         if event.type in binlog.BEGINS:
@@ -290,7 +290,7 @@ class ChangeStream:
     def _statement(self, effect: StatementEffect, query: QueryEvent, end: LogPosition) -> None:
         schema = self._schema
         scope = self._schema.scope
-        self.has_news = True
+        self.saw_schema_event = True
         if effect.is_unknown:
             where = (
                 f"file {end.file} of the server's log has a statement before offset {end.offset}"
@@ -325,7 +325,7 @@ class ChangeStream:
 
     def _gap(self, reason: str, position: tuple[int, int] | None = None) -> None:
         """Note that changes of any table may be missing."""
-        self.has_news = True
+        self.saw_schema_event = True
         if self._resnapshot_if_lost:
             self._schema.needs.lost = reason
         else:

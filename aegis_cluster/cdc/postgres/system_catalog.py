@@ -80,7 +80,7 @@ _NO_TABLE: Final = (
     " rows, and each needs a primary key or REPLICA IDENTITY FULL"
 )
 HIDDEN: Final = (
-    "has row security, which may hide rows from the connector's user. Let him see all (ALTER ROLE …"
+    "has row security, which may hide rows from the connector's user. Let it see all (ALTER ROLE …"
     " BYPASSRLS)."
 )
 _KEYLESS: Final = (
@@ -202,7 +202,7 @@ class SystemCatalog:
         if not row.is_ours:
             return (
                 "is somebody else's, so it is not captured. To capture it, make its owner the"
-                " connector's user, or a role that he is in."
+                " connector's user, or a role that the user is in."
             )
         if row.is_hidden and (row.schema, row.table) not in self._publication.tables:
             return f"{HIDDEN} Until then it is not captured."

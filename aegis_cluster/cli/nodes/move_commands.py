@@ -73,7 +73,7 @@ async def _carry_out(
     """Send a request, and return its plan and the last status of the moves.
 
     until: wait for this.
-    begun: the sentence before the wait, in which `{}` is the size of the plan.
+    begun: the sentence before the wait, which the size of the plan follows.
     """
     from aegis_cluster.client.admin import moves
     from aegis_cluster.client.admin.status import client_for

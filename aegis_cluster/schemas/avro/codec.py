@@ -6,8 +6,8 @@ would take for another branch.
 The rule it protects: the size of a record limits the work. Null takes no byte, and an array can
 claim 2**62 of them; a type that contains itself could overflow the stack.
 
-A branch is named in the JSON field `UNION_BRANCH_FIELD` ("@type"). With `is_bare`, only records
-name theirs. `DeclaredTypes` is a tree of type names with the shape of the decoded value.
+A branch is named in the JSON field `UNION_BRANCH_FIELD` ("@type"). With `unwrap_unions`, only
+records name theirs. `DeclaredTypes` is a tree of type names with the shape of the decoded value.
 """
 
 from __future__ import annotations
@@ -56,23 +56,26 @@ class AvroCodec:
         self._type = AvroSchema(source.text, dict(source.references)).type
         self._is_bytes = self._type.kind == "bytes" and not self._type.logical
         """Serializers write these without their length."""
-        self._reads = [_ReaderFactory(is_bare=is_bare).of(self._type) for is_bare in (False, True)]
+        self._reads = [
+            _ReaderFactory(unwrap_unions=unwrap_unions).of(self._type)
+            for unwrap_unions in (False, True)
+        ]
 
-    def read(self, data: bytes, *, is_bare: bool = False) -> Any:
+    def read(self, data: bytes, *, unwrap_unions: bool = False) -> Any:
         if self._is_bytes:
             return TYPES["bytes"].to_text(data)
         cursor = ByteCursor(data)
         try:
-            value = self._reads[is_bare](cursor)
+            value = self._reads[unwrap_unions](cursor)
         except IndexError:
             raise ValueError("It ends early, or has an unknown branch or symbol.") from None
         if cursor.at != len(data):
             raise ValueError("It has more bytes than its schema explains.")
         return value
 
-    def json(self, data: bytes, *, is_bare: bool = False) -> bytes:
+    def json(self, data: bytes, *, unwrap_unions: bool = False) -> bytes:
         # `exact_json` reads and writes JSON without rounding numbers.
-        return exact_json.write(self.read(data, is_bare=is_bare))
+        return exact_json.write(self.read(data, unwrap_unions=unwrap_unions))
 
     def write(self, text: bytes, like: bytes | None) -> bytes:
         value = exact_json.read(text)
@@ -183,11 +186,11 @@ class ByteCursor:
 class _ReaderFactory:
     """Makes a function for each type.
 
-    is_bare: only records name their branch.
+    unwrap_unions: only records name their branch.
     """
 
-    def __init__(self, *, is_bare: bool) -> None:
-        self._is_bare = is_bare
+    def __init__(self, *, unwrap_unions: bool) -> None:
+        self._is_bare = unwrap_unions
         self._records: dict[Type, Read] = {}
 
     def of(self, kind: Type) -> Read:

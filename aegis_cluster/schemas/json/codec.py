@@ -34,15 +34,15 @@ class JsonCodec:
     def __init__(self, source: SchemaSource) -> None:
         self._source = source
 
-    # `is_bare` concerns only Avro's unions.
-    def read(self, data: bytes, *, is_bare: bool = False) -> Any:
+    # `unwrap_unions` concerns only Avro's unions.
+    def read(self, data: bytes, *, unwrap_unions: bool = False) -> Any:
         try:
             # `exact_json` reads and writes JSON without rounding numbers.
             return exact_json.read(data)
         except ValueError:  # Python's producers write NaN
             return json.loads(data, parse_float=exact_json.number)
 
-    def json(self, data: bytes, *, is_bare: bool = False) -> bytes:
+    def json(self, data: bytes, *, unwrap_unions: bool = False) -> bytes:
         try:
             msgspec.json.decode(data.decode(), type=msgspec.Raw)
         except ValueError:

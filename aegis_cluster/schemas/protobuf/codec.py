@@ -60,12 +60,12 @@ class ProtobufCodec:
         except IndexError:
             raise ValueError("It does not say which message of its schema it is.") from None
 
-    # `is_bare` concerns only Avro's unions.
-    def read(self, data: bytes, *, is_bare: bool = False) -> Any:
+    # `unwrap_unions` concerns only Avro's unions.
+    def read(self, data: bytes, *, unwrap_unions: bool = False) -> Any:
         kind, start = self._class_of(data)
         return as_json_values(kind.FromString(data[start:]))
 
-    def json(self, data: bytes, *, is_bare: bool = False) -> bytes:
+    def json(self, data: bytes, *, unwrap_unions: bool = False) -> bytes:
         return json.encode(self.read(data))
 
     # `like` is the stored data of which this JSON is an edit.

@@ -212,13 +212,13 @@ class _ProtoParser:
                 field.oneof_index = len(message.oneof_decl)
                 message.oneof_decl.add(name=f"_{field.name}")
 
-    def _field(self, field: Any, *, is_bare: bool = False) -> None:
+    def _field(self, field: Any, *, is_unlabeled: bool = False) -> None:
         """Read the declaration of a field.
 
-        is_bare: it cannot have a label, as in a oneof.
+        is_unlabeled: it cannot have a label, as in a oneof.
         """
         field.label = FieldProto.LABEL_OPTIONAL
-        if not is_bare and self._peek() in LABELS:
+        if not is_unlabeled and self._peek() in LABELS:
             label = self._take()
             field.label = LABELS[label]
             field.proto3_optional = label == "optional" and self._file.syntax == "proto3"
@@ -258,7 +258,7 @@ class _ProtoParser:
                 self._take(";")
                 continue
             field = message.field.add()
-            self._field(field, is_bare=True)
+            self._field(field, is_unlabeled=True)
             field.oneof_index = number
 
     def _map(self, message: Any) -> None:

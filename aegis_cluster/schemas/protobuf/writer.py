@@ -53,7 +53,7 @@ def _written_message(message: Any, syntax: str) -> Iterator[str]:
             inner.append(_written_field(field, maps, syntax))
         elif fields := oneofs.pop(field.oneof_index, None):
             oneof = message.oneof_decl[field.oneof_index]
-            members = [_written_field(member, maps, syntax, is_bare=True) for member in fields]
+            members = [_written_field(member, maps, syntax, is_unlabeled=True) for member in fields]
             options = [f"option {option};" for option in _written_options(oneof.options)]
             inner += [f"oneof {oneof.name} {{", *_indented([*options, *members]), "}"]
     for enum in message.enum_type:
@@ -66,7 +66,9 @@ def _written_message(message: Any, syntax: str) -> Iterator[str]:
     yield "}"
 
 
-def _written_field(field: Any, maps: dict[str, Any], syntax: str, *, is_bare: bool = False) -> str:
+def _written_field(
+    field: Any, maps: dict[str, Any], syntax: str, *, is_unlabeled: bool = False
+) -> str:
     entry = maps.get(field.type_name.rpartition(".")[2])
     if entry is not None:
         label = ""
@@ -76,7 +78,7 @@ def _written_field(field: Any, maps: dict[str, Any], syntax: str, *, is_bare: bo
         label = f"{names[field.label]} "
         kind = _type_text(field)
         is_implied = syntax == "proto3" and label == "optional " and not field.proto3_optional
-        if is_bare or is_implied:
+        if is_unlabeled or is_implied:
             label = ""
     options = []
     if field.HasField("default_value"):

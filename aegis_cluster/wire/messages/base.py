@@ -31,7 +31,8 @@ Serial = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 Log = Annotated[LogId, Meta(ge=0, le=NUMBER_MAX)]
 """The Raft log of a partition."""
 Text = Annotated[str, Meta(max_length=TEXT_BYTES_MAX)]
-IdempotencyToken = Annotated[str, Meta(max_length=64)]
+ShortText = Annotated[str, Meta(max_length=64)]
+IdempotencyToken = ShortText
 """Chosen by the sender for one call, so that a repeat of the call is recognised."""
 TopicName = Annotated[str, Meta(max_length=TOPIC_NAME_CHARS_MAX)]
 Name = Annotated[str, Meta(max_length=GROUP_NAME_CHARS_MAX)]

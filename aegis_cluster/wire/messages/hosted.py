@@ -24,13 +24,13 @@ from aegis_cluster.wire.compression import (
 )
 from aegis_cluster.wire.messages.base import (
     EmptyReply,
-    IdempotencyToken,
     Log,
     Message,
     Number,
     PartitionItem,
     ProducerEpoch,
     Serial,
+    ShortText,
     Text,
     read,
 )
@@ -132,7 +132,7 @@ class MembersState(Message):
     coordinator: Number
     exists: bool
     natives: Number
-    host: IdempotencyToken
+    host: ShortText
     revision: Number
     heading: GroupHeader
     members: tuple[HostedMember, ...]
@@ -161,8 +161,8 @@ class StoreMembers(GroupRequest[KeptMembers]):
     """
 
     api = Api.MEMBERS_KEEP
-    host: Annotated[IdempotencyToken, Meta(min_length=1)]
-    last_host: IdempotencyToken
+    host: Annotated[ShortText, Meta(min_length=1)]
+    last_host: ShortText
     revision: Number
     change: MembersChange | None
     is_packed: bool | UnsetType = UNSET
@@ -192,7 +192,7 @@ class CommitHosted(GroupRequest[EmptyReply]):
 
     api = Api.HOSTED_COMMIT
     knows_repeats = False
-    host: IdempotencyToken
+    host: ShortText
     member: Text
     epoch: Number
     number: Number
@@ -207,7 +207,7 @@ class CommitHosted(GroupRequest[EmptyReply]):
 class Configs(Message):
     """The configs that Kafka clients have set for the name of a group."""
 
-    configs: dict[IdempotencyToken, IdempotencyToken]
+    configs: dict[ShortText, ShortText]
 
 
 class AskConfigs(GroupRequest[Configs]):
@@ -219,6 +219,4 @@ class ChangeConfigs(GroupRequest[EmptyReply]):
     """Set configs, or remove them with None. They neither create a group nor end with it."""
 
     api = Api.GROUP_CONFIGURE
-    changes: Annotated[
-        dict[IdempotencyToken, IdempotencyToken | None], Meta(max_length=GROUP_CONFIGS_MAX)
-    ]
+    changes: Annotated[dict[ShortText, ShortText | None], Meta(max_length=GROUP_CONFIGS_MAX)]

@@ -10,11 +10,11 @@ from aegis_cluster.wire.messages.base import (
     CoordinatorRequest,
     EmptyReply,
     GroupName,
-    IdempotencyToken,
     ListRequest,
     Message,
     Name,
     Number,
+    ShortText,
     TopicName,
 )
 from aegis_cluster.wire.partitioner import partition_for
@@ -38,7 +38,7 @@ class ConsumerIdentity(NamedTuple):
     topic: empty for a group or a processor.
     """
 
-    kind: IdempotencyToken
+    kind: ShortText
     topic: TopicName
     name: GroupName
 
@@ -67,7 +67,7 @@ class Report(Message):
     commit_timeout_ms: how long it may work without a commit.
     """
 
-    state: IdempotencyToken = "running"
+    state: ShortText = "running"
     problem: Sentence = ""
     client: Name = ""
     reads: Topics = ()
@@ -90,7 +90,7 @@ class ReportedError(Message):
     is_fatal: it has ended the work of its process.
     """
 
-    type: IdempotencyToken
+    type: ShortText
     text: Sentence
     is_fatal: bool = False
 

@@ -22,6 +22,7 @@ from aegis_cluster.wire.messages.base import (
     Message,
     Number,
     ProducerEpoch,
+    ShortText,
     Text,
     TopicName,
 )
@@ -119,7 +120,7 @@ class SubscriptionState(Message):
     consumers: tuple[ConsumerState, ...]
     counts: Counts
     skipped: Number = 0
-    limits: tuple[IdempotencyToken, ...] = ()
+    limits: tuple[ShortText, ...] = ()
     running: tuple[RunningMessage, ...] | None = None
     taken_back: Number | None = None
     has_tasks: bool = False
@@ -246,7 +247,7 @@ class ReplayLetters(SubscriptionRequest[FreshLetters]):
     """
 
     api = Api.SUBSCRIPTION_REPLAY_LETTERS
-    session: IdempotencyToken
+    session: ShortText
     number: Number
     log: Log
     start: Number
@@ -267,7 +268,7 @@ class DismissLetters(SubscriptionRequest[FreshLetters]):
     """
 
     api = Api.SUBSCRIPTION_DISMISS_LETTERS
-    session: IdempotencyToken
+    session: ShortText
     number: Number
     log: Log
     start: Number

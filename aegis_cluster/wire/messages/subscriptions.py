@@ -35,6 +35,7 @@ from aegis_cluster.wire.messages.base import (
     Name,
     Number,
     ProducerEpoch,
+    ShortText,
     Text,
     TopicName,
 )
@@ -84,8 +85,8 @@ class QueueSettings(Message):
     ordered: bool
     limit: Number = 0
     limit_per_key: Number = 0
-    rate_limit: IdempotencyToken = ""
-    rate_limit_per_key: IdempotencyToken = ""
+    rate_limit: ShortText = ""
+    rate_limit_per_key: ShortText = ""
     result_ttl_ms: Annotated[int, Meta(ge=0, le=TASK_KEPT_MS_MAX)] = TASK_RESULT_MS_DEFAULT
     keep_unfinished: bool = False
     paused: bool = False
@@ -203,7 +204,7 @@ class OpenSubscription(SubscriptionRequest[OpenReply]):
     rules: QueueSettings | None
     starts: tuple[StartOffset, ...]
     given: bool
-    changed: tuple[IdempotencyToken, ...] | UnsetType = UNSET
+    changed: tuple[ShortText, ...] | UnsetType = UNSET
 
     def sets(self, rule: str) -> bool:
         """Whether the request's value of this rule may be stored."""
@@ -289,7 +290,7 @@ class PollReply(Message):
     dead_letters: tuple[DeadLetter, ...]
     delivery_epoch: Text
     rules: QueueSettings
-    limits: tuple[IdempotencyToken, ...] = ()
+    limits: tuple[ShortText, ...] = ()
     digest: Number = 0
     scans: tuple[tuple[Number, bool], ...] = ()
     has_tasks: bool = False
@@ -332,7 +333,7 @@ class PollSubscription(ConsumerRequest[PollReply]):
     number: Number
     want: Wanted
     reading: tuple[Number, ...]
-    delivery_epoch: IdempotencyToken
+    delivery_epoch: ShortText
     asked: Annotated[int, Meta(ge=-1)] = -1
     at_once: bool = False
     digest: Number = 0

@@ -23,12 +23,12 @@ from aegis_cluster.ids import LogId
 from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT, TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.messages.base import (
     EmptyReply,
-    IdempotencyToken,
     Log,
     Message,
     Name,
     Number,
     Request,
+    ShortText,
     Text,
     TopicName,
 )
@@ -429,7 +429,7 @@ class WatchTasks(TaskRequest[WatchReply]):
 
     api = Api.TASK_WATCH
     is_read = True
-    watcher: IdempotencyToken
+    watcher: ShortText
     number: Number
     added: Annotated[tuple[tuple[TaskKey, Number], ...], Meta(max_length=TASKS_AT_ONCE_MAX)]
     removed: TaskKeys
@@ -446,7 +446,7 @@ class ValueChange(Message):
     kind: Annotated[str, Meta(pattern=r"\A(open|final|sealed|delete|count)\Z")]
     key: Annotated[str, Meta(pattern=r"(?s)\A\$.{1,255}\Z")]
     keep_ms: KeptMs
-    member: IdempotencyToken
+    member: ShortText
 
 
 class Counted(Message):

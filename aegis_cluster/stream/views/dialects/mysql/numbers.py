@@ -19,7 +19,8 @@ EXACT: Final = (*INTEGERS, "decimal")
 NUMBERS: Final = (*EXACT, "float")
 _INCREMENT: Final = 4
 """The usual `div_precision_increment`."""
-_WORD_DIGITS: Final = 9
+_GROUP_DIGITS: Final = 9
+"""MySQL stores and computes decimals in groups of so many digits."""
 _SCALE_MAX: Final = 30
 
 
@@ -61,10 +62,10 @@ def arithmetic(operator: str, left: Term, right: Term) -> Term:
 
 def _quotient(left: Term, right: Term) -> Term:
     # With more places, the digits that the server keeps depend on those of each value.
-    if left.scale + right.scale + _INCREMENT >= _WORD_DIGITS:
+    if left.scale + right.scale + _INCREMENT >= _GROUP_DIGITS:
         raise Unsupported("a division of numbers with many decimal places")
     texts = ", ".join(f"CAST({decimal(term)} AS VARCHAR)" for term in (left, right))
-    places = _WORD_DIGITS * (2 if left.scale and right.scale else 1)
+    places = _GROUP_DIGITS * (2 if left.scale and right.scale else 1)
     # The macro `my_divide` cuts a quotient off as the server does.
     text = f"my_divide({texts}, {places + right.scale - left.scale}, {places})"
     scale = left.scale + _INCREMENT
@@ -103,8 +104,8 @@ def to_whole(function: str, number: Term) -> Term:
     if expect(number, *EXACT, "quotient", of=f"{function}()").type in INTEGERS:
         return number.computed(number.sql)
     if number.type == "quotient" and not number.text:
-        raise Unsupported(f"{function}() of a quotient from another place")
-    exact = as_decimal(number.text, 2 * _WORD_DIGITS) if number.text else number.sql
+        raise Unsupported(f"{function}() of a quotient whose exact digits are unknown")
+    exact = as_decimal(number.text, 2 * _GROUP_DIGITS) if number.text else number.sql
     return Term(f"CAST({function}({exact}) AS BIGINT)", "int")
 
 
