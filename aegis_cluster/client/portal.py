@@ -272,7 +272,7 @@ class Blocking(Generic[Inner]):
         return self._current_portal
 
     @property
-    def _inner_of_this_process(self) -> Inner:
+    def _fork_safe_inner(self) -> Inner:
         """The inner object for this process."""
         _ = self._portal
         return self._inner

@@ -38,7 +38,7 @@ class ChangeSubscription(BlockingReader[cdc.ChangeSubscription]):
 
     def transactions(self) -> Iterator[cdc.ChangeTransaction]:
         """See `aegis_cluster.cdc.ChangeSubscription.transactions`."""
-        return self._stepped(self._inner_of_this_process.transactions())
+        return self._stepped(self._fork_safe_inner.transactions())
 
     def __iter__(self) -> Iterator[Any]:
         return self._iterator(self.__next__)

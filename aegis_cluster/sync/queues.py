@@ -137,11 +137,11 @@ class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Gen
 
     def name_handler(self, handler: object) -> None:
         """Name the handler before the queue opens. It is for this package."""
-        self._inner_of_this_process.name_handler(handler)
+        self._fork_safe_inner.name_handler(handler)
 
     def stop(self) -> None:
         """See `aegis_cluster.PersistentSubscription.stop`."""
-        self._inner_of_this_process.stop()
+        self._fork_safe_inner.stop()
 
     def healthy(self, *, timeout: Timeout = None) -> Health:
         """See `aegis_cluster.PersistentSubscription.healthy`."""

@@ -156,10 +156,10 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
     def batches(self) -> Iterator[MessageBatch[ModelT]]:
         """See `aegis_cluster.Subscriber.batches`."""
         self._close_abandoned_members()
-        return self._stepped(self._inner_of_this_process.batches())
+        return self._stepped(self._fork_safe_inner.batches())
 
     def __iter__(self) -> Iterator[ReceivedMessage[ModelT]]:
-        return BlockingIterator(self._inner_of_this_process.consumer.delivery, self._step_with_run)
+        return BlockingIterator(self._fork_safe_inner.consumer.delivery, self._step_with_run)
 
     def __next__(self) -> ReceivedMessage[ModelT]:
         self._close_abandoned_members()

@@ -415,7 +415,7 @@ class MySQLReader:
         stream = self._stream
         stop = self._snapshots.stop
         size = 0
-        stream.saw_schema_event = False
+        stream.saw_ddl = False
         while len(stream.out) <= self._rows_max and size < CHUNK_BYTES:
             # `releasing` emits the changes of a committed transaction into `out`.
             if stream.releasing is not None:
@@ -445,11 +445,7 @@ class MySQLReader:
 
     def _has_work(self) -> bool:
         """Whether the reader should not wait for the next transaction."""
-        if (
-            self._stream.saw_schema_event
-            or self._overlap
-            or (not self._is_live and self._is_settled)
-        ):
+        if self._stream.saw_ddl or self._overlap or (not self._is_live and self._is_settled):
             return True
         self._is_behind = system.is_readable(self._dump._sock)
         return not self._is_behind or system.monotonic() >= self._watched_at + 2 * WATCH_S

@@ -83,7 +83,7 @@ class ChangeStream:
     """`identity` is another one in each file. These are those of the files that are `needed`."""
     gtid: str = ""
     """The last transaction's GTID."""
-    saw_schema_event: bool = False
+    saw_ddl: bool = False
     """Whether there was a statement or a gap, after which the reader may have work."""
     out: list[RowChange] = field(default_factory=list)
     releasing: Iterator[int] | None = None
@@ -290,7 +290,7 @@ class ChangeStream:
     def _statement(self, effect: StatementEffect, query: QueryEvent, end: LogPosition) -> None:
         schema = self._schema
         scope = self._schema.scope
-        self.saw_schema_event = True
+        self.saw_ddl = True
         if effect.is_unknown:
             where = (
                 f"file {end.file} of the server's log has a statement before offset {end.offset}"
@@ -325,7 +325,7 @@ class ChangeStream:
 
     def _gap(self, reason: str, position: tuple[int, int] | None = None) -> None:
         """Note that changes of any table may be missing."""
-        self.saw_schema_event = True
+        self.saw_ddl = True
         if self._resnapshot_if_lost:
             self._schema.needs.lost = reason
         else:
