@@ -162,7 +162,7 @@ class SnapshotProgress:
     """The progress of snapshots, which the feed's marks store.
 
     server: the server's system identifier, to recognise another server.
-    number: the mark's number.
+    number: a sequence number, which is raised to an LSN before the slot is confirmed up to there.
     reached: the last table that the first snapshot has finished.
     asked: the tables that wait.
     chunk: the last chunk in the feed.
@@ -211,7 +211,7 @@ class SnapshotProgress:
 
 
 def behind(points: Sequence[PartitionResumeState], lsn: int) -> list[PartitionResumeState]:
-    """Return the partitions that have not allowed their slot to go so far; see `confirming`."""
+    """Return the partitions whose last change and last mark are both below a slot's LSN."""
     numbers = {n: mark[2] for n, mark in marks_of(points, _MARK).items()}
     # Inherited: a release up to 0.3 may have moved the slot, without a mark.
     return [

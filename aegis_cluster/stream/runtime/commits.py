@@ -103,7 +103,7 @@ class Committer:
         return bool(cycle.changed) and (now >= self._commit_at + late_s or cycle.is_full)
 
     def note_writing(self, took_s: float) -> None:
-        """Count the writing of committed rows to their tables as a part of the last commit."""
+        """Count the writing of committed rows to database sinks as a part of the last commit."""
         self._commit_at += took_s
         self._took_s += took_s
 
@@ -182,6 +182,7 @@ class Committer:
         if zones.has_new_types and not await cluster.supports_feature(
             versions.STORED_TYPES, deadline
         ):
+            # UNCHANGED is the placeholder for a column that a captured update has left out.
             what = "UUIDs, times of day, UNCHANGED, and private or generic attributes of models"
             raise versions.not_finalized(what, cluster.metadata.release)
         zones.keeps_unset = versions.supports_feature(
@@ -212,14 +213,17 @@ class Committer:
         tasks = self._tasks
         sent = {}
         points = {}
-        for topic, number, messages, rows in tasks.commit_cycle.outgoing():
-            if rows is None:
+        for topic, number, messages, records in tasks.commit_cycle.outgoing():
+            if records is None:
                 await transaction.send_many(topic, messages, partition=number)
             else:
-                sent[topic, number] = await transaction._send_encoded(topic, rows, partition=number)
+                sent[topic, number] = await transaction._send_encoded(
+                    topic, records, partition=number
+                )
         positions = self._subscriber.consumer.transactional
         # `in_hand` has the offsets after the delivered records; `unmoved` includes committed ones.
         await tasks.offsets.send(transaction, tasks, positions.in_hand(unmoved=True))
+        # These offsets record how far the database sinks have got.
         await tasks.offsets.send_written(transaction, tasks.rows_written)
         if gone := tasks.commit_cycle.changed.difference(positions.in_hand(unmoved=True)):
             lost = min(gone)
