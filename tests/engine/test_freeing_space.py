@@ -134,6 +134,9 @@ def test_the_advice_brings_writes_back(kind, last_byte, tmp_path, caplog):
         assert state.advice in caplog.text
 
     async def free_space():
+        if last_byte and kind is Streams:  # compaction needs more than a start has left free
+            with suppress(OSError):
+                (disk / "more").write_bytes(bytes(MIB))
         await state.free_space()
         await state.engine.publish("small", 1)
         await state.check()

@@ -31,6 +31,7 @@ from aegis_cluster.broker.maintenance.compaction_state import (
     frees_more,
     frees_tombstones,
     has_expired,
+    is_dirty,
     may_rest,
     old_enough_to,
     settled_alone,
@@ -380,6 +381,9 @@ class Compaction:
         hidden_events = partition.state.of(EventStateMachine).hidden_events
         under_way = _Pass(partition, state, job, segments, hidden_events, settled)
         self._busy = True
+        space = self._env.store.space
+        if space.free_bytes < FULL_ROLL_BYTES:
+            space.lend()  # even a pass that removes every record writes a file
         self._env.transport.compact_later(job, lambda result: self._built(under_way, result))
 
     def _job(
@@ -433,7 +437,7 @@ class Compaction:
     ) -> bool:
         last = state.last
         total = sum(spec.end for spec in specs)
-        dirty = sum(spec.end for spec in specs if self._is_dirty(state, spec))
+        dirty = sum(spec.end for spec in specs if is_dirty(state, spec))
         is_wanted = state.wanted_to > (0 if last is None else last.clean_to)
         if state.shrinks != self._shrinks or (is_wanted and (dirty > 0 or last is None)):
             return True
@@ -463,13 +467,6 @@ class Compaction:
             self._env.now_ms - since_ms, age_from(partition, seen_to) if seen_to < end else 0
         )
 
-    def _is_dirty(self, state: CompactionState, spec: SegmentSpec) -> bool:
-        """Whether a segment has records or, if they could go, frames that no pass has seen."""
-        is_new = (
-            state.shrinks and state.last is not None and spec.after.index > state.last.last_index
-        )
-        return is_new or spec.after.offset > state.clean_to
-
     def _is_complete(
         self, partition: Partition, state: CompactionState, settings: TopicSettings
     ) -> bool:
@@ -498,7 +495,7 @@ class Compaction:
         """Return the number of bytes that a pass may write without filling the disk.
 
         If that is full already, a pass may be what frees it. It then tries a segment that would not
-        fit unchanged, and gives up if too much of it stays. It never takes from the reserve.
+        fit unchanged, and gives up if too much of it stays. The reserve does not count.
         """
         store = self._env.store
         if self._is_full:

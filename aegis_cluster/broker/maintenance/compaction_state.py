@@ -27,6 +27,7 @@ from aegis_cluster.wire.kafka_configs import (
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.storage.compaction.job import SegmentSpec
     from aegis_cluster.wire.descriptions import TopicSettings
 
 UNSETTLED_SHARE: Final = 10
@@ -167,3 +168,9 @@ def may_rest(partition: Partition, state: CompactionState, settings: TopicSettin
         and not settled.waiting
         and not has_old_terms(partition)
     )
+
+
+def is_dirty(state: CompactionState, spec: SegmentSpec) -> bool:
+    """Whether a segment has records or, if they could go, frames that no pass has seen."""
+    is_new = state.shrinks and state.last is not None and spec.after.index > state.last.last_index
+    return is_new or spec.after.offset > state.clean_to

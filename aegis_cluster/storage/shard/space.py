@@ -57,8 +57,8 @@ class DiskSpace:
         return 4 * self._reserve.left >= self._limits.reserve_bytes
 
     def lend(self) -> bool:
-        """Free a part of the reserve for an index, which SQLite writes without it. Returns False
-        once a quarter is gone. Any thread may call it."""
+        """Free a part of the reserve for SQLite or compaction, which write without it. Returns
+        False once a quarter is gone. Any thread may call it."""
         size = self._limits.reserve_bytes
         with suppress(OSError):
             if self.is_full and 4 * self._reserve.left > 3 * size:
