@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     MembershipCommand = PutMember | DropMember | SetTarget
 
 PATTERNS_KEPT = 256
-JOINING_VERSION = 0
+VERSION_AT_JOIN = 0
 """The version that a joining member reports, which has not seen any state yet."""
 
 
@@ -147,7 +147,7 @@ def beat(
     """
     # With an empty assignment the member would count as joined before its start is settled, and
     # one that starts at the end would skip what is published next.
-    if beat.version == JOINING_VERSION and beat.next_log > topics.next_log:
+    if beat.version == VERSION_AT_JOIN and beat.next_log > topics.next_log:
         raise NotReady(f"The coordinator of group {beat.group} does not know its topics yet.")
     decision = GroupDecision(group)
     known = decision.group.members.get(beat.member)
@@ -226,7 +226,7 @@ def _admit(
     is_alive: Callable[[GroupMember], bool],
 ) -> GroupMember:
     """Add a new member, or replace the dead process of a member with the same name."""
-    if beat.version != JOINING_VERSION:
+    if beat.version != VERSION_AT_JOIN:
         raise fenced(beat.group, beat.member)
     # Hosted members are Kafka clients, which a gateway coordinates.
     if decision.group.hosted.members:
