@@ -107,7 +107,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 class FailuresAtOnce:
-    """Prints the name of each failed test at once; the tracebacks follow at the end, as usual."""
+    """Prints each failed test and its error at once; the tracebacks follow at the end, as usual."""
 
     def __init__(self, terminal: TerminalReporter) -> None:
         self._terminal = terminal
@@ -117,6 +117,8 @@ class FailuresAtOnce:
         if report.failed:
             self._terminal.ensure_newline()
             self._terminal.write_line(f"FAILED {report.nodeid} ({report.when})", red=True)
+            if crash := getattr(report.longrepr, "reprcrash", None):
+                self._terminal.write_line(f"    {crash!s:.500}")
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
