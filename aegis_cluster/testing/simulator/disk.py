@@ -66,30 +66,24 @@ class _Inode:
 
 @dataclass(slots=True, eq=False)
 class _Directory:
-    """The names that readers see, and the stored names."""
+    """The names that readers see, the stored names, and the changes since the last sync."""
 
     names: dict[str, _Node] = field(default_factory=dict)
     stored: dict[str, _Node] = field(default_factory=dict)
+    changes: list[_NameChange] = field(default_factory=list)
 
 
 _Node: TypeAlias = _Inode | _Directory
 _Entry: TypeAlias = tuple[_Directory, str]
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _NameChange:
     """A link, an unlink or a rename, until one of its directories is synced."""
 
     old: _Entry | None
     new: _Entry | None
     node: _Node
-
-    def touches(self, directory: _Directory) -> bool:
-        old = self.old
-        new = self.new
-        return (old is not None and old[0] is directory) or (
-            new is not None and new[0] is directory
-        )
 
     def store(self) -> None:
         """Apply the change to the stored names, unless an earlier change that it needs was lost."""
@@ -226,7 +220,7 @@ class SimulatedDisk:
         self.locks: set[str] = set()
         self._faults: list[_Fault] = []
         self._root = _Directory()
-        self._pending_names: list[_NameChange] = []
+        self._pending_names: dict[_NameChange, None] = {}
 
     # Faults
 
@@ -391,7 +385,10 @@ class SimulatedDisk:
             del old[0].names[old[1]]
         if new is not None:
             new[0].names[new[1]] = node
-        self._pending_names.append(_NameChange(old, new, node))
+        change = _NameChange(old, new, node)
+        self._pending_names[change] = None
+        for directory, _ in filter(None, (old, new)):
+            directory.changes.append(change)
 
     def open(self, path: str, *, create: bool = False) -> SimulatedFile:
         self.operate("open", path)
@@ -435,13 +432,11 @@ class SimulatedDisk:
     def sync_dir(self, path: str) -> None:
         directory = self._directory(path)
         self.operate("sync_dir", path)
-        pending = self._pending_names
-        self._pending_names = []
-        for change in pending:
-            if change.touches(directory):
+        for change in directory.changes:
+            if change in self._pending_names:
+                del self._pending_names[change]
                 change.store()
-            else:
-                self._pending_names.append(change)
+        directory.changes.clear()
 
     def free_bytes(self, path: str) -> int:
         self.operate("free_bytes", path)
