@@ -478,6 +478,9 @@ RELEASED_IDS: Final = FormatFeature("requests", "a producer releases its transac
 MANY_GROUPS: Final = FormatFeature(
     "requests", "the members and offsets of many groups at once", 6, True
 )
+KEEPS_FINAL: Final = FormatFeature(
+    "requests that store a value", "whether a final value stays in place", 6, True
+)
 POLL_WAITS: Final = FormatFeature(
     "replies about queues", "how long a poll has waited; the lowest unfinished offset", 6, True
 )

@@ -43,18 +43,19 @@ class Values:
         ttl: Seconds | None,
         is_final: bool = True,
         is_sealed: bool = False,
+        keeps_final: bool = False,
     ) -> None:
         """Replace a value durably. Raises `MessageTooLarge`.
 
         is_final: `wait` returns the value. Any other value is *open*.
         is_sealed: it is final, and no later `store` changes it until it is deleted or expires.
+        keeps_final: store nothing if the present value is final.
         """
         if len(data) > TASK_VALUE_BYTES_MAX:
             why = f"A value of {len(data):,} bytes is over the limit of {TASK_VALUE_BYTES_MAX:,}."
             raise MessageTooLarge(why, have=len(data), at_most=TASK_VALUE_BYTES_MAX)
-        await self._change(
-            "sealed" if is_sealed else "final" if is_final else "open", id, ttl, data
-        )
+        kind = "sealed" if is_sealed else "final" if is_final else "open"
+        await self._change(kind, id, ttl, data, keeps_final=keeps_final)
 
     async def load(self, id: str) -> bytes | None:
         value = _value_in(await self._view(id))
@@ -118,10 +119,16 @@ class Values:
         return await (await self._calls()).view(_key(id), self._session.deadline(None))
 
     async def _change(
-        self, kind: str, id: str, ttl: Seconds | None, data: bytes = b"", member: str = ""
+        self,
+        kind: str,
+        id: str,
+        ttl: Seconds | None,
+        data: bytes = b"",
+        member: str = "",
+        keeps_final: bool = False,
     ) -> int:
         keep_ms = TASK_KEPT_MS_MAX if ttl is None else round(arguments.seconds(ttl, "ttl") * 1000)
-        change = ValueChange(kind, _key(id), max(0, keep_ms), member)
+        change = ValueChange(kind, _key(id), max(0, keep_ms), member, keeps_final)
         session = self._session
         deadline = self._session.deadline(None)
         try:

@@ -139,8 +139,13 @@ class Backend(KeyValueStoreBackend):
         ttl_s = self._failure_ttl_s if state == states.FAILURE else self._ttl_s
         if getattr(request, "chord", None):
             ttl_s = _longest(ttl_s, self._chord_ttl_s)
-        # As in Celery's own backends, nothing replaces a success.
-        how = {"is_final": state in states.READY_STATES, "is_sealed": state == states.SUCCESS}
+        how = {
+            "is_final": state in states.READY_STATES,
+            # As in Celery's own backends, nothing replaces a success.
+            "is_sealed": state == states.SUCCESS,
+            # Celery stores RETRY after it has sent the next attempt, which may have failed by then.
+            "keeps_final": state == states.RETRY,
+        }
         try:
             self._run(
                 lambda results: results.set(key, value, ttl_s, **how),

@@ -65,11 +65,14 @@ class LargeValues:
         ttl: int | None,
         is_final: bool = True,
         is_sealed: bool = False,
+        keeps_final: bool = False,
     ) -> None:
         """Store a value, in chunks if necessary. Raises `MessageTooLarge`."""
         if len(data) > TASK_VALUE_BYTES_MAX and await self.can_split():
             data = await self.split(id, data, ttl)
-        await self.plain.store(id, data, ttl=ttl, is_final=is_final, is_sealed=is_sealed)
+        await self.plain.store(
+            id, data, ttl=ttl, is_final=is_final, is_sealed=is_sealed, keeps_final=keeps_final
+        )
 
     async def load(self, id: str) -> bytes | None:
         stored = await self.plain.load(id)

@@ -53,9 +53,17 @@ class Results:
         *,
         is_final: bool = True,
         is_sealed: bool = False,
+        keeps_final: bool = False,
     ) -> None:
         values = await self.values()
-        await values.store(name_of(key), value, ttl=ttl_s, is_final=is_final, is_sealed=is_sealed)
+        await values.store(
+            name_of(key),
+            value,
+            ttl=ttl_s,
+            is_final=is_final,
+            is_sealed=is_sealed,
+            keeps_final=keeps_final,
+        )
 
     async def forget(self, key: str) -> None:
         await (await self.values()).delete(name_of(key))

@@ -441,12 +441,14 @@ class ValueChange(Message):
     kind: "open" stores an interim value, "final" one that ends a client's wait, and "sealed" a
         final one that cannot be overwritten. "count" adds an item to a counter of distinct items.
     member: for "count", a digest of the counter's ID and the item.
+    keeps_final: the value is not stored if the present one is final.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A(open|final|sealed|delete|count)\Z")]
     key: Annotated[str, Meta(pattern=r"(?s)\A\$.{1,255}\Z")]
     keep_ms: KeptMs
     member: ShortText
+    keeps_final: bool = False
 
 
 class Counted(Message):

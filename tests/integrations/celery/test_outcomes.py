@@ -32,12 +32,12 @@ def work(app):
     """Run the next task, and return its result."""
     with app.connection() as connection, connection.SimpleQueue(app.amqp.queues["celery"]) as queue:
         message = queue.get(timeout=WAIT_MAX_S)
-        args, kwargs, canvas = message.payload
-        request = message.headers | canvas | {"delivery_info": message.delivery_info}
-        request["called_directly"] = False
-        task = app.tasks[request["task"]]
-        build_tracer(task.name, task, app=app)(request["id"], args, kwargs, request)
         message.ack()
+    args, kwargs, canvas = message.payload
+    request = message.headers | canvas | {"delivery_info": message.delivery_info}
+    request["called_directly"] = False
+    task = app.tasks[request["task"]]
+    build_tracer(task.name, task, app=app)(request["id"], args, kwargs, request)
     return app.AsyncResult(request["id"])
 
 
@@ -64,6 +64,33 @@ def test_a_large_error_fails_its_task_and_its_chord(app):
             work(app).get(0)
     with pytest.raises(exceptions.ChordError, match="ValueError"):
         app.AsyncResult(callback.id).get(0)
+
+
+def test_a_late_retry_state_does_not_replace_the_last_attempts_failure(app):
+    @app.task(shared=False, bind=True, max_retries=1)
+    def stubborn(self):
+        retry = self.retry(exc=KeyError("no"), countdown=0, throw=False)
+        assert work(app).state == "FAILURE"  # as another worker would
+        raise retry
+
+    stubborn.delay()
+    with pytest.raises(KeyError):
+        work(app).get(0)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "stored"),
+    [
+        ("REVOKED", "RETRY", "REVOKED"),
+        ("STARTED", "RETRY", "RETRY"),
+        ("FAILURE", "STARTED", "STARTED"),
+        ("FAILURE", "SUCCESS", "SUCCESS"),
+    ],
+)
+def test_only_a_new_run_replaces_a_final_state(app, first, second, stored):
+    for state in (first, second):
+        app.backend.store_result("task", None, state)
+    assert app.AsyncResult("task").state == stored
 
 
 def test_a_retry_with_a_large_error_is_no_failure(app):

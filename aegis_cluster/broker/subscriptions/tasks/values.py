@@ -39,7 +39,7 @@ def change(
     known = {key: ValueRecords.decode(lookup.rows_of(key)) for key in keys_of(changes)}
     new: dict[tuple[str, type], TaskRecord] = {}
     numbers = []
-    for (kind, key, keep_ms, member), data in zip(changes, values, strict=True):
+    for (kind, key, keep_ms, member, keeps_final), data in zip(changes, values, strict=True):
         records = known[key]
         number = 0
         if kind == "count":
@@ -62,7 +62,15 @@ def change(
                 records.value = new[key, Value] = deleted
             if records.counter is not None:
                 records.counter = new[key, Counter] = Counter(key, now_ms, records.counter.keep_ms)
-        elif records.value is None or records.value.kind is not ValueKind.SEALED:
+        elif _can_replace(records.value, keeps_final):
             records.value = new[key, Value] = Value(key, now_ms, keep_ms, ValueKind(kind), data)
         numbers.append(number)
     return list(new.values()), numbers
+
+
+def _can_replace(value: Value | None, keeps_final: bool) -> bool:
+    if value is None:
+        return True
+    if value.kind is ValueKind.FINAL:
+        return not keeps_final
+    return value.kind is not ValueKind.SEALED
