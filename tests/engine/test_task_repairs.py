@@ -432,6 +432,28 @@ def test_a_renamed_queue_goes_on_and_one_with_another_handler_does_not(run, topi
     run(main, partitions=2)
 
 
+@in_simulated_time
+@pytest.mark.parametrize("name_between", ["old", "new"])
+def test_a_queue_starts_at_once_on_a_topic_that_was_created_again(run, topic, name_between):
+    async def main(engine):
+        gate = Gate()
+        gate.opened.set()
+
+        async def run_task(payload, queue):
+            task = await engine.enqueue(topic, payload, unique="u")
+            async with working(engine, topic, gate, name=queue):
+                assert await task.result() == payload
+
+        await run_task("first", "old")
+        await engine.delete_topic(topic)
+        await engine.create_topic(topic)
+        await run_task("second", name_between)
+        await run_task("third", "old")
+        assert gate.begun == ["first", "second", "third"]
+
+    run(main)
+
+
 COLLIDING = ("tenant-1f8a26bc", "tenant-2cdd4e16")
 
 

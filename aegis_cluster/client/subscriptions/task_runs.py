@@ -22,7 +22,7 @@ from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.ids import id_at, id_named
-from aegis_cluster.errors import AegisError, SubscriptionNotFound
+from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.task_header import TaskHeader, header_in
 
@@ -103,7 +103,7 @@ async def succeed_if_renamed(calls: SubscriptionCalls, deadline: float) -> None:
     try:
         # The mode "look" reads the subscription without creating it.
         await calls.open("look", deadline)
-    except SubscriptionNotFound:
+    except (SubscriptionNotFound, TopicNotFound):  # the queue of a deleted topic does not count
         tasks = TaskClient(cluster, await cluster.topic(calls.topic, deadline))
         await tasks.bind(calls.name, deadline, creates=False, handler=calls.handler, is_new=True)
 
