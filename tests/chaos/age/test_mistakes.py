@@ -98,7 +98,7 @@ MISTAKES = [
     (
         planted.a_group_keeps_what_it_knew_of_deleted_topics,
         Plan(nodes=1, residents=(long_lived.Member,), visitors=(short_lived.topic,)),
-        "memory: node 1: Group.logs",
+        "memory: node 1: StoredGroup.logs",
     ),
     (
         planted.a_producer_keeps_the_lanes_of_deleted_topics,
