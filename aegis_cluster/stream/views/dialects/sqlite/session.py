@@ -163,7 +163,9 @@ class SQLiteSession(SourceSession):
         return int(self._connection.execute("PRAGMA data_version").fetchone()[0])
 
     def answer(self, query: str) -> SourceAnswer:
-        return self._answer(f"SELECT * FROM ({query}\n)")
+        # `_described` refuses all but a SELECT. The rows are those of the query itself, because
+        # SQLite 3.40 can lose a condition in a subquery that has UNION ALL and RIGHT JOIN.
+        return SourceAnswer(self._described(query), self._answer(query).rows)
 
     def _answer(self, query: str) -> SourceAnswer:
         cursor = self._connection.execute(query)
