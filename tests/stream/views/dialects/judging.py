@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 import struct
+import time
 from collections import Counter
 from contextlib import closing
 from decimal import Decimal
@@ -194,6 +195,7 @@ class FollowedView:
             changed = [key for key in {*old, *new} if repr(old.get(key)) != repr(new.get(key))]
             self._fed.add(side, [(key, new.get(key)) for key in sorted(changed)])
         self._tables = tables
+        self._fed.plan.set_time(time.time_ns() // 1_000_000)
         try:
             is_whole, results = self._fed.refresh()
         except ViewError:
