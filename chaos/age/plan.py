@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import limits
+from aegis_cluster.basics import deadlines
 from aegis_cluster.broker.api import listeners
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.replica import last_snapshot, producer_state, producers
@@ -142,6 +143,7 @@ def small_limits(plan: Plan) -> AbstractContextManager[None]:
             (record_reader, "REMEMBERED_BYTES_MAX", 1_000),
             (leaders, "LINKS_PER_SHARD", 2),
             (membership, "NAMES_KEPT", 2),
+            (deadlines, "STALE_MIN", 0),
             (listeners, "PEERS_MAX", 3),
             (EventStateMachine.__init__, "__kwdefaults__", streams),
         ]
