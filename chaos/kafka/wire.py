@@ -27,7 +27,9 @@ def framed(
     version = request.newest_version if version is None else version
     header = struct.pack(">hhih", api.key, version, correlation, len(name)) + name
     tags = codec.NO_TAGS if api.is_flexible(version) else b""
-    body = header + tags + b"".join(codec.encode(request, version).chunks())
+    output: Any = codec.encode(request, version)
+    chunks = getattr(output, "chunks", None) or output.pieces  # releases up to 0.5 run this too
+    body = header + tags + b"".join(chunks())
     return struct.pack(">i", len(body)) + body
 
 

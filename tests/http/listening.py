@@ -8,7 +8,10 @@ from contextlib import asynccontextmanager, nullcontext
 
 import uvicorn
 
-from aegis_cluster.http.server import HttpConnection
+try:
+    from aegis_cluster.http.server import HttpConnection
+except ImportError:  # releases before 0.6
+    from aegis_cluster.http.server import Connection as HttpConnection
 
 
 @asynccontextmanager

@@ -106,15 +106,17 @@ async def served(session):
         if versions.NEWEST > 2:
             from aegis_cluster.http.schemas.examiner import in_this_process
 
-            from aegis_cluster.http.access import AccessControl, GatewayListener
+            from aegis_cluster.http import access
             from aegis_cluster.http.own_node import OwnNode
 
-            local_node, gate = OwnNode(1, tuple(session.cluster._bootstrap)), AccessControl(session)
+            control = getattr(access, "AccessControl", None) or access.Gate  # up to 0.5
+            listener = getattr(access, "GatewayListener", None) or access.Entrance
+            local_node, gate = OwnNode(1, tuple(session.cluster._bootstrap)), control(session)
             stack.push_async_callback(gate.close)
             module = sys.modules[in_this_process.__module__]
             runner = getattr(module, "SchemaJobRunner", None) or module.Examiner  # up to 0.5
             table = app.routes(session, local_node, runner(in_this_process))
-            parts = table, GatewayListener(gate, has_users=False)
+            parts = table, listener(gate, has_users=False)
         async with listening(app.application(*parts, host="127.0.0.1")) as (host, port):
             yield f"http://{host}:{port}"
 
