@@ -329,6 +329,8 @@ class ProduceWriter:
                         item.response.log_append_time_ms = result.time_ms
                     self._firsts.settled(partition, item.header)
                 else:
+                    if isinstance(result, OutOfOrderSequence) and self._defers_gap(partition, item):
+                        result = _BEHIND
                     _fail_as_shard(write, item, item.header, result)
                     self._was_unknown |= isinstance(result, UnknownProducer)
                     self._leaders.invalidate(route, result)
@@ -339,6 +341,19 @@ class ProduceWriter:
         except Exception:  # noqa: BLE001 - the link has replies for other connections, too
             _log.exception("A write could not be answered.")
             write.done(CloseConnection())
+
+    def _defers_gap(self, partition: tuple[str, int], item: Item) -> bool:
+        """Whether the client has to send a batch again before it is told of a gap.
+
+        When the leader changes, librdkafka's thread for the new leader can send a later batch
+        before the thread for the old leader has put a failed one back in the queue. Told of that
+        gap, librdkafka would start a new epoch, and duplicate unacknowledged batches of its other
+        partitions. A retry begins with the skipped batch.
+        """
+        assert item.header is not None
+        if not self._peer.is_librdkafka or follows(item.header, item.ahead):
+            return False
+        return self._firsts.note_gap(partition, item.header)
 
 
 def _write_of(version: int, request: ProduceRequest, done: Done) -> Write:

@@ -30,6 +30,8 @@ class FirstBatches:
     def __init__(self) -> None:
         self._missing: dict[tuple[tuple[str, int], int], BatchHeader] = {}
         """By partition and producer id, the latest batch, if it is under way or has failed."""
+        self._gaps: dict[tuple[tuple[str, int], int, int, int], None] = {}
+        """The partition, producer id, epoch and sequence of batches that came after a gap."""
 
     def sending(self, partition: tuple[str, int], batch: BatchHeader) -> BatchHeader | None:
         """Note a batch. Returns the one ahead of it that may be missing; None: it is the first."""
@@ -48,6 +50,16 @@ class FirstBatches:
         key = (partition, batch.producer_id)
         if self._missing.get(key) is batch:
             del self._missing[key]
+
+    def note_gap(self, partition: tuple[str, int], batch: BatchHeader) -> bool:
+        """Note that a batch is out of sequence, and return whether that is the first time."""
+        key = (partition, batch.producer_id, batch.producer_epoch, batch.base_sequence)
+        if key in self._gaps:
+            return False
+        self._gaps[key] = None
+        if len(self._gaps) > MISSING_MAX:
+            del self._gaps[next(iter(self._gaps))]
+        return True
 
 
 def follows(batch: BatchHeader, ahead: BatchHeader | None) -> bool:

@@ -10,6 +10,7 @@ from aegis_cluster.broker.records.repeats import is_same
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.errors import DiskFull
 from aegis_cluster.kafka.errors import ErrorCode
+from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest
 from aegis_cluster.kafka.messages.records import PartitionProduceData
 from aegis_cluster.kafka.records import plain_batches
 from aegis_cluster.wire.batch import batch_header, with_header
@@ -79,6 +80,24 @@ def test_a_producer_that_has_given_up_a_batch_learns_of_the_gap(broker, wire):
     assert codes(wire, numbered(0)) == [0]
     fail_once(broker, wire, numbered(1))
     assert codes(wire, numbered(2)) + codes(wire, numbered(2)) == [AGAIN, GAP]
+
+
+@pytest.mark.parametrize("before", [1, 2])
+def test_librdkafka_may_skip_a_batch_when_it_changes_brokers(broker, wire, before):
+    assert codes(wire, numbered(0)) == [0]
+    wire = broker.wire()
+    wire.ask(ApiVersionsRequest("librdkafka", "2.15.0"))
+    sent = [*range(1, before), before + 1, before + 2]
+    assert codes(wire, *map(numbered, sent)) == [0] * (before - 1) + [AGAIN] * 2
+    assert codes(wire, *map(numbered, range(before, before + 3))) == [0] * 3
+    assert values(broker) == [b"%d" % number for number in range(before + 3)]
+
+
+def test_librdkafka_learns_of_gaps_that_its_retry_leaves_open(broker, wire):
+    wire.ask(ApiVersionsRequest("librdkafka", "2.15.0"))
+    assert codes(wire, numbered(0), numbered(2), numbered(4)) == [0, AGAIN, AGAIN]
+    assert codes(wire, numbered(2), numbered(4)) == [GAP, GAP]
+    assert values(broker) == [b"0"]
 
 
 def test_a_later_leader_waits_for_the_oldest_batch_of_an_unknown_producer(broker):
