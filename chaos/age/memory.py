@@ -16,7 +16,15 @@ from array import array
 from collections import Counter, deque
 from contextlib import suppress
 from functools import cache
-from types import CodeType, FunctionType, MemberDescriptorType, ModuleType
+from types import (
+    AsyncGeneratorType,
+    CodeType,
+    CoroutineType,
+    FunctionType,
+    GeneratorType,
+    MemberDescriptorType,
+    ModuleType,
+)
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -101,6 +109,10 @@ def _is_outside(kind: type) -> bool:
 def _referents(holder: object) -> list[Any]:
     if isinstance(holder, FunctionType):  # not its globals
         return [holder.__closure__, holder.__defaults__]
+    if isinstance(holder, CoroutineType | GeneratorType | AsyncGeneratorType):
+        # The slot for the current exception turns from empty to None once any callee has handled
+        # one, as an import does in the first run of a process.
+        return [value for value in gc.get_referents(holder) if value is not None]
     return gc.get_referents(holder)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import resource
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -55,6 +56,24 @@ def test_memory_is_found_in_closures_and_not_behind_the_simulator():
     assert held(roots) == before
     kept.append(1)
     assert held(roots) - before == {"root": 1}
+
+
+def test_a_suspended_function_holds_its_variables_but_no_handled_exception():
+    def parse(text):
+        with suppress(StopIteration):
+            next(iter(text))
+
+    def suspended(text, kept):
+        parse(text)
+        yield kept
+
+    def memory(*arguments):
+        generator = suspended(*arguments)
+        next(generator)
+        return held([("root", generator)]).total()
+
+    assert memory("1", [1, 2]) == memory("1", []) + 2
+    assert memory("", []) == memory("1", [])
 
 
 def test_the_interpreter_does_not_count_as_memory_of_a_module():
