@@ -12,7 +12,9 @@ import pytest
 from aegis_cluster import Misuse, TaskCancelled, TaskExpired, TaskNotFound
 from aegis_cluster.broker.subscriptions.tasks.store import RowStore
 from aegis_cluster.client.tasks import listing, topic_scan
+from aegis_cluster.client.tasks.watcher import TaskWatcher
 from aegis_cluster.errors import SubscriptionNotFound
+from aegis_cluster.wire.messages.tasks import SMALL_BYTES
 from aegis_cluster.wire.partitioner import key_hash
 from tests.engine.test_tasks import Gate, run, until_state, working  # noqa: F401
 from tests.places import in_simulated_time
@@ -79,6 +81,36 @@ def test_replayed_tasks_keep_their_names_and_options_but_not_their_expiry(run, t
         assert [is_last for _, is_last in service.calls] == [True] * 12
 
     run(main, partitions=3)
+
+
+@in_simulated_time
+@pytest.mark.parametrize("call", ["result", "wait"])
+def test_a_wait_continues_if_the_task_is_retried_before_its_failure_is_read(
+    run, topic, monkeypatch, call
+):
+    async def fail_once(job):
+        if job.delivery_count == 1:
+            raise ValueError("." * SMALL_BYTES)
+        await asyncio.sleep(1)
+        return "done"
+
+    async def main(engine):
+        wait = TaskWatcher.wait
+
+        async def wait_and_retry(watcher, key):
+            view = await wait(watcher, key)
+            await task.retry()
+            return view
+
+        async with working(engine, topic, fail_once):
+            task = await engine.enqueue(topic, "job", max_deliveries=1)
+            await until_state(task, "failed")
+            await asyncio.sleep(3)  # notifications omit a large failure once that is on disk
+            monkeypatch.setattr(TaskWatcher, "wait", wait_and_retry)
+            result = await task.result() if call == "result" else (await task.wait()).result
+        assert result == "done"
+
+    run(main)
 
 
 @in_simulated_time

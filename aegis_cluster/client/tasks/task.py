@@ -100,11 +100,8 @@ class Task:
         Raises `TaskFailed` with the error of the last attempt, `TaskCancelled`, `TaskExpired`,
         `TaskNotFound`, and `ResultTimeout`.
         """
-        view = await self._final_view(timeout)
+        view = (await self._until_final(timeout, with_details=False)).view
         outcome = TaskRecords.decode(view.rows).outcome
-        if outcome is not None and outcome.data is None:  # it was too large for that reply
-            view = (await self._look_up_task(self._session.deadline(None)))[1].view
-            outcome = TaskRecords.decode(view.rows).outcome
         if view.state == State.SUCCEEDED and outcome is not None:
             return decode_value(outcome.data)
         raise self._error_of(view)
@@ -112,8 +109,8 @@ class Task:
     async def wait(self, timeout: Timeout = None) -> TaskStatus:
         """Wait as `result` does, and return the final status, whatever it is. Raises
         `ResultTimeout`."""
-        await self._final_view(timeout)
-        return await self.status()
+        lookup = await self._until_final(timeout, with_details=True)
+        return status_of(self.id, lookup, self._session.virtual_time_ms(now_ms()))
 
     async def cancel(self, *, timeout: Timeout = None) -> bool:
         """Cancel the task while it is delayed, waiting or running. Returns False if it has finished
@@ -173,21 +170,25 @@ class Task:
                 return calls, await with_expiry(self._session, calls, lookup, deadline)
         return None, unknown
 
-    async def _final_view(self, timeout: Timeout) -> TaskView:
+    async def _until_final(self, timeout: Timeout, *, with_details: bool) -> TaskLookup:
+        """Wait for a final state, and return the task with its whole outcome.
+
+        with_details: also with its message, progress and attempts.
+        """
         try:
             if timeout is None:
-                return await self._watch()
+                return await self._watch(with_details=with_details)
             async with asyncio.timeout_at(self._session.deadline(timeout)):
-                return await self._watch()
+                return await self._watch(with_details=with_details)
         except TimeoutError:
             pass
         with suppress(AegisError):  # a finished task has its result within any timeout
-            view = (await self._look_up_task(self._session.deadline(SEARCH_S)))[1].view
-            if view.state in FINAL_STATES:
-                return view
+            _, lookup = await self._look_up_task(self._session.deadline(SEARCH_S))
+            if lookup.view.state in FINAL_STATES:
+                return lookup
         raise ResultTimeout(f"The task {self.id} has not finished within {timeout}; it goes on.")
 
-    async def _watch(self) -> TaskView:
+    async def _watch(self, *, with_details: bool) -> TaskLookup:
         session = self._session
         task = parse_id(self.id)
         calls = session.task_calls.get(self.topic) if self.is_new else None
@@ -200,7 +201,7 @@ class Task:
                 except (RequestTimeout, OutcomeUnknown):  # the wait continues through an outage
                     continue
                 if calls is None or lookup.view.state in FINAL_STATES:
-                    return lookup.view
+                    return lookup
                 key = lookup.view.key
                 # A task header's `terms` are its name, expiry, time limit and retry delay.
                 expires_ms = lookup.header.terms.expires_ms
@@ -218,9 +219,14 @@ class Task:
             except (TimeoutError, TopicNotFound):
                 calls = None
                 continue
-            if view.state != State.PLACED:
-                return view
-            key = forwarding_key(view)
+            if view.state == State.PLACED:
+                key = forwarding_key(view)
+            elif with_details or any(row.data is None for row in view.rows):
+                # A notification omits details and large outcomes. By the time of the lookup, a
+                # retry or a reset may have revived the task, and then the wait continues.
+                calls = None
+            else:
+                return TaskLookup(view)
 
     def _error_of(self, view: TaskView) -> AegisError:
         if view.state == State.FAILED:
