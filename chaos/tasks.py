@@ -23,6 +23,7 @@ from aegis_cluster.errors import AegisError, OutcomeUnknown, Refused
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
+from aegis_cluster.wire.messages.tasks import SMALL_BYTES
 from chaos.delayed_messages import LATE_US, patiently, plan_for
 
 if TYPE_CHECKING:
@@ -117,7 +118,10 @@ class Tasks(Workload):
             Attempt(str(job.key) if job.key else None, unique, begun_us, ended_us)
         )
         if kind == "fails" or (kind == "fails once" and job.delivery_count == 1):
-            raise ValueError(kind)
+            error = ValueError(kind)
+            if job.key != "c":  # some replies omit so large a failure
+                error.add_note("." * SMALL_BYTES)
+            raise error
         story.returned.append(begun_us)
         return begun_us
 

@@ -6,10 +6,12 @@ import asyncio
 import os
 import sys
 import tempfile
+from contextlib import nullcontext
 
 import pytest
 
-from aegis_cluster import StreamingEngine
+from aegis_cluster import Background, StreamingEngine, Worker
+from aegis_cluster.client.subscriptions import hooks, runner
 from aegis_cluster.errors import Misuse
 from aegis_cluster.stream import Count, StreamProcessor
 from aegis_cluster.testing import Sandbox, TopologyTestDriver, simulated
@@ -81,6 +83,32 @@ def test_a_seed_gives_one_run_and_leaves_no_files(tmp_path, monkeypatch, state_d
             traces.add(world.trace)
         assert [path.name for path in tmp_path.rglob("*")] == [state_dir] * bool(state_dir)
     assert len(traces) == 1
+
+
+def test_a_run_depends_neither_on_job_hooks_nor_on_source_directories(monkeypatch):
+    async def handle(job):
+        try:
+            int(job.payload)
+        except ValueError as error:
+            raise ExceptionGroup("no number", [error]) from error
+
+    async def main():
+        async with StreamingEngine.connect() as engine:
+            await engine.create_topic("jobs")
+            async with Background(engine, Worker("jobs", "workers", handle)):
+                task = await engine.enqueue("jobs", "x", max_deliveries=1)
+                return (await task.wait()).traceback
+
+    def run(job_hooks):
+        for module in (hooks, runner):
+            monkeypatch.setattr(module, "HOOKS", dict.fromkeys(job_hooks))
+        with simulated(seed=7, nodes=1) as world:
+            return world.run(main()), world.trace
+
+    traceback, trace = run([])
+    assert run([nullcontext]) == (traceback, trace)
+    assert "int(job.payload)" in traceback
+    assert os.sep not in traceback
 
 
 async def fail(kind=AssertionError):

@@ -21,11 +21,16 @@ def texts_of(reason: str | BaseException) -> tuple[str, str]:
         return _storable(reason)[:SUBSCRIPTION_REASON_CHARS_MAX], ""
     if not isinstance(reason, BaseException):
         raise Misuse(f"reason is {reason!r:.60}; give a text or an exception.")
-    trace = _storable("".join(traceback.format_exception(reason)))
+    trace = _storable(format_traceback(reason))
     if len(trace) > SUBSCRIPTION_TRACE_CHARS_MAX:
         half = (SUBSCRIPTION_TRACE_CHARS_MAX - len(_GAP)) // 2
         trace = trace[:half] + _GAP + trace[-half:]
     return in_one_line(reason)[:SUBSCRIPTION_REASON_CHARS_MAX], trace
+
+
+def format_traceback(error: BaseException) -> str:
+    """Return Python's text for an error. The simulator replaces this function."""
+    return "".join(traceback.format_exception(error))
 
 
 def class_of(reason: object) -> str:

@@ -21,12 +21,12 @@ from aegis_cluster.client import reporter
 from aegis_cluster.client.connection import background, cluster, link
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.client.publish import losses
-from aegis_cluster.client.subscriptions import handlers, leftovers
+from aegis_cluster.client.subscriptions import failures, handlers, leftovers
 from aegis_cluster.host import interruptions, process_end
 from aegis_cluster.host.loop_thread import started_in_thread
 from aegis_cluster.stream import running
 from aegis_cluster.stream.stores.sqlite_store import StateFolder
-from aegis_cluster.testing.simulator import aiokafka_parts
+from aegis_cluster.testing.simulator import aiokafka_parts, tracebacks
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop, SimulatedLoopThread
 from aegis_cluster.testing.simulator.links import SimulatedSocket
 from aegis_cluster.testing.simulator.program import Program
@@ -93,6 +93,7 @@ class Programs:
             (running, "StateFolder", self._lock_folder),
             (running, "_default_dir", self._default_state_dir),
             (reporter, "without_passwords", _without_folders),
+            (failures, "format_traceback", tracebacks.format_traceback),
             *aiokafka_parts.PARTS,
         )
         self.surroundings = RuntimePatches(scheduler, self._generator(), parts)
