@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from chaos.application.cluster import Cluster
-from chaos.tables.trial import Trial
+from chaos.tables.trial import FEED, Trial
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -42,6 +42,23 @@ class _Program:
         self.start()
 
 
+def _extend_feed(cluster: Cluster, trial: Trial) -> None:
+    """Write until the feed has grown, since only the expiry of unread records causes a rebuild.
+
+    A write may be rolled back, and the connector may be waiting for its lease.
+    """
+
+    def length() -> int:
+        return sum(at.high_watermark for at in cluster.run(cluster.engine.offsets(FEED)).values())
+
+    def has_grown() -> bool:
+        trial.write()
+        return length() > before
+
+    before = length()
+    cluster.until("the feed has unread records", has_grown)
+
+
 def _change(what: str, cluster: Cluster, trial: Trial, workers: list[_Program]) -> None:
     """Make a change while the database is written to."""
     rng, trial.workers = trial.rng, []
@@ -58,6 +75,7 @@ def _change(what: str, cluster: Cluster, trial: Trial, workers: list[_Program]) 
         trial.write()
         cluster.sleep(0.2)
     if "expire" in what:
+        _extend_feed(cluster, trial)
         cluster.run(trial.expire(cluster.engine))
     if "reset" in what:
         cluster.run(trial.reset(cluster.engine))
