@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.topics import TopicConfig
+from aegis_cluster.kafka.security.access import FIRST_S as ACL_WAIT_S
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.verdicts import checkers
 from aegis_cluster.testing.verdicts.history import History, Outcome, Write
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 TOPIC: Final = "kafka-pipelining"
 GO_ON_US: Final = 8 * SECOND
 """The time in which each producer has to store a batch in each partition, while a node stands."""
+LATE_WRITES_S: Final = 2.0
+"""The time for a gateway to store writes that it should have dropped."""
 
 
 class KafkaPipelining(GatewayWorkload):
@@ -123,6 +126,7 @@ class KafkaPipelining(GatewayWorkload):
         await self.until(lambda: not self.running_programs)
         if self.can_spare_a_node:
             await self._go_on_without_a_node()
+        await self._write_through_a_new_gateway()
         stored = await engine.history(TOPIC, EVERYTHING)
         self._history.final = {partition: [] for partition in range(self._partitions)}
         for message in sorted(stored, key=lambda message: message.offset):
@@ -167,6 +171,24 @@ class KafkaPipelining(GatewayWorkload):
         node.resume()
         node.end_hang()
         await writers
+
+    async def _write_through_a_new_gateway(self) -> None:
+        """A gateway starts while no shard answers, so its first write fails for lack of the ACLs.
+        The shards return while the next writes of that connection could still succeed."""
+        leaders = await leaders_of(self, TOPIC)
+        self.restart_gateways()
+        for node in self.nodes:
+            for shard in range(node.shards):
+                node.pause_shard(shard)
+
+        async def write(partition: int) -> None:
+            with suppress(*BROKEN):
+                await self._write_on_one_connection(leaders[partition][0], partition)
+
+        await asyncio.gather(asyncio.sleep(ACL_WAIT_S + 1), *map(write, leaders))
+        for node in self.nodes:
+            node.resume()
+        await asyncio.sleep(LATE_WRITES_S)
 
     def _check(self) -> Iterator[str]:
         history = self._history
