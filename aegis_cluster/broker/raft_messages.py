@@ -154,6 +154,15 @@ class RaftMessages:
                 self.campaigns.want(partition)
             partition.due()
 
+    def peer_connected(self, key: PeerKey, member: Member) -> None:
+        """Wake the quiet leaders that a member out of their reach may have replaced. The peer's
+        notice of that election would have been lost with its last connection."""
+        for partition in self._shared_with(key, member):
+            replica = partition.replica
+            if replica.quiet and replica.leadership is not None and replica.links_lost - {member}:
+                replica.leadership.wake()
+                partition.due()
+
     def _shared_with(self, key: PeerKey, member: Member) -> list[Partition]:
         """Return our replicas that have a counterpart in that shard."""
         return [

@@ -72,6 +72,8 @@ class Replica(Core):
     takes no part until a recovery, so that it keeps what it has."""
     _votes: dict[Member, bool]
     """The replies in the current round of pre-votes or votes."""
+    _quiet_leader: Member | None = None
+    """The sender of the last heartbeat, if this replica has agreed to become quiet."""
 
     # -- time and effects -------------------------------------------------------------------------
 
@@ -167,7 +169,12 @@ class Replica(Core):
             return False
         if isinstance(message, VoteRequest) and self._ignores_vote_request(message):
             return False
+        leader = self.connected_leader
         self.become_follower(message.term, None)
+        is_election = isinstance(message, VoteRequest) and not message.transfer
+        if is_election and leader is not None and leader == self._quiet_leader:
+            # The candidate may not reach that leader, which sends nothing that we could refuse.
+            self._depose(leader)
         return True
 
     def _answer_past(self, sender: Member, message: Message) -> None:
@@ -179,7 +186,11 @@ class Replica(Core):
         if isinstance(message, VoteRequest):
             self.say(sender, VoteReply(self.term, granted=False))
         elif isinstance(message, AppendRequest | Heartbeat | InstallSnapshot):
-            self.say(sender, HeartbeatReply(self.term, 0, self.commit_index, quiet=False))
+            self._depose(sender)
+
+    def _depose(self, leader: Member) -> None:
+        """Send our term to the leader of an older one, so that it steps down."""
+        self.say(leader, HeartbeatReply(self.term, 0, self.commit_index, quiet=False))
 
     # -- links ------------------------------------------------------------------------------------
 
@@ -555,6 +566,7 @@ class Replica(Core):
             return
         self.commit(heartbeat.commit_index)
         self.quiet = heartbeat.quiet and self._knows_all(heartbeat.commit_index)
+        self._quiet_leader = sender if self.quiet else None
         self.say(
             sender,
             HeartbeatReply(self.term, heartbeat.read_round, self.commit_index, self.quiet),

@@ -219,6 +219,7 @@ class PeerListener(_Listeners):
             raise removed_node_error(removed)
         client.hello = hello
         client.greeted = True
+        client.was_heard = False
         client.member = Member(NodeId(hello.node), hello.incarnation)
         self._peers[client.origin] = client
         if len(self._peers) > PEERS_MAX:

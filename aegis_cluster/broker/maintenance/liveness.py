@@ -56,6 +56,8 @@ class Replicas(Protocol):
 
     def link_lost(self, key: PeerKey, member: Member) -> None: ...
 
+    def peer_connected(self, key: PeerKey, member: Member) -> None: ...
+
 
 class Liveness:
     """Tracks the event loops of the other shards, and announces the state of this shard's loop."""
@@ -204,6 +206,9 @@ class Liveness:
             if self._env.links.is_up(key):
                 log.info("Node %s, shard %s is heard again.", key.node, key.shard)
                 self._replicas.link_up(key, member)
+        if not client.was_heard:
+            client.was_heard = True
+            self._replicas.peer_connected(key, member)
         return key
 
     def _state_heard(self, exchange: Exchange, state: ShardState) -> None:

@@ -103,6 +103,8 @@ class Client:
     hello: Hello | None = None
     """A peer's description of itself."""
     member: Member | None = None
+    was_heard: bool = False
+    """Whether a peer has shown a sign of life since its hello."""
     release: int = 0
     """The release of the client library."""
     proof: str = ""
