@@ -293,6 +293,8 @@ async def changes_of_tables(cdc: CDCEngine, cursor: Any, caplog: pytest.LogCaptu
     with pytest.raises(SourceError, match=r"no table 'made' that is captured; there are: t\."):
         await cdc.snapshot("made")
     await cdc.snapshot("t")
+    async with cdc.subscribe("t") as changes:  # the row of the first snapshot, and of this one
+        assert [(await anext(changes)).key for _ in range(2)] == [{"id": 1}] * 2
 
 
 def test_a_server_without_logical_decoding_is_refused_with_the_setting_to_change(
@@ -396,9 +398,9 @@ def test_sources_that_cannot_be_captured_are_refused_with_advice(
             assert "is lost" in await refused(engine, PostgresSource(server.dsn))
             again = PostgresSource(server.dsn, on_lost_slot="snapshot")
             async with CDCEngine(engine, again) as cdc, cdc.subscribe("t") as changes:
-                found = [await anext(changes) for _ in range(3)]
-            assert [change.key for change in found] == [{"id": 1}, None, {"id": 2}]
-            assert isinstance(found[1], Truncate)
+                found = [await anext(changes) for _ in range(4)]
+            assert [change.key for change in found] == [{"id": 1}, {"id": 1}, None, {"id": 2}]
+            assert isinstance(found[2], Truncate)
         connection.close()
 
     with postgres() as server:
