@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import AsyncExitStack
+
 import pytest
 
 from aegis_cluster.broker.environment import Environment
@@ -9,8 +12,10 @@ from aegis_cluster.broker.maintenance.liveness import Liveness
 from aegis_cluster.broker.network import links
 from aegis_cluster.client.connection.watchdog import Watchdog
 from aegis_cluster.client.publish import sender
-from chaos.partial_failures import FAULTS, OVERLOADS, Run
-from tests.planted import find
+from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
+from aegis_cluster.testing import simulated
+from chaos.partial_failures import FAULT_S, FAULTS, OVERLOADS, Clients, Run
+from tests.planted import assert_found, fails, find
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -67,10 +72,41 @@ def calls_need_a_direct_link(patch):
         a_client_waits_while_pings_are_answered,
         timers_ignore_overload,
         heartbeats_wait_behind_data,
-        calls_need_a_direct_link,
-        a_node_that_loses_packets_keeps_leading,
     ],
     ids=lambda mistake: mistake.__name__,
 )
 def test_some_seed_finds_the_planted_mistake(mistake):
     find(mistake, lambda seed: bool(Run(seed).play()), seeds=60)
+
+
+@pytest.mark.release
+@pytest.mark.mistakes
+def test_an_episode_of_loss_finds_a_lossy_node_that_keeps_leading():
+    """Few seeds draw this fault by themselves."""
+    find(a_node_that_loses_packets_keeps_leading, lambda seed: Run(seed, ("loss",)).play())
+
+
+@pytest.mark.release
+@pytest.mark.mistakes
+def test_steady_transactions_find_calls_that_need_a_direct_link():
+    """A relayed call goes on once the link counts as lost. Without a relay, it waits until the
+    stalled logs elect other leaders, which is often still within the limit of an episode."""
+
+    async def transact(world):
+        clients = Clients(world.bootstrap)
+        async with AsyncExitStack() as stack:
+            await clients.open(stack)
+            for cut in ([], [(1, 2), (2, 1)], [(1, 3), (3, 1)], [(2, 3), (3, 2)]):
+                world.network.mend()
+                world.network.block(cut)
+                until = world.now + FAULT_S
+                while world.now < until:
+                    async with asyncio.timeout(1.5 * LINK_TIMEOUT_MS_DEFAULT / 1_000):
+                        await clients.steps["a transaction with its reader"]()
+                    await asyncio.sleep(0.2)
+
+    def run(seed):
+        with simulated(seed, nodes=3) as world:
+            world.run(transact(world))
+
+    assert_found(calls_need_a_direct_link, fails(run, TimeoutError), seeds=range(5))
