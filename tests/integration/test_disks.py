@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import shutil
 import subprocess
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ from aegis_cluster.engine import TopicConfig
 from aegis_cluster.ids import ShardId
 from aegis_cluster.node.directory.identity import read_identity
 from aegis_cluster.storage.files.disk import RealDisk
+from aegis_cluster.storage.inspect.shard import read_shards
 from tests.cluster_directory import ENVIRONMENT
 from tests.integration.cluster import RunningCluster, cluster, read_all, run
 from tests.needs import needs_gcc, needs_root
@@ -139,6 +141,22 @@ def settle_and_kill(nodes: RunningCluster, name: str) -> None:
     nodes.run("cluster", "kill", name)
 
 
+def checkpointed_size(data: Path, segment: Path) -> int:
+    """Return how much of a log's last segment the checkpoint covers.
+
+    An election can append an entry at any time. Recovery copies such an entry from the journal, so
+    a change to its bytes in the segment is no damage.
+    """
+    shards, _problems = read_shards(str(data))
+    (state,) = (
+        shard.files_of(entry).state
+        for shard in shards
+        for entry in shard.entries
+        if entry.directory_name == segment.parent.name
+    )
+    return state.last.size
+
+
 def flip(path: Path, position: int) -> None:
     with path.open("r+b") as file:
         file.seek(position)
@@ -157,7 +175,7 @@ def test_a_damaged_segment_is_repaired_from_the_other_nodes(
     name = next(other for other in NAMES if other != leader)
     settle_and_kill(whole, name)
     (path,) = segments(whole, name, topic)
-    size = path.stat().st_size
+    size = checkpointed_size(data_of(whole, name), path)
     if where == "truncated":
         os.truncate(path, size // 2)
     elif where == "index":
@@ -167,11 +185,12 @@ def test_a_damaged_segment_is_repaired_from_the_other_nodes(
         flip(path, size // 2 if where == "middle" else size - 20)
     whole.run("cluster", "restart", name)
     if where != "index":  # an index that does not fit is rebuilt without a message
-        wait_until(lambda: "is damaged" in node_log(whole, name), "it says so", 30)
+        damaged = re.compile(rf"{topic}/0 (on this node )?is damaged")
+        wait_until(lambda: bool(damaged.search(node_log(whole, name))), "it says so", 30)
     wait_whole(whole, name, topic)
     assert read(whole, topic) == payloads
     if where != "index":
-        assert "is whole again" in node_log(whole, name)
+        assert f"{topic}/0 is whole again" in node_log(whole, name)
 
 
 @pytest.mark.release
@@ -187,7 +206,7 @@ def test_damage_under_a_running_leader_is_found_and_repaired(whole: RunningClust
     (path,) = segments(whole, leader, topic)
     flip(path, 9_000)
     assert read(whole, topic) == payloads
-    wait_until(lambda: "is whole again" in node_log(whole, leader), "it is mended", 90)
+    wait_until(lambda: f"{topic}/0 is whole again" in node_log(whole, leader), "it is mended", 90)
     wait_whole(whole, leader, topic)
     assert read(whole, topic) == payloads
     assert not any("ended with code" in node_log(whole, name) for name in NAMES)
