@@ -96,11 +96,32 @@ def test_the_sample_matches_its_readme() -> None:
     assert max(found.all_rows().values()) == 1
 
 
+SIGNAL_IN_FINALIZER = """
+import signal
+import sys
+
+from tools import demo
+
+class Garbage:
+    def __del__(self):
+        signal.raise_signal(signal.{name})
+
+def say(text):
+    print(text, flush=True)
+    if {after!r} in text:
+        Garbage()
+
+demo.say = say
+sys.exit(demo.main())
+"""
+
+
 @contextmanager
-def running_demo(temporary: Path) -> Iterator[subprocess.Popen[str]]:
+def running_demo(temporary: Path, program: str = "") -> Iterator[subprocess.Popen[str]]:
     """Run the demo as a process whose temporary directory is below `temporary`."""
+    arguments = ["-c", program] if program else [str(ROOT / "tools" / "demo.py")]
     process = subprocess.Popen(
-        [sys.executable, str(ROOT / "tools" / "demo.py")],
+        [sys.executable, *arguments],
         env={**os.environ, "TMPDIR": str(temporary), "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         text=True,
@@ -143,9 +164,8 @@ class TestRuns:
         [
             (signal.SIGINT, "Starting 3 nodes"),
             (signal.SIGTERM, "Publishing"),
-            (signal.SIGINT, "is restarted"),
         ],
-        ids=["ctrl-c at the start", "sigterm while publishing", "ctrl-c while reading"],
+        ids=["ctrl-c at the start", "sigterm while publishing"],
     )
     def test_the_demo_cleans_up_when_it_is_interrupted(
         self, tmp_path: Path, number: signal.Signals, after: str
@@ -159,4 +179,18 @@ class TestRuns:
             rest = process.stdout.read()
             assert process.wait(60) == 130
         assert "Traceback" not in rest
+        wait_until(lambda: left_behind(tmp_path) == [], "everything is gone")
+
+    @pytest.mark.parametrize(
+        ("name", "after"),
+        [("SIGINT", "Starting 3 nodes"), ("SIGHUP", "Publishing"), ("SIGINT", "is restarted")],
+    )
+    def test_a_signal_during_a_finalizer_is_not_lost(
+        self, tmp_path: Path, name: str, after: str
+    ) -> None:
+        program = SIGNAL_IN_FINALIZER.format(name=name, after=after)
+        with running_demo(tmp_path, program) as process:
+            said, _ = process.communicate(timeout=110)
+        assert process.returncode == 130, said
+        assert "The topic equals the file" not in said
         wait_until(lambda: left_behind(tmp_path) == [], "everything is gone")

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import Message, Offset, StreamingEngine, SubscribeConfig, TopicConfig
+from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.cli.records import BadInput, KeyField, Row, format_of, open_source, read_rows
 from aegis_cluster.errors import AegisError, ConfigError
@@ -36,6 +37,7 @@ from aegis_cluster.node.local_cluster.node_files import ClusterOptions, bootstra
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from types import FrameType
 
 SAMPLE = Path(__file__).parents[1] / "tests" / "data" / "flights-sample.csv.gz"
 TOPIC = "flights"
@@ -279,12 +281,21 @@ def stop_on_signals() -> None:
     """Let SIGTERM and a closed terminal end the demo like Ctrl-C, so that everything is cleaned
     up."""
     for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
+        signal.signal(number, interrupt)
+
+
+def interrupt(_number: int, frame: FrameType | None) -> None:
+    """Call the handler of Ctrl-C. That of `asyncio.run` cancels the task instead of raising an
+    exception in the middle of the event loop's code."""
+    handler = signal.getsignal(signal.SIGINT)
+    if not callable(handler):  # a background job ignores Ctrl-C
+        raise KeyboardInterrupt
+    handler(signal.SIGINT, frame)
 
 
 def ignore_signals() -> None:
     """Ignore signals while the demo cleans up."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)
 
 
@@ -335,7 +346,8 @@ def main() -> int:
     options = parser.parse_args()
     stop_on_signals()
     try:
-        run(options.data, options.dir)
+        with interrupts.recovered():
+            run(options.data, options.dir)
     except KeyboardInterrupt:
         say("demo: interrupted; its nodes are stopped.")
         return 130

@@ -15,6 +15,7 @@ import click
 
 from aegis_cluster.bench.figures import FSYNC
 from aegis_cluster.bench.run import DURABILITIES, describe_machine
+from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.bench import run_until_sigterm
 from aegis_cluster.errors import AegisError
 from chaos.rolling.programs import ROOT
@@ -142,4 +143,5 @@ def main(
 
 
 if __name__ == "__main__":
-    main(prog_name="./tools/bench --peers")
+    with interrupts.recovered():
+        main(prog_name="./tools/bench --peers")
