@@ -355,7 +355,9 @@ def test_a_table_whose_end_the_feed_has_missed_is_reported(tmp_path, shop, conne
 def test_ten_times_the_rows_need_no_more_memory(tmp_path, shop, connection, monkeypatch):
     monkeypatch.setattr(probe, "CHUNK_ROWS_MAX", 100)
     monkeypatch.setattr(comparison, "POLL_RECORDS", 100)
-    others = (StreamingEngine, ClusterClient, CDCEngine, Connector, asyncio.AbstractEventLoop)
+    # While the connector calls its source, the source's thread refers to the whole broker.
+    capture = (CDCEngine, Connector, SQLiteSource)
+    others = (*capture, StreamingEngine, ClusterClient, asyncio.AbstractEventLoop)
     sizes = {}
 
     async def work(engine):
