@@ -20,7 +20,7 @@ from aegis_cluster.wire.messages.tasks import Position, State, TaskRow
 
 ATTEMPTS_KEPT: Final = 100
 REMOVED: Final = b"removed"
-"""The data of the outcome of a task whose message retention has removed."""
+"""The data of the outcome of a task whose message retention or compaction has removed."""
 
 
 class Slot(IntEnum):

@@ -238,6 +238,26 @@ def test_retrying_a_task_from_its_dead_letter_warns_of_the_new_id(run, caplog):
     assert "runs under a new ID" in caplog.text
 
 
+@pytest.mark.parametrize("options", [{}, {"id": "named"}])
+def test_a_task_that_loses_its_message_before_a_retry_is_expired_for_that_reason(run, options):
+    async def work(engine):
+        await engine.create_topic("jobs")
+        task = await engine.enqueue("jobs", "odd", **options)
+        async with queue(engine) as jobs:
+            await (await anext(jobs)).nack()
+        assert (await task.status()).state == "retrying"
+        await delete_records(engine)
+        statuses = [await task.status()]
+        async with queue(engine, lost="skip") as jobs:
+            assert await jobs.poll(timeout=3) == []
+        statuses.append(await task.status())
+        for status in statuses:
+            assert status.state == "expired"
+            assert "its message was removed" in status.error
+
+    run(work)
+
+
 def test_a_lost_message_without_tries_left_gets_a_letter_and_is_counted(run, monkeypatch):
     # The first consumer ends before it has written the letter.
     monkeypatch.setattr("aegis_cluster.client.subscriptions.session.LETTERS_S", 0)

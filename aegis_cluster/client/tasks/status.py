@@ -48,6 +48,7 @@ TaskState: TypeAlias = Literal[
 DELAYED: Final = "delayed"
 TOO_LATE: Final = "It was not begun, or not retried, before its expiry."
 FORGOTTEN: Final = "Its result is no longer kept, or its message was removed before it ran."
+AWAITING_ATTEMPT: Final = (State.WAITING, State.RETRYING)
 READ_BYTES: Final = 1
 """A fetch returns at least one whole batch."""
 
@@ -162,13 +163,13 @@ async def look_up_task(
     if view.state == State.PLACED:
         view = await calls.view(forwarding_key(view), deadline)
     position = position_in(view.key)
-    if position is None or record is not None or (named and view.state != State.WAITING):
+    if position is None or record is not None or (named and view.state not in AWAITING_ATTEMPT):
         return TaskLookup(view, record or named, submission)
     is_stored, record = await _read(calls, position, deadline, is_sure=view.state != State.WAITING)
     is_other = record and not (task.matches(record.timestamp_ms) and header_in(record.headers))
     if is_other or not is_stored:
         return TaskLookup(TaskView(view.key, State.UNKNOWN))
-    if record is None and view.state == State.WAITING:
+    if record is None and view.state in AWAITING_ATTEMPT:
         view.state = State.EXPIRED
     return TaskLookup(view, record or named, submission)
 
@@ -202,7 +203,7 @@ async def with_expiry(
     expires_ms = sighting.header.terms.expires_ms
     view = sighting.view
     is_late = expires_ms is not None and expires_ms <= session.virtual_time_ms(now_ms())
-    if is_late and view.state in (State.WAITING, State.RETRYING):
+    if is_late and view.state in AWAITING_ATTEMPT:
         with suppress(Forbidden):  # a reader sees what the worker will find
             ended = (
                 await calls.ask(EndTask, view.key, State.EXPIRED.value, deadline=deadline)

@@ -19,10 +19,15 @@ from msgspec.structs import replace
 from aegis_cluster.broker.subscriptions.commands import AttemptFailure as LetterFailure
 from aegis_cluster.broker.subscriptions.commands import RecordFailure
 from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETTLED, TaskSnapshot
-from aegis_cluster.wire.messages.subscriptions import EXPIRED_REASON, NO_RESULT
+from aegis_cluster.wire.messages.subscriptions import (
+    COMPACTED_AWAY,
+    EXPIRED_REASON,
+    LOST,
+    NO_RESULT,
+)
 from aegis_cluster.wire.messages.tasks import State, key_at
 from aegis_cluster.wire.task_header import is_task
-from aegis_cluster.wire.task_records import Attempt, Failure, Outcome
+from aegis_cluster.wire.task_records import REMOVED, Attempt, Failure, Outcome
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Settle
@@ -134,7 +139,8 @@ def finish_deliveries(
         if mark is not None and mark.kind == "ack":
             ended = State.EXPIRED if mark.reason else State.SUCCEEDED
             attempts -= bool(mark.reason)
-            value = answers.results.get(position, b"")
+            is_removed = mark.reason in (LOST, COMPACTED_AWAY)
+            value = REMOVED if is_removed else answers.results.get(position, b"")
             result = Outcome(key, now_ms, keep_ms, ended, attempts, worker, started_ms, value)
         elif position in parked or dispatcher.needs_dead_letter(log, offset):
             error = dispatcher.failure_of(log, offset).error
