@@ -26,6 +26,7 @@ from aegis_cluster.wire.messages.records import DeleteRecords
 from tests.places import SimulatedCluster
 
 JOBS = TopicPartition("jobs", 0)
+DAY_S = 86_400
 
 
 @pytest.fixture
@@ -153,7 +154,7 @@ def test_a_running_consumer_hears_of_a_loss_long_before_the_job_is_due(run):
         await fill(engine, "later", "in hand")
         async with queue(engine) as jobs:
             later, in_hand = await anext(jobs), await anext(jobs)
-            await later.nack(delay=86_400)
+            await later.nack(delay=DAY_S)
             await delete_records(engine)
             with pytest.raises(OffsetOutOfRange, match="1 of the delivered messages"):
                 await jobs.poll(timeout=5)
@@ -174,7 +175,7 @@ def test_lost_jobs_that_are_put_off_are_skipped_at_once(world, run, monkeypatch,
         await engine.create_topic("jobs")
         await engine.publish_many("jobs", ["later", "later", "now"], ["a", "b", "a"])
         async with queue(engine, ordered=True) as jobs:
-            await jobs.nack([await anext(jobs), await anext(jobs)], delay=86_400)
+            await jobs.nack([await anext(jobs), await anext(jobs)], delay=DAY_S)
         await delete_records(engine, 2)
         if fails_over:
             await restart(world)
@@ -278,29 +279,57 @@ def test_a_lost_message_without_tries_left_gets_a_letter_and_is_counted(run, mon
     run(work)
 
 
-def test_a_message_that_compaction_has_replaced_is_not_lost(world, run, caplog):
-    async def work(engine):
-        await engine.create_topic("jobs", cleanup="compact")
-        await engine.publish("jobs", "old", key="a")
-        async with queue(engine) as jobs:
-            await (await anext(jobs)).nack(delay=20 * 86_400)
-        await engine.publish("jobs", "new", key="a")
-        for _ in range(3):
-            world.scheduler.skip(7 * 86_400 * 1_000_000)
-            await engine.publish("jobs", "new", key="a", timeout=10)
-            await asyncio.sleep(3)
-        assert "old" not in [message.payload for message in await engine.history("jobs", 9)]
-        async with queue(engine) as jobs:
-            while messages := await jobs.poll(timeout=2):
-                await jobs.ack(messages)
-        assert await counts(engine) == (0, 0, 0)
+async def replace_by_compaction(world, engine):
+    """Postpone the message "old" with the key "a", until compaction has removed that message."""
+    async with queue(engine) as jobs:
+        await (await anext(jobs)).nack(delay=20 * DAY_S)
+    await engine.publish("jobs", "new", key="a")
+    for _ in range(3):
+        world.scheduler.skip(7 * DAY_S * 1_000_000)
+        await engine.publish("jobs", "new", key="a", timeout=10)
+        await asyncio.sleep(3)
+    assert "old" not in [message.payload for message in await engine.history("jobs", 9)]
 
-    async def without_timeout():
+
+async def drain(engine):
+    async with queue(engine) as jobs:
+        while messages := await jobs.poll(timeout=2):
+            await jobs.ack(messages)
+
+
+def run_for_a_month(world, work):
+    async def with_engine():
         async with SimulatedCluster(world).new_engine() as engine:
             await work(engine)
 
-    world.run(without_timeout(), timeout=30 * 86_400)
+    world.run(with_engine(), timeout=30 * DAY_S)
+
+
+def test_a_message_that_compaction_has_replaced_is_not_lost(world, caplog):
+    async def work(engine):
+        await engine.create_topic("jobs", cleanup="compact")
+        await engine.publish("jobs", "old", key="a")
+        await replace_by_compaction(world, engine)
+        await drain(engine)
+        assert await counts(engine) == (0, 0, 0)
+
+    run_for_a_month(world, work)
     assert "Retention" not in caplog.text
+
+
+def test_a_task_that_compaction_has_replaced_is_expired_for_that_reason(world):
+    async def work(engine):
+        await engine.create_topic("jobs", cleanup="compact")
+        task = await engine.enqueue("jobs", "old", key="a")
+        await replace_by_compaction(world, engine)
+        statuses = [await task.status()]
+        await drain(engine)
+        statuses.append(await task.status())
+        for status in statuses:
+            assert status.state == "expired"
+            assert "its message was removed" in status.error
+
+    run_for_a_month(world, work)
 
 
 @pytest.mark.parametrize("lost", ["raise", "skip"])
