@@ -7,15 +7,16 @@ the person whom it is about.
 
 from __future__ import annotations
 
+import logging
 from base64 import b64decode, b64encode
-from collections.abc import AsyncIterable, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster import versions
-from aegis_cluster.client.user_functions import call_sync, keep_result
+from aegis_cluster.client.user_functions import call_sync, discard_result, keep_result
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.fingerprint import code_of
-from aegis_cluster.event.model import Event
+from aegis_cluster.event.model import Event, OwnedEvents
 from aegis_cluster.event.state import feature_for, packed, unpacked
 from aegis_cluster.wire.event_frames import DELETED, TOMBSTONE
 
@@ -32,6 +33,8 @@ PACKED_SNAPSHOT_TYPE: Final = "PackedSnapshot"
 DECISION_TYPE: Final = "Decided"
 # The placeholder event of a partition in which an append only checks versions.
 CONDITION_TYPE: Final = "Expected"
+
+log = logging.getLogger("aegis_cluster.event.store")  # programs configure it by this name
 
 
 class AggregateSnapshot(NamedTuple):
@@ -62,6 +65,35 @@ def empty_aggregate(kind: type[A]) -> A:
         return kind()
     except TypeError as error:
         raise Misuse(f"{kind.__name__}() has to make an empty aggregate: {error}.") from error
+
+
+def aggregate_from(kind: type[A], history: AggregateHistory) -> A:
+    """Compute an aggregate from its snapshot and the later events."""
+    aggregate = empty_aggregate(kind)
+    if history.snapshot is None:
+        aggregate = kind.from_events(OwnedEvents(history.events))
+    else:
+        call_sync(discard_result, aggregate.restore, history.snapshot.state)
+        aggregate.version = history.snapshot.version
+        aggregate = aggregate.replay(OwnedEvents(history.events))
+    if history.missing:
+        aggregate.version = max(aggregate.version, history.missing[-1])
+    return aggregate
+
+
+def warn_of_missing_subject(
+    aggregate: AggregateRoot, events: Iterable[Event], warned: set[type]
+) -> None:
+    """Warn once for each class whose snapshots would keep personal data unencrypted."""
+    kind = type(aggregate)
+    if aggregate.subject is None and kind not in warned and any(event.subject for event in events):
+        warned.add(kind)
+        log.warning(
+            "%s has events with a subject, but no subject of its own. So its snapshots are not"
+            " encrypted, and keep the data after its key is destroyed. Set `self.subject ="
+            " event.subject` in `apply`.",
+            kind.__name__,
+        )
 
 
 def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Event, bool]:

@@ -20,7 +20,7 @@ def check_stream(name: object) -> None:
     if not isinstance(name, str) or not 1 <= len(name) <= STREAM_NAME_CHARS_MAX:
         raise Misuse(
             f"A stream's name is a text of 1 to {STREAM_NAME_CHARS_MAX} characters, not"
-            f" {str(name)[:300]!r}."
+            f" {name!r:.300}."
         )
     if name.startswith(SYSTEM_PREFIX):
         raise Misuse(f"{name!r}: names that begin with '$' are the store's own. Use another one.")

@@ -22,9 +22,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.read.checkpoint import Checkpoint
-from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.errors import (
-    AegisError,
     MessageTooLarge,
     Misuse,
     WrongExpectedVersion,
@@ -35,11 +33,13 @@ from aegis_cluster.event.aggregate_history import (
     DECISION_TYPE,
     AggregateHistory,
     AggregateSnapshot,
+    aggregate_from,
     empty_aggregate,
     incomplete_history,
     missing_versions,
     newest_snapshot,
     snapshot_event,
+    warn_of_missing_subject,
 )
 from aegis_cluster.event.append_group import Write
 from aegis_cluster.event.codec import checked_size, from_record, ids_of, to_rows
@@ -51,7 +51,7 @@ from aegis_cluster.event.fingerprint import (
 )
 from aegis_cluster.event.fixed_events import frozen_by_stream, frozen_events, frozen_outgoing
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, optional_non_negative
-from aegis_cluster.event.model import Appended, Event, ExpectedVersion, OwnedEvents
+from aegis_cluster.event.model import Appended, Event, ExpectedVersion
 from aegis_cluster.event.names import Filter, check_stream
 from aegis_cluster.event.outgoing import Outgoing, encoded
 from aegis_cluster.event.store_arguments import (
@@ -403,17 +403,7 @@ class EventStore(EventLog):
         history = await self._best_history(kind, stream, self._engine.deadline(timeout))
         if history.missing and not allow_missing:
             raise incomplete_history(kind, stream, history.missing)
-        if history.snapshot is None:
-            empty_aggregate(kind)
-            aggregate = kind.from_events(OwnedEvents(history.events))
-        else:
-            aggregate = kind()
-            call_sync(discard_result, aggregate.restore, history.snapshot.state)
-            aggregate.version = history.snapshot.version
-            aggregate = aggregate.replay(OwnedEvents(history.events))
-        if history.missing:
-            aggregate.version = max(aggregate.version, history.missing[-1])
-        return aggregate
+        return aggregate_from(kind, history)
 
     async def _best_history(
         self, kind: type[AggregateRoot], stream: str, deadline: float
@@ -493,23 +483,27 @@ class EventStore(EventLog):
         aggregate.saved(done.version)
         aggregate.recorded.extend(later)  # recorded meanwhile, for the next save
         every = self._snapshot_every
-        if every is not None and self.subject_keys is not None and aggregate.subject is None:
-            self._warn_of_subjects(type(aggregate), stored)
-        if every is not None and (done.version + 1) // every > (before + 1) // every:
+        if every is None:
+            return
+        if self.subject_keys is not None:
+            warn_of_missing_subject(aggregate, stored, self._unencrypted)
+        if (done.version + 1) // every > (before + 1) // every:
             try:
-                await self.snapshot(stream, aggregate, timeout=timeout)
-            except AegisError as error:  # without a snapshot, only loading takes longer
+                loaded = await self._reloaded(stream, aggregate, timeout)
+                await self.snapshot(stream, loaded, timeout=timeout)
+            except Exception as error:  # noqa: BLE001 - the events are stored, and `apply` may fail
                 log.warning("There is no new snapshot of %r: %s", stream, error)
 
-    def _warn_of_subjects(self, kind: type, events: Iterable[Event]) -> None:
-        if kind not in self._unencrypted and any(event.subject for event in events):
-            self._unencrypted.add(kind)
-            log.warning(
-                "%s has events with a subject, but no subject of its own. So its snapshots are not"
-                " encrypted, and keep the data after its key is destroyed. Set `self.subject ="
-                " event.subject` in `apply`.",
-                kind.__name__,
-            )
+    async def _reloaded(self, stream: str, aggregate: A, timeout: Timeout) -> A:
+        """Return the aggregate as a load computes it. `record` applies events before they have a
+        timestamp or a version, and an `apply` that fails may leave half a change."""
+        history = await self._best_history(type(aggregate), stream, self._engine.deadline(timeout))
+        if history.missing:
+            return aggregate  # only this object still has the effect of the hidden events
+        loaded = aggregate_from(type(aggregate), history)
+        if loaded.subject is None and aggregate.subject is not None:
+            loaded.subject = aggregate.subject  # assigned outside `apply`
+        return loaded
 
     async def snapshot(
         self, stream: str, aggregate: AggregateRoot, *, timeout: Timeout = None

@@ -265,6 +265,11 @@ class SQLiteTarget(BuiltinTarget):
         self.write_row(name, revision, position)
 
     def query(self, sql: str, parameters: Any = ()) -> list[tuple[Any, ...]]:
+        if self._address.place == ":memory:":
+            raise Misuse(
+                'The target ":memory:" cannot be queried, because each query has its own'
+                " connection. Give the path of a file, such as one in a temporary directory."
+            )
         connection = sqlite3.connect(self._database.name, timeout=BUSY_S)
         with self._outages(), contextlib.closing(connection) as db:
             return db.execute(sql, converted(parameters, for_sqlite)).fetchall()

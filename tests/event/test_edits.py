@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
 from aegis_cluster import sync
@@ -75,3 +77,67 @@ def test_snapshots_of_personal_events_need_a_subject(engine, tmp_path, caplog, s
     personal.record(Event("paid", 5, subject="ann"))
     store.save("a", personal)
     assert ("snapshots are not encrypted" in caplog.text) == (subject is None)
+
+
+class Order(AggregateRoot):
+    def __init__(self):
+        self.seen = []
+        self.total = 0
+
+    def apply(self, event):
+        self.seen.append([event.aggregate_id, event.version, event.timestamp])
+        self.total += event.data
+
+
+def test_a_snapshot_equals_a_replay_of_the_stored_events(engine, caplog):
+    store = sync.EventStore(engine, partitions=1, snapshot_every=2)
+    order = Order()
+    for prices in ([5, "NA", 7], [1], [2]):
+        for price in prices:
+            with suppress(TypeError):  # after half of the change
+                order.record(Event("Added", price))
+        store.save("order-1", order)
+    replayed = Order.from_events(store.load("order-1"))
+    store.configure("order-1", max_count=1)  # so that only a snapshot has the first events
+    assert store.load_aggregate(Order, "order-1").snapshot() == replayed.snapshot()
+    assert replayed.seen[0][:2] == ["order-1", 0]
+    assert not caplog.text
+
+
+def test_an_aggregate_whose_events_are_hidden_at_once_gets_a_snapshot(engine):
+    store = sync.EventStore(engine, partitions=1, snapshot_every=3)
+    order = Order()
+    order.record(Event("Added", 1))
+    store.save("order-1", order)
+    store.configure("order-1", max_count=1)
+    for price in (2, 4):
+        order.record(Event("Added", price))
+    store.save("order-1", order)
+    assert store.load_aggregate(Order, "order-1").total == 7
+
+
+def test_a_subject_that_is_assigned_outside_apply_encrypts_the_snapshot(engine, tmp_path):
+    keys = SubjectKeys(tmp_path / "keys.sqlite")
+    store = sync.EventStore(engine, "orders", partitions=1, snapshot_every=1, subject_keys=keys)
+    personal = account(1)()
+    personal.subject = "ann"
+    personal.record(Event("paid", 5, subject="ann"))
+    store.save("a", personal)
+    _, snapshot = engine.history("orders", 9)
+    assert "total" not in repr(snapshot.payload)
+    assert store.load_aggregate(account(1), "a").total == 5
+
+
+def test_a_target_in_memory_says_why_it_cannot_be_queried(engine):
+    class Counts(StateProjection):
+        name = "counts"
+
+        def fold(self, state, event):
+            return 1
+
+    store = sync.EventStore(engine, partitions=1)
+    with (
+        sync.ProjectionRunner(store, Counts(), ":memory:") as runner,
+        pytest.raises(Misuse, match="Give the path of a file"),
+    ):
+        runner.states()
