@@ -10,12 +10,14 @@ A `TypedText` is a string that carries its SQL type, such as an interval or an e
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import re
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Context, Decimal, Inexact
-from functools import reduce
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import invalid_option
@@ -35,6 +37,9 @@ _DECIMALS: Final = Context(prec=150_000, traps=[Inexact])
 _MEAN_DIGITS: Final = 28
 EXACT_MAX: Final = 2**53
 """The limit up to which a float can represent every integer."""
+_NUMBER_TEXT: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?")
+
+LOG = logging.getLogger(__name__)
 
 
 class Aggregator:
@@ -65,10 +70,6 @@ class Aggregator:
     def result(self, state: Any) -> Any:
         """Return the result for a state."""
         return state
-
-    def _over(self, values: Iterable[Any]) -> Any:
-        """Return the result for these values."""
-        return self.result(reduce(self.add, values, self.initial()))
 
     def _fields_read(self, role: str) -> dict[str, str]:
         """Return the fields that it reads by name, each under its label in error messages."""
@@ -170,6 +171,11 @@ class Max(_By):
 
 def _is_below(first: Any, other: Any) -> bool:
     """Compare in SQL's order, and the application's own classes by their operator."""
+    if type(first) is type(other) is str:
+        is_numeric = _NUMBER_TEXT.fullmatch(first) and _NUMBER_TEXT.fullmatch(other)
+        if is_numeric and (first < other) != (float(first) < float(other)):
+            _warn_of_numeric_texts()
+        return first < other
     is_plain = {type(first), type(other)}.isdisjoint((TypedText, list, tuple))
     if is_plain and first == first and other == other:
         with suppress(TypeError):
@@ -178,6 +184,14 @@ def _is_below(first: Any, other: Any) -> bool:
         return ascending(first) < ascending(other)
     except TypeError:
         return bool(first < other)
+
+
+@cache
+def _warn_of_numeric_texts() -> None:
+    LOG.warning(
+        'Min or Max has compared numbers that are texts, so "100" comes before "9". Convert them'
+        " first, or read the source with type=, since a model's decimals are stored as texts."
+    )
 
 
 def _kept(value: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
+from math import floor
 from typing import Any, Final
 
 from aegis_cluster.basics.options import invalid_option
@@ -29,6 +30,8 @@ TIME_MS_MIN = -62_135_596_800_000
 TIME_MS_MAX = 253_402_300_799_999
 """The years 1 to 9999, which a `datetime` can represent."""
 _MILLISECOND: Final = timedelta(milliseconds=1)
+_HALF_MICROSECOND_MS: Final = 0.0005
+"""Added before rounding down, because the float 1.001 is just below that number."""
 _NUMBERS: Final = (float, int)
 
 
@@ -120,7 +123,7 @@ def milliseconds(moment: Any, what: str) -> int:
             raise Misuse(
                 f"{what} is {moment!r} seconds, which is not in the years 1 to 9999.{hint}"
             )
-        return round(time_ms)
+        return floor(time_ms + _HALF_MICROSECOND_MS)
     if isinstance(moment, str):
         try:
             moment = datetime.fromisoformat(moment)

@@ -141,6 +141,17 @@ def changes_keys(node: Node) -> bool:
     return isinstance(node.spec, Call) and node.spec.key_field is not None
 
 
+def follows_key_by(topology: Topology, node: Node) -> bool:
+    """Whether a `key_by` is upstream of a node."""
+    upstream = {port.node for port in node.inputs}
+    for earlier in reversed(topology.nodes[: node.number]):
+        if earlier.number in upstream:
+            if changes_keys(earlier):
+                return True
+            upstream.update(port.node for port in earlier.inputs)
+    return False
+
+
 def _until(ttl_ms: int | None) -> str:
     return "" if ttl_ms is None else f", kept {ttl_ms} ms"
 

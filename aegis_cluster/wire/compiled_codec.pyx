@@ -18,7 +18,7 @@ from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.type cimport PyType_IsSubtype
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
-from libc.math cimport isfinite, rint
+from libc.math cimport floor, isfinite
 from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, int32_t, int64_t
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
@@ -187,7 +187,7 @@ def seconds_to_ms(list numbers not None, int64_t least, int64_t most):
     cdef double time_ms
     for number in numbers:
         if type(number) is float:
-            time_ms = rint(PyFloat_AS_DOUBLE(number) * 1000.0)
+            time_ms = floor(PyFloat_AS_DOUBLE(number) * 1000.0 + 0.0005)
         elif type(number) is int:
             time_ms = PyLong_AsLongLongAndOverflow(number, &overflow) * 1000.0
         else:

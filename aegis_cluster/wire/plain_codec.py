@@ -18,7 +18,7 @@ from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, islice, repeat
-from math import isfinite
+from math import floor, isfinite
 from struct import Struct
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
@@ -120,12 +120,16 @@ def now_ms() -> int:
 
 
 def seconds_to_ms(numbers: list[Any], least: int, most: int) -> list[int] | None:
-    """Round seconds to milliseconds. Returns None unless all are integers or floats whose results
-    lie strictly between two limits. The limits must be below 2**53, where floats are exact."""
+    """Convert seconds to the milliseconds in which they lie. Half a microsecond is added, because
+    the float 1.001 is just below that number.
+
+    Returns None unless all are integers or floats whose results lie strictly between two limits.
+    The limits must be below 2**53, where floats are exact.
+    """
     if not set(map(type, numbers)) <= {int, float}:
         return None
     try:
-        times = [round(number * 1000) for number in numbers]
+        times = [floor(number * 1000.0 + 0.0005) for number in numbers]
     except (ValueError, OverflowError):  # not finite
         return None
     return times if not times or least < min(times) <= max(times) < most else None

@@ -73,3 +73,56 @@ def test_joins_give_all_pairs_for_any_interleaving(
     driver.advance(10_000)
     found = Counter((str(m.key), *m.payload) for m in driver.read("out"))
     assert found == plain(rows, how)
+
+
+def paired(left, right):
+    return [left and left["n"], right and right["n"]]
+
+
+@pytest.mark.parametrize(
+    ("is_table", "how", "unmatched"),
+    [
+        (False, "inner", []),
+        (False, "left", [["a", None]]),
+        (False, "outer", [["a", None], [None, "x"]]),
+        (True, "inner", []),
+        (True, "left", [["a", None]]),
+    ],
+)
+def test_a_missing_field_matches_nothing(is_table, how, unmatched, caplog):
+    app = StreamProcessor(None, "app")
+    left, right = (app.source(name).key_by("user") for name in "lr")
+    options = {} if is_table else {"within": "1m", "grace": 0}
+    left.join(right.to_table() if is_table else right, paired, how=how, **options).sink("out")
+    driver = TopologyTestDriver(app)
+    for topic, name, user in (("r", "x", None), ("r", "y", 1), ("l", "a", None), ("l", "b", 1)):
+        driver.pipe(topic, {"n": name, "user": user}, timestamp=0)
+    driver.finish()
+    pairs = Counter(tuple(message.payload) for message in driver.read("out"))
+    assert pairs == Counter(map(tuple, [["b", "y"], *unmatched]))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("is_table", [False, True])
+@pytest.mark.parametrize(
+    ("left_key", "right_key", "warning"),
+    [
+        ("1", "1", None),
+        (b"1", "1", "keys of type bytes, and its second of type str"),
+        (None, "1", "keys of type None, and its second of type str"),
+        (None, None, "pairs records without a key"),
+    ],
+)
+def test_keys_that_pair_nothing_or_everything_are_a_warning(
+    is_table, left_key, right_key, warning, caplog
+):
+    app = StreamProcessor(None, "app")
+    options = {} if is_table else {"within": "1m", "grace": 0}
+    right = app.table("r") if is_table else app.source("r")
+    app.source("l").join(right, paired, **options).sink("out")
+    driver = TopologyTestDriver(app, partitions=4)
+    driver.pipe("r", {"n": "x"}, key=right_key, timestamp=0)
+    driver.pipe("l", {"n": "a"}, key=left_key, timestamp=0)
+    driver.finish()
+    assert len(driver.read("out")) == (left_key == right_key)
+    assert [warning in text for text in caplog.messages] == ([True] if warning else [])

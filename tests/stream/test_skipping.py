@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from operator import itemgetter
 
 import pytest
 
@@ -11,7 +12,7 @@ from aegis_cluster import sync
 from aegis_cluster.cdc import SQLiteSource
 from aegis_cluster.cli.app import run
 from aegis_cluster.errors import ProcessingFailed, SourceError
-from aegis_cluster.stream import Sum, TableSink, changes
+from aegis_cluster.stream import Session, Sliding, Sum, TableSink, changes
 from aegis_cluster.testing.postgres_server import postgres
 from tests.databases.servers import sql
 from tests.needs import needs_postgres
@@ -149,3 +150,28 @@ def test_a_mirror_follows_on_error_for_rows_only(engine, target):
             cdc.apply_to(address, on_error="skip") as mirror,
         ):
             mirror.caught_up()
+
+
+@pytest.mark.parametrize("on_error", ["stop", "skip", "dead_letter"])
+@pytest.mark.parametrize(
+    ("window", "totals"), [(Session("1m"), [4]), (Sliding("1m"), [1, 2, 2, 3, 4])]
+)
+@pytest.mark.parametrize("is_built_in", [False, True])
+def test_one_bad_value_costs_no_other_values_of_its_windows(
+    engine, window, totals, on_error, is_built_in
+):
+    rows = [{"t": second, "n": n, "note": "kept"} for second, n in enumerate([1, 1, "NA", 1, 1])]
+    engine.publish_many("in", rows, ["k"] * len(rows))
+    app = sync.StreamProcessor(engine, "app", on_error=on_error)
+    windows = app.source("in", timestamp="t").window(window, grace=0)
+    if is_built_in:
+        windows.aggregate(Sum("n")).sink("out")
+    else:
+        windows.reduce(lambda a, b: {"n": a["n"] + b["n"]}).map(itemgetter("n")).sink("out")
+    if on_error == "stop":
+        assert "the record at offset 2" in str(skip_what_stops(app))
+    assert to_the_end(app).skipped == 1
+    assert [message.payload for message in engine.history("out", 9)] == totals
+    if on_error == "dead_letter":
+        (letter,) = engine.history("app.dead", 9)
+        assert (letter.key, letter.payload, letter.headers["offset"]) == ("k", rows[2], "2")

@@ -19,6 +19,7 @@ from aegis_cluster.stream import (
     PROCESSING_TIME,
     Count,
     Hopping,
+    Max,
     Session,
     Sliding,
     StreamProcessor,
@@ -26,6 +27,7 @@ from aegis_cluster.stream import (
     Topology,
     TopologyChanged,
     Tumbling,
+    aggregates,
 )
 from aegis_cluster.stream.runtime.repartition import packed_mark, packed_record
 from aegis_cluster.stream.runtime.task import Task
@@ -329,3 +331,33 @@ def test_an_impossible_timestamp_does_not_change_event_time() -> None:
     (sent,) = task.take().sent
     assert sent.batch.values == [2]
     assert (task.context.failures, task.context.late.total(), task.time.watermark) == (1, 0, 11_000)
+
+
+@pytest.mark.parametrize("is_mixed", [False, True])
+def test_seconds_just_before_midnight_belong_to_that_day(is_mixed):
+    """The codec converts a batch of numbers, and times of mixed forms are converted singly."""
+    app = StreamProcessor(None, "app")
+    days = app.source("in", timestamp="t").window("1d", grace=0)
+    days.aggregate(lambda day: day.start.isoformat()).sink("out")
+    driver = TopologyTestDriver(app)
+    moment = datetime.fromisoformat("2023-12-31T23:59:59.999999Z")
+    forms = [moment.timestamp(), moment.isoformat() if is_mixed else moment.timestamp()]
+    driver.pipe_many("in", [Message("k", {"t": form}) for form in forms])
+    driver.finish()
+    assert [message.payload[:10] for message in driver.read("out")] == ["2023-12-31"]
+
+
+@pytest.mark.parametrize(
+    ("values", "largest", "warns"),
+    [(["9.50", "100.00"], "9.50", True), (["10", "20"], "20", False), (["9a", "10a"], "9a", False)],
+)
+def test_numbers_that_are_compared_as_texts_are_a_warning(values, largest, warns, caplog):
+    aggregates._warn_of_numeric_texts.cache_clear()
+    app = StreamProcessor(None, "app")
+    app.source("in").window("1h", grace=0).aggregate(Max()).sink("out")
+    driver = TopologyTestDriver(app)
+    for value in values:
+        driver.pipe("in", value, key="k", timestamp=0)
+    driver.finish()
+    assert [message.payload for message in driver.read("out")] == [largest]
+    assert ("numbers that are texts" in caplog.text) == warns

@@ -150,9 +150,11 @@ def test_deep_values_are_left_to_the_general_encoder(codec, depth, is_plain):
 
 
 @codecs
-def test_seconds_are_rounded_to_milliseconds_as_python_rounds(codec):
-    seconds = [0, 1, -1, 0.0005, 0.0015, 0.0025, -0.0015, 1_700_000_000.001, 253_402_300_799]
-    assert codec.seconds_to_ms(seconds, -(2**50), 2**50) == [round(s * 1000) for s in seconds]
+def test_seconds_become_the_millisecond_in_which_they_lie(codec):
+    times = {0: 0, -1: -1000, 0.0015: 1, -0.0015: -2, 1.001: 1001, 1.999_999: 1999}
+    times |= {1_700_000_000.001: 1_700_000_000_001, 1_700_000_000.999_999: 1_700_000_000_999}
+    times |= {253_402_300_799: 253_402_300_799_000}
+    assert codec.seconds_to_ms([*times], -(2**50), 2**50) == [*times.values()]
     for refused in (True, "1", None, float("nan"), float("inf"), 2**64, -1, 2.0):
         assert codec.seconds_to_ms([1, refused], -1000, 2000) is None
 

@@ -224,6 +224,13 @@ class Context:
         window = batch.window_at(index)
         self.failed(node, batch.origins[index], error, window, key=batch.keys[index])
 
+    def failed_stored(
+        self, node: Node, origin: int, error: Exception, row: tuple[Any, Any]
+    ) -> None:
+        """Call `failed` for a record of an earlier batch, whose dead letter is made from the key
+        and the value that the step has stored."""
+        self.failed(node, origin, error, row=None if self.on_error == "stop" else row, key=row[0])
+
     def _where(
         self, node: Node, origin: int, window: FailedWindow | None, row: tuple[Any, Any] | None
     ) -> str:

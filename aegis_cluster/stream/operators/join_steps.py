@@ -33,6 +33,7 @@ from aegis_cluster.stream.stores.state import (
     split_key,
     time_of,
 )
+from aegis_cluster.stream.topology import follows_key_by
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.types import UNCHANGED
 
@@ -265,6 +266,9 @@ class _PairingStep(GatheringStep):
         super().__init__(node, context)
         self._mark = context.state.closed_until(node.number, context.time.watermark)
         self._out = Columns.empty()
+        self._skips_null = follows_key_by(context.topology, node)
+        """Whether the key None is a missing field, which matches nothing, as in SQL. Otherwise
+        messages have been published without a key, and count as one key."""
 
     async def finish(self, mark: int) -> None:
         """Process the collected batch.
@@ -354,8 +358,9 @@ class TableLookupStep(_PairingStep):
                 for record in self.waiting.take_for(name):
                     await self._join_waiting(record, self._table.get(name))
             return
-        row = self._table.get(name)
-        if row is None and self.node.spec.wait_ms:
+        can_match = key is not None or not self._skips_null
+        row = self._table.get(name) if can_match else None
+        if row is None and can_match and self.node.spec.wait_ms:
             place = batch.times[index], batch.marks[index], batch.origins[index]
             record = WaitingRecord(key, value, *place, self.metadata(batch, index))
             self.waiting.add(name, self.context.stamp + self.node.spec.wait_ms, record)
@@ -467,7 +472,8 @@ class StreamJoinStep(_PairingStep):
         other = self._sides[1 - side]
         first = time - self._within
         last = time + self._within
-        partners = other.between(name, first, last, self._limit + 1)
+        can_match = key is not None or not self._skips_null
+        partners = other.between(name, first, last, self._limit + 1) if can_match else []
         if len(partners) > self._limit:
             raise WindowTooLarge(
                 f"{self.node.name}: more than {self._limit} records of key {key!r:.80} wait to be"

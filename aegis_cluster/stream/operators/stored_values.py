@@ -7,13 +7,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.stream.stores.state import (
-    time_bytes,
-)
+from aegis_cluster.stream.stores.state import TIME_BYTES, time_bytes, time_of
 from aegis_cluster.wire.values import pack_record, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
+
+
+def origin_in(position: bytes) -> int:
+    """Return the origin of the value at a position."""
+    return time_of(position[TIME_BYTES : 2 * TIME_BYTES])
 
 
 class Values:

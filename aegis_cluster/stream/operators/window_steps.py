@@ -29,7 +29,7 @@ from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.operators.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.operators.stored_values import Values
+from aegis_cluster.stream.operators.stored_values import Values, origin_in
 from aegis_cluster.stream.operators.terms import Collected, batch_aggregator_of
 from aegis_cluster.stream.stores.state import (
     NEVER,
@@ -62,6 +62,20 @@ if TYPE_CHECKING:
 
 _NOTHING: Final = object()
 """Represents a missing state, because the state of an aggregate may be None."""
+
+
+def _aggregated(aggregate: Aggregator, values: list[Any], errors: dict[int, Exception]) -> Any:
+    """Return the result for the values that can be added; `_NOTHING` if there are none.
+
+    errors: gets the errors of the others, by their indexes.
+    """
+    state = aggregate.initial()
+    for index, value in enumerate(values):
+        try:
+            state = aggregate.add(state, value)
+        except Exception as error:  # noqa: BLE001 - aggregates and values are the user's
+            errors[index] = error
+    return aggregate.result(state) if len(errors) < len(values) else _NOTHING
 
 
 class WindowingStep(Step):
@@ -138,6 +152,7 @@ class WindowingStep(Step):
                 open_windows = [
                     (start, end, await self._early_result(contents))
                     for start, end, contents in self._open_of(key)
+                    if contents is not _NOTHING
                 ]
             except Exception as error:  # noqa: BLE001 - aggregates are the user's
                 self.context.failed(self.node, origin, error)
@@ -167,7 +182,11 @@ class WindowingStep(Step):
 
     def query(self, key: Any) -> dict[int, Any]:
         """Return the preliminary result of each open window, by its start in milliseconds."""
-        return {start: self._queried_result(contents) for start, _, contents in self._open_of(key)}
+        return {
+            start: self._queried_result(contents)
+            for start, _, contents in self._open_of(key)
+            if contents is not _NOTHING
+        }
 
     async def _hand_on(self) -> None:
         out = self._out
@@ -196,25 +215,35 @@ class WindowingStep(Step):
         them before their own time advances."""
         raise NotImplementedError
 
-    async def _close(self, key: Any, values: list[Any], start: int, end: int, origin: int) -> None:
-        """Send the result of a window that stores its values."""
+    async def _close(
+        self, key: Any, stored: Sequence[tuple[bytes, Any]], start: int, end: int, origin: int
+    ) -> None:
+        """Send the result of a window that stores its values, each after its position."""
         aggregate = self._aggregate
+        values = [value for _, value in stored]
+        errors: dict[int, Exception] = {}
         try:
             if isinstance(aggregate, Aggregator):
-                result = aggregate._over(values)
+                result = _aggregated(aggregate, values, errors)
             else:
                 result = await call(copy_result, aggregate, Window(values, key, start, end))
         except Exception as error:  # noqa: BLE001 - whatever the user's function raises
             self.context.failed(self.node, origin, error, (key, start, end))
             return
-        self._send(key, result, start, end, origin)
+        for index, failure in errors.items():
+            position, value = stored[index]
+            self.context.failed_stored(self.node, origin_in(position), failure, (key, value))
+            self._values.delete(key_bytes(key), position)  # or it fails in overlapping windows too
+        if result is not _NOTHING:
+            self._send(key, result, start, end, origin)
 
     def _so_far(self, key: Any, name: bytes, first: int, last: int, end: int) -> Any:
-        """Return the contents of an open window that stores its values; see `_open_of`."""
+        """Return the contents of an open window that stores its values; see `_open_of`. A value
+        that fails is reported only when its window closes."""
         values = [value for _, value in self._values.between(name, first, last)]
         aggregate = self._aggregate
         if isinstance(aggregate, Aggregator):
-            return aggregate._over(values)
+            return _aggregated(aggregate, values, {})
         return Window(values, key, first, end)
 
     def _send(self, key: Any, result: Any, start: int, end: int, origin: int) -> None:
@@ -443,7 +472,7 @@ class AlignedStep(WindowingStep):
             if len(values) > self._limit:
                 self.context.failed(self.node, origin, self._too_large(key), (key, start, end))
             else:
-                await self._close(key, [value for _, value in values], start, end, origin)
+                await self._close(key, values, start, end, origin)
             if not self._slides:
                 first_kept = start + self._every if self._calendar is None else end
                 self._values.forget(name, start, first_kept - 1)
@@ -536,7 +565,7 @@ class SessionStep(WindowingStep):
             first = time_of(rest[-TIME_BYTES:])
             key, _ = split_key(name)
             last = due - self._gap - 1 - self._grace
-            values = [value for _, value in self._values.between(name, first, last)]
+            values = self._values.between(name, first, last)
             await self._close(key, values, first, last + self._gap, origin)
             self._values.forget(name, first, last)
             left = [s for s in self._sessions.get(name) or [] if s[0] != first]

@@ -15,6 +15,7 @@ from aegis_cluster.errors import Misuse
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
+from aegis_cluster.stream.runtime.join_key_checks import JoinKeyCheck, JoinKeyTypes
 from aegis_cluster.stream.sinks.shared_keys import keyed_sink
 from aegis_cluster.stream.tables.specs import GroupBy, View
 from aegis_cluster.stream.topology import NodeOutput, changes_keys
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 KEYS_REMEMBERED: Final = 50_000
 _AGGREGATES: Final = (spec.WindowAggregate, spec.RunningAggregate)
 _COMBINING: Final = (*_AGGREGATES, spec.Process, GroupBy, View)
+_JOINS: Final = (spec.StreamJoin, spec.TableLookup, spec.TableJoin)
 _ENDS: Final = (spec.Sink, spec.WriteRows, spec.WriteTable)
 
 LOG = logging.getLogger(__name__)
@@ -46,6 +48,7 @@ class KeyChecks:
         # The layout has the topology, the partition counts, and the compacted sink topics.
         self.layout = layout
         self.owners: dict[tuple[int, Any], _Owner] = {}
+        self._join_types: dict[int, JoinKeyTypes] = {}
         self._warned: set[int] = set()
 
     def before(self, step: Step) -> Step:
@@ -53,6 +56,9 @@ class KeyChecks:
         node = step.node
         topology = self.layout.topology
         topic = step.context.source.topic
+        if isinstance(node.spec, _JOINS):
+            types = self._join_types.setdefault(node.number, JoinKeyTypes())
+            return JoinKeyCheck(step, types, self.warn_once)
         if isinstance(node.spec, spec.WriteTable):
             if _has_message_keys(topology, node):
                 return _KeyCheck(step, self, [_Path(node)])

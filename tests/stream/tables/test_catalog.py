@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from decimal import Decimal
+from functools import reduce
 from random import Random
 
 import pytest
@@ -347,7 +348,8 @@ def test_a_new_member_of_an_enum_moves_the_others():
 def test_intervals_add_up_as_in_postgresql(intervals, total, mean):
     types = text_types(POSTGRES, [Column("v", "interval")])
     rows = [with_types({"v": text}, types) for text in intervals]
-    assert (Sum("v")._over(rows), Avg("v")._over(rows)) == (total, mean)
+    for aggregate, expected in ((Sum("v"), total), (Avg("v"), mean)):
+        assert aggregate.result(reduce(aggregate.add, rows, aggregate.initial())) == expected
 
 
 def test_long_numbers_in_documents_keep_their_digits():
