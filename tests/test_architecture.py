@@ -254,6 +254,7 @@ ALLOWED_SYSTEM_NAMES = {
     "aegis_cluster/integrations/celery/transport.py": {"add_reader"},  # that of Celery's own loop
     "aegis_cluster/host/child_log.py": {"os.set_blocking"},  # for the pipes of nodes
     "aegis_cluster/host/inbox.py": {"os.set_blocking"},
+    "aegis_cluster/host/pool_workers.py": {"os.set_blocking"},  # only where SIGURG exists
     "aegis_cluster/testing/simulator/surroundings.py": {"time.CLOCK_REALTIME"},  # it replaces them
 }
 

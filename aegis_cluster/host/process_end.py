@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from aegis_cluster.host import greenlets, python_internals, system
+from aegis_cluster.host import greenlets, pool_workers, python_internals, system
 from aegis_cluster.host.signalled_loop import SignalledLoop
 
 if TYPE_CHECKING:
@@ -118,6 +118,7 @@ def watch(watcher: object) -> None:
     do so for signals."""
     _ENDS.watchers.add(id(watcher))
     _replace_handlers(signal.SIG_DFL, _signalled)
+    pool_workers.wake_after(_SIGNALS)
     util = sys.modules.get("multiprocessing.util")  # every worker has imported it
     if util is not None and _ENDS.finalizer is None:
         _finalize_worker(_ENDS)

@@ -182,6 +182,26 @@ def pool():
     with multiprocessing.get_context("fork").Pool(1) as workers:
         workers.apply(keep)
 
+def keep_and_miss_a_signal():
+    keep()
+    waits = threading.Event()
+    def signal_this_thread():
+        waits.wait()
+        signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+    threading.Thread(target=signal_this_thread).start()
+    lock = multiprocessing.get_context("fork").Lock()
+    lock.acquire()
+    sys.setswitchinterval(100)  # so that the other thread runs only when this one waits
+    waits.set()
+    lock.acquire()
+
+def blocked_pool():
+    context = multiprocessing.get_context("fork")
+    process = context.Process(target=keep_and_miss_a_signal, daemon=True)
+    process.start()
+    process.join()
+    assert process.exitcode == -signal.SIGTERM
+
 def executor():
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as workers:
         workers.submit(keep).result()
@@ -209,6 +229,7 @@ ALL, COUNTED = list(range(100)), "100 messages that were sent are not known to b
         ("worker('forkserver', keep)", 0, ""),
         ("worker('spawn', keep)", 0, ""),
         ("pool()", 0, ""),
+        ("blocked_pool()", 0, ""),
         ("executor()", 0, ""),
         ("inherit()", 0, ""),
         ("chain()", 0, ""),
