@@ -50,12 +50,13 @@ class DeliveryTracker(Generic[T]):
         """The task or thread that has got the items."""
         self.number = 0
         """Identifies the read; 0 once the program has asked for more."""
+        self.has_failed = False
+        """Whether an exception has ended the work on the items."""
         # The signal handlers that `interruptions` has last seen installed.
         self.known_handlers: list[Any] = []
         self._on_doubt = on_doubt
         self._is_received = True
         self._interruptions = 0
-        self._has_failed = False
         self._cancellations = 0
         """The reading task's earlier cancellations, which do not concern these items."""
         self._last_error: object = None
@@ -107,7 +108,7 @@ class DeliveryTracker(Generic[T]):
     def unfinished(self) -> Sequence[T]:
         """Return the items that a commit, a checkpoint or the end of the reader must leave out.
         After an exception these are all, because a loop may only have collected them."""
-        if self._has_failed or (self.is_interrupted and not self._is_cancel_pending):
+        if self.has_failed or (self.is_interrupted and not self._is_cancel_pending):
             return self.items
         return self.unreached()
 
@@ -123,6 +124,13 @@ class DeliveryTracker(Generic[T]):
             if reader in (None, loop.reader):
                 unreached = loop.unreached_after(unreached)
         return [self.items[index] for index in unreached or ()]
+
+    def skipped(self) -> Sequence[T]:
+        """Return the item at which a caught error has ended a loop, which `take_back` skips."""
+        if not self.has_failed or self.is_interrupted:
+            return ()
+        unreached = set(map(id, self.unreached(self._asker())))
+        return [item for item in self.items if id(item) not in unreached][-1:]
 
     def take_back(self) -> Sequence[T]:
         """End the delivery because the program reads on, and return the items to deliver again. A
@@ -142,21 +150,21 @@ class DeliveryTracker(Generic[T]):
         self._unreached = None
         self._loops = []
         self._interruptions = 0
-        self._has_failed = False
+        self.has_failed = False
 
     def fail(self) -> None:
         """Note that an exception has ended the work on the items."""
-        self._has_failed = True
+        self.has_failed = True
         self._on_doubt()
 
     def close(self) -> None:
         """Stop watching the program. What is unfinished now stays so."""
         is_cancelled = _cancellations(self.reader) > self._cancellations
-        self._has_failed |= is_cancelled and not self._is_cancel_pending
+        self.has_failed |= is_cancelled and not self._is_cancel_pending
         items = self.unfinished()
         self.clear()
         self.items = items
-        self._has_failed = True
+        self.has_failed = True
         interruptions.unwatch(self)
 
     @property
@@ -169,7 +177,7 @@ class DeliveryTracker(Generic[T]):
         if not self._is_received:
             return reader is self._asker()
         if _SYS.get("last_value") is not self._last_error:
-            return self._has_failed or reader is threading.main_thread()
+            return self.has_failed or reader is threading.main_thread()
         return isinstance(reader, asyncio.Task) and reader.cancelled()
 
     @property
@@ -182,7 +190,7 @@ class DeliveryTracker(Generic[T]):
     @property
     def is_single_uninterrupted(self) -> bool:
         """Whether the program has had one item, and nothing has happened to it."""
-        return len(self.items) == 1 and not (self._has_failed or self._interruptions)
+        return len(self.items) == 1 and not (self.has_failed or self._interruptions)
 
     def _asker(self) -> object:
         """The task or thread for which the event loop reads."""

@@ -99,3 +99,36 @@ def test_events_that_are_appended_again_after_a_deletion(run, caplog):
             assert caplog.text.count("stored nothing") == 1
 
     run(work)
+
+
+@pytest.mark.parametrize("polls", [False, True])
+@pytest.mark.parametrize("nacks", [False, True])
+def test_reading_on_after_an_exception_warns_of_the_skipped_message(run, caplog, polls, nacks):
+    seen = []
+
+    def handle(message):
+        seen.append(message)
+        if len(seen) == 3:
+            raise ConnectionError
+
+    async def read(subscriber):
+        if polls:
+            for message in await subscriber.poll():
+                handle(message)
+        else:
+            async for message in subscriber:
+                handle(message)
+
+    async def work(engine):
+        await engine.create_topic("news")
+        await engine.publish_many("news", range(5))
+        async with engine.subscribe("news", group="readers", start="earliest") as subscriber:
+            with pytest.raises(ConnectionError):
+                await read(subscriber)
+            if nacks:
+                await seen[-1].nack()
+            message = (await subscriber.poll())[0] if polls else await anext(subscriber)
+            assert message.payload == (2 if nacks else 3)
+
+    run(work)
+    assert ("An exception has ended the loop at news/0@2" in caplog.text) == (not nacks)

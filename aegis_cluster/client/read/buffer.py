@@ -392,6 +392,16 @@ class ReadBuffer:
         decode = from_record if self._typed is None else self._typed.message
         return decode(message.topic, message.partition, record, message.source)
 
+    def skipped(self, membership: Membership) -> tuple[TopicPartition, int] | None:
+        """Return the position at which a caught error has ended the program's loop, unless the
+        program has acknowledged that message or given it back."""
+        self.end_run()
+        for partition, offsets in offsets_of(self.delivery.skipped()).items():
+            handled = membership.positions.current.get(partition)
+            if handled is not None and (unfinished := handled.unfinished(offsets)):
+                return partition, unfinished[0]
+        return None
+
     def take_back(self) -> None:
         """Deliver again what the program has not finished, because it reads on."""
         self.end_run()

@@ -215,7 +215,8 @@ class TopicConsumer:
 
     async def next_message(self, source: Redelivery) -> ReceivedMessage:
         """Wait for the next message. Raises `StopAsyncIteration` after `close`."""
-        if self.transactional.is_on or self.is_closed or self.delivery.is_interrupted:
+        is_in_doubt = self.delivery.has_failed or self.delivery.is_interrupted
+        if self.transactional.is_on or self.is_closed or is_in_doubt:
             await self._read_on()
         else:  # the same, without a coroutine for each message
             self.buffer.take_back()
@@ -243,7 +244,21 @@ class TopicConsumer:
             await asyncio.sleep(0)  # raises a cancellation that is still pending
         if not self.is_closed:
             self.transactional.note_interruption()
+            if self.delivery.has_failed:
+                self._warn_of_failed_loop()
             self.buffer.take_back()
+
+    def _warn_of_failed_loop(self) -> None:
+        if self.membership is None or not self.acks_on_next_read or self.transactional.is_on:
+            return
+        if skipped := self.buffer.skipped(self.membership):
+            partition, offset = skipped
+            self._warning.warn(
+                "skipped",
+                f"An exception has ended the loop at {partition}@{offset}, and the program reads"
+                " on, which acknowledges that message or batch. To get it again, call nack() on"
+                " the message, or catch the exception outside the subscriber's `with` block.",
+            )
 
     async def poll(self, source: Redelivery, limit: int, timeout: Timeout) -> list[ReceivedMessage]:
         def take() -> list[Any]:
