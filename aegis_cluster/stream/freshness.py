@@ -277,7 +277,10 @@ async def _until_shown(
             return True
         # `current_ms` is the time of the result, if the source database computes it.
         is_old = now.current_ms is not None and now.current_ms < begun_ms
-        return is_old or now.offset < ends[partition] or now.generation < place.rebuilt
+        # A migration can make a view fail without any further record.
+        has_failed_here = bool(now.error) and now.failed_at == now.offset
+        is_short = now.offset < ends[partition] or now.generation < place.rebuilt
+        return is_old or has_failed_here or is_short
 
     while any(map(is_behind, logs)):
         # The view is known to fail up to the offset `failed_at`, in the generation `failed_in`.

@@ -137,6 +137,11 @@ class SourceSession(ABC):
         """Return a value that changes with each commit of another session."""
 
     @abstractmethod
+    def definitions_version(self) -> Hashable:
+        """Return a value that changes with the definitions that no catalog of a feed has, such as
+        those of views."""
+
+    @abstractmethod
     def interrupt(self) -> None:
         """Cancel the running query. Another thread calls this."""
 

@@ -83,6 +83,7 @@ class SourceQuery:
 
     definition: that of the view, for later ones that read it.
     objection: why its translation is not to be used, if a verification has found a reason.
+    definitions: changes when the source's own views or functions do; see `DefinitionWatch`.
     """
 
     def __init__(self, address: str, text: str, definition: ViewDefinition) -> None:
@@ -92,16 +93,23 @@ class SourceQuery:
         self.objection = ""
         with session_at(address) as session:
             self.title = session.title
+            self.definitions = session.definitions_version()
             self.outline: ViewOutline = session.outline(text)
         self._known: tuple[object, ViewPlan] | None = None
 
+    @property
+    def premises(self) -> object:
+        """All that a plan depends on, beside the tables."""
+        return self.objection, self.definitions
+
     def plan(self, view: View, catalogs: Mapping[str, Catalog]) -> ViewPlan:
-        """Ask the source, unless the tables are those of the last call. Raises `ViewError`."""
+        """Ask the source, unless nothing has changed since the last call. Raises `ViewError`."""
         # A feed is a CDC topic, and its catalog has the table definitions.
         catalog = catalogs[view.feeds[0]]
         found = [catalog.named(source.table)[:1] for source in view.sources]
         tables = [table for some in found for table in some]
-        if self._known is None or self._known[0] != (tables, self.objection):
+        inputs = tables, self.premises
+        if self._known is None or self._known[0] != inputs:
             try:
                 with session_at(self.address) as session:
                     plan = self._plan(session, view, catalog.connector, tables)
@@ -110,7 +118,7 @@ class SourceQuery:
                 return ViewPlan(way, self.outline.columns, is_provisional=True)
             except SourceError as error:
                 raise ViewError(str(error).rstrip(".")) from error
-            self._known = (tables, self.objection), plan
+            self._known = inputs, plan
         return self._known[1]
 
     def _plan(
@@ -121,6 +129,9 @@ class SourceQuery:
             raise ViewError(f"It has no column {lost[0]!r} for its key any more")
         if others := sorted({*outline.tables} - {*self.outline.tables}):
             raise ViewError(f"It now also reads {others[0]}; start it again")
+        if outline.varying and not self.outline.varying:
+            raise ViewError(f"It now also depends on {outline.varying}; start it again")
+        self.outline = self.outline._replace(unfollowed=outline.unfollowed)
         computed = f"computed by {self.title}"
         if outline.unfollowed:
             way = f"{computed} at any change of the database, because of {outline.unfollowed}"

@@ -1,9 +1,9 @@
 """Runs a view in its source's dialect: by its translation if it can, or else by the source.
 
 The translation is the query in DuckDB's SQL, which is maintained incrementally. Its guards fail at
-values for which it may be wrong. An objection is a verification's reason not to use it, and a plan
-is provisional until the source database has answered. To *follow* is to maintain the result by the
-translation; a view is *computed* while the source database runs the query instead.
+values for which it may be wrong. A plan is provisional until the source database has answered. To
+*follow* is to maintain the result by the translation; a view is *computed* while the source
+database runs the query instead.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class SourceViewStep(ViewStep):
         """The failure of its translation."""
         self._follow_at_ms = 0
         self._is_provisional = False
-        self._objection = self._query.objection
+        self._premises = self._query.premises
 
     @property
     def is_due(self) -> bool:
-        if self._objection != self._query.objection:
+        if self._premises != self._query.premises:
             return True
         if self._recomputation is None:
             return super().is_due
@@ -70,7 +70,7 @@ class SourceViewStep(ViewStep):
         self._answer = None
 
     async def reading(self, examples: Examples) -> ViewReading:
-        self._objection = self._query.objection
+        self._premises = self._query.premises
         # Catalogs have the table definitions of CDC topics (feeds), and `refusals` the views that
         # do not fit them.
         catalogs = self.context.catalogs or {}
@@ -88,7 +88,7 @@ class SourceViewStep(ViewStep):
     async def _settle(self) -> None:
         # `_settle` runs at each transaction boundary of the source.
         has_answered = self._recomputation is not None and self._recomputation.has_outcome
-        if self._objection != self._query.objection or (self._is_provisional and has_answered):
+        if self._premises != self._query.premises or (self._is_provisional and has_answered):
             # Have all views planned again.
             self._views.rearrange()
         await super()._settle()

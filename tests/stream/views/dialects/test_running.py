@@ -19,7 +19,7 @@ from aegis_cluster.cdc.verify.holds import Holds
 from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import MaterializedView, StreamProcessor, TableSink
 from aegis_cluster.stream.runtime import view_verification as first_load
-from aegis_cluster.stream.views.dialects import recomputation, step
+from aegis_cluster.stream.views.dialects import definition_watch, recomputation, step
 from aegis_cluster.stream.views.dialects.source_query import session_at
 from aegis_cluster.stream.views.dialects.sqlite import rules
 from aegis_cluster.stream.views.dialects.terms import Term
@@ -53,6 +53,21 @@ class RunningViews:
     async def check(self):
         for name, query in self.queries.items():
             assert await self.rows(name) == sorted(answer_of(self.source, query)[0], key=repr), name
+
+    async def until_equal(self):
+        """Wait for the effect of a migration that no feed reports."""
+        async with asyncio.timeout(WAIT_MAX_S):
+            for name, query in self.queries.items():
+                expected = sorted(answer_of(self.source, query)[0], key=repr)
+                while await self.rows(name) != expected:  # noqa: ASYNC110 - a thread polls
+                    await asyncio.sleep(0.05)
+
+    async def until_failed(self, name):
+        """Wait for a view again and again, without any write, until that raises."""
+        async with asyncio.timeout(WAIT_MAX_S):
+            while True:
+                await MaterializedView(self.engine, name).wait(timeout=WAIT_MAX_S)
+                await asyncio.sleep(0.05)
 
     async def is_computed(self, name):
         await MaterializedView(self.engine, name).wait(timeout=WAIT_MAX_S)
@@ -91,6 +106,7 @@ async def until(is_true):
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
     monkeypatch.setattr(recomputation, "LOOK_S", 0.05)
+    monkeypatch.setattr(definition_watch, "POLL_S", 0.2)
 
 
 @pytest.fixture
@@ -239,6 +255,71 @@ def test_what_no_feed_reports_is_followed_too_and_a_failure_names_its_row(new_da
                 await views.rows("numbers")
             await views.commit("UPDATE t SET n = '3' WHERE id = 4711")
             await views.check()
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize("kind", DATABASES)
+def test_a_view_follows_a_replaced_view_of_its_source(new_database, kind, tmp_path):
+    source = new_database(kind)
+    run(
+        source,
+        "CREATE TABLE t (id int PRIMARY KEY, a int)",
+        "INSERT INTO t VALUES (1, 1), (2, 2)",
+        "CREATE VIEW base AS SELECT id, a FROM t WHERE a > 0",
+    )
+    replacement = "VIEW base AS SELECT id, a FROM t WHERE a > 1"
+    migration = [f"CREATE OR REPLACE {replacement}"]
+    if kind == "sqlite":
+        migration = ["BEGIN", "DROP VIEW base", f"CREATE {replacement}", "COMMIT"]
+
+    async def work():
+        async with running(tmp_path, source, {"v": "SELECT id, a FROM base"}) as views:
+            assert await views.rows("v") == [[1, 1], [2, 2]]
+            await views.commit(*migration)
+            await views.until_equal()
+            await views.commit("INSERT INTO t VALUES (3, 1), (4, 4)")
+            assert await views.rows("v") == [[2, 2], [4, 4]]
+            assert not await views.is_computed("v")
+
+    asyncio.run(work())
+
+
+def test_waiting_raises_if_a_view_has_failed_without_any_change_of_rows(shop, tmp_path):
+    run(shop, "CREATE VIEW base AS SELECT id FROM orders")
+
+    async def work():
+        async with running(tmp_path, shop, {"v": "SELECT id FROM base"}) as views:
+            await views.check()
+            await views.commit("DROP VIEW base")
+            with pytest.raises(ProcessingFailed, match="View v has failed"):
+                await views.until_failed("v")
+
+    asyncio.run(work())
+
+
+@needs_postgres()
+def test_a_view_notices_a_replaced_function_and_a_child_without_a_key(new_database, tmp_path):
+    source = new_database("postgres")
+    function = "CREATE OR REPLACE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT {}'"
+    run(
+        source,
+        "CREATE TABLE t (id int PRIMARY KEY, a int)",
+        "INSERT INTO t VALUES (1, 1)",
+        function.format("$1 * 2"),
+    )
+    queries = {"called": "SELECT id, f(a) AS y FROM t", "plain": "SELECT id, a FROM t"}
+
+    async def work():
+        async with running(tmp_path, source, queries) as views:
+            await views.check()
+            await views.commit(function.format("$1 * 3"))
+            await views.until_equal()
+            await views.commit(
+                "CREATE TABLE child () INHERITS (t)", "INSERT INTO child VALUES (5, 5)"
+            )
+            with pytest.raises(ProcessingFailed, match=r"has rows in public\.child"):
+                await views.until_failed("plain")
 
     asyncio.run(work())
 

@@ -90,6 +90,10 @@ SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, COLLATION_NAME, COLUMN_KEY
 FROM information_schema.COLUMNS
 WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = {} ORDER BY ORDINAL_POSITION
 """
+_VIEW_HASHES: Final = """
+SELECT TABLE_NAME, CRC32(VIEW_DEFINITION) FROM information_schema.VIEWS
+WHERE TABLE_SCHEMA = DATABASE()
+"""
 _WRITERS: Final = """
 SELECT OWNER_THREAD_ID, OWNER_EVENT_ID FROM performance_schema.metadata_locks
 WHERE OBJECT_SCHEMA = DATABASE() AND LOCK_TYPE = 'SHARED_WRITE' AND OBJECT_NAME IN ({})
@@ -294,6 +298,9 @@ class MySQLSession(SourceSession):
 
     def version(self) -> Hashable:
         return log_end(self._connection)
+
+    def definitions_version(self) -> Hashable:
+        return frozenset(map(tuple, self._ask(_VIEW_HASHES)))
 
     def answer(self, query: str) -> SourceAnswer:
         with self._connection.cursor() as cursor:

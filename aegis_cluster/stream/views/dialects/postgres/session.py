@@ -79,6 +79,15 @@ SELECT nspname, relname, pg_get_viewdef(c.oid), c.oid = ANY (%s::regclass[]),
 FROM wanted JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relkind IN ('v', 'm') AND c.oid >= 16384 ORDER BY c.oid
 """
+_DEFINITIONS_HASH: Final = """
+SELECT md5(string_agg(version, ',' ORDER BY version)) FROM (
+    SELECT concat_ws(' ', r.xmin, relnamespace, relname) FROM pg_rewrite r
+        JOIN pg_class c ON c.oid = ev_class WHERE r.oid >= 16384 AND relpersistence <> 't'
+    UNION ALL SELECT xmin::text FROM pg_proc
+        WHERE oid >= 16384 AND NOT pg_is_other_temp_schema(pronamespace)
+    UNION ALL SELECT xmin::text FROM pg_inherits
+    UNION ALL SELECT xmin::text FROM pg_policy) AS written (version)
+"""
 _INDEX: Final = """
 SELECT relname, 'USING ' || substring(pg_get_indexdef(c.oid) FROM ' USING (.*)'),
     ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum <= indnkeyatts
@@ -237,6 +246,9 @@ class PostgresSession(SourceSession):
 
     def version(self) -> Hashable:
         return str(self._ask("SELECT pg_current_snapshot()::text")[0][0])
+
+    def definitions_version(self) -> Hashable:
+        return str(self._ask(_DEFINITIONS_HASH)[0][0])
 
     def answer(self, query: str) -> SourceAnswer:
         self._ask("SAVEPOINT aegis")

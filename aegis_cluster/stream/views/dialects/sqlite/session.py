@@ -162,6 +162,10 @@ class SQLiteSession(SourceSession):
     def version(self) -> Hashable:
         return int(self._connection.execute("PRAGMA data_version").fetchone()[0])
 
+    def definitions_version(self) -> Hashable:
+        views = self._connection.execute("SELECT sql FROM sqlite_master WHERE type = 'view'")
+        return frozenset(views)
+
     def answer(self, query: str) -> SourceAnswer:
         # `_described` refuses all but a SELECT. The rows are those of the query itself, because
         # SQLite 3.40 can lose a condition in a subquery that has UNION ALL and RIGHT JOIN.
