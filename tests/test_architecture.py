@@ -287,8 +287,8 @@ MAY_GROW = {
 
 # How often, and in how many files, the package uses a private name of another object. These
 # numbers may only fall.
-PRIVATE_USES_MAX = 142
-PRIVATE_USERS_MAX = 57
+PRIVATE_USES_MAX = 140
+PRIVATE_USERS_MAX = 56
 
 
 def dotted_name(path: Path) -> str:

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from aegis_cluster import Background, Misuse, OutcomeUnknown, TopicNotFound
+from aegis_cluster import Background, Misuse, OutcomeUnknown, TopicNotFound, Worker
+from aegis_cluster.background.group import ServiceGroup
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.heartbeats import GroupSession
 from aegis_cluster.client.subscriptions.runner import Runner
@@ -101,3 +102,29 @@ def test_a_processor_whose_step_awaits_a_cancelled_task(place, tmp_path, caplog)
 
     with pytest.raises(Misuse, match="cancelled task"):
         place.run_with_engine(main)
+
+
+@pytest.mark.parametrize("what", ["queue", "topic"])
+def test_a_worker_does_not_create_its_deleted_queue_again(place, what):
+    handled = []
+
+    async def main(engine):
+        await engine.create_topic("jobs")
+        await engine.publish("jobs", "old")
+        worker = Worker("jobs", "q", lambda job: handled.append(job.payload))
+        async with ServiceGroup(engine, 1) as group:
+            await group.add(worker, restarts=True, must_start=True)
+            await asyncio.sleep(3)
+            if what == "queue":
+                await engine.persistent_subscription("jobs", "q").delete()
+                await asyncio.sleep(10)
+                assert "was deleted while this worker ran" in (await group.healthy()).reason
+                await engine.persistent_subscription("jobs", "q", start="latest").create()
+            else:
+                await engine.delete_topic("jobs")
+                await engine.create_topic("jobs")
+            await engine.publish("jobs", "new")
+            await asyncio.sleep(40)
+
+    place.run_with_engine(main)
+    assert handled == ["old", "new"]

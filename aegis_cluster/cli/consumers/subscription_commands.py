@@ -292,6 +292,9 @@ async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -
 async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
     """Delete the queue NAME of TOPIC, its progress and its list of parked messages.
 
+    Running workers stop. A worker that is started later creates the queue again, and by default
+    runs all messages that the topic still has.
+
     \b
     Example:
       aegis queue delete orders billing

@@ -35,9 +35,10 @@ from aegis_cluster.wire.messages.subscription_admin import (
     WrittenLetter,
 )
 from aegis_cluster.wire.messages.subscriptions import StartOffset
+from aegis_cluster.wire.messages.tasks import key_at
 from aegis_cluster.wire.partitioner import key_hash, partition_for
 from aegis_cluster.wire.payload import TASK_HEADER, without_wrong_headers
-from aegis_cluster.wire.task_header import TaskHeader, header_in, key_digest
+from aegis_cluster.wire.task_header import ExecutionOptions, TaskHeader, header_in, key_digest
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -134,6 +135,15 @@ class _StoredLetter(NamedTuple):
             content = bytes.fromhex(str(self.letter.message.headers[letter_headers.TASK_OPTIONS]))
             return header_in([(TASK_HEADER, content)])
         return None
+
+    @property
+    def header_from_id(self) -> TaskHeader | None:
+        """The header for a letter of release 0.5, which has the task's ID, but not its options."""
+        if (position := self.task_position) is None:
+            return None
+        name = str(self.letter.message.headers[letter_headers.TASK]).partition(":")[2]
+        is_position = name.startswith(f"{key_at(*position)}.")
+        return TaskHeader(terms=ExecutionOptions("" if is_position else name))
 
 
 class _LetterPage(NamedTuple):
@@ -422,10 +432,12 @@ class DeadLetters:
             later = list(takewhile(lambda period: period.token != token, reversed(periods)))
         else:  # a letter of release 0.3 or earlier
             later = [period for period in periods[1:] if from_ms(period.since_ms) > letter.died_at]
-            if later and (info := self._cluster.metadata.topics.get(self._calls.topic)):
-                ends = await list_offsets(self._cluster, info.name, self._deadline_of())
-                original = await self._original(info, ends, stored)
-                log = "" if original is None else str(original[0].log)
+        info = self._cluster.metadata.topics.get(self._calls.topic)
+        # An old letter names no log, and a topic that was restored from a backup has new logs.
+        if later and info and log not in [str(each.log_id) for each in info.partitions]:
+            ends = await list_offsets(self._cluster, info.name, self._deadline_of())
+            original = await self._original(info, ends, stored)
+            log = "" if original is None else str(original[0].log)
         runs = (run for period in later for run in period.runs)
         return any(first <= letter.offset < end and str(at) == log for at, first, end in runs)
 
@@ -492,8 +504,13 @@ class DeadLetters:
 
     async def _publish(self, info: TopicInfo, page: _LetterPage) -> int:
         """Publish letters again as the messages that they were. Returns their number."""
+        headers = [stored.task_header for stored in page.letters]
+        older = [stored.task_header or stored.header_from_id for stored in page.letters]
+        if older != headers and await self._keeps_task_states():
+            headers = older
         rows = {
-            stored.record.offset: _as_message(stored, info, self._calls) for stored in page.letters
+            stored.record.offset: _as_message(stored, header, info, self._calls)
+            for stored, header in zip(page.letters, headers, strict=True)
         }
         granted: set[int] = set()
 
@@ -505,6 +522,12 @@ class DeadLetters:
         partitions = {partition for partition, _ in rows.values()}
         await transact(self._calls, "replay", info, partitions, settle, self._deadline_of())
         return len(granted)
+
+    async def _keeps_task_states(self) -> bool:
+        with suppress(Forbidden):  # a replay needs no permission to describe the queue
+            request = DescribeSubscription(*self._calls.key)
+            return (await self._calls.ask(request, self._deadline_of())).has_tasks
+        return False
 
 
 def meant_for(calls: SubscriptionCalls, records: list[Record]) -> list[Record]:
@@ -522,14 +545,14 @@ def meant_for(calls: SubscriptionCalls, records: list[Record]) -> list[Record]:
 
 
 def _as_message(
-    stored: _StoredLetter, info: TopicInfo, calls: SubscriptionCalls
+    stored: _StoredLetter, task_header: TaskHeader | None, info: TopicInfo, calls: SubscriptionCalls
 ) -> tuple[int, Row]:
     _, time_ms, key, value, headers = stored.record
     original_headers = [
         header for header in headers if not header[0].startswith(letter_headers.PREFIX)
     ]
     original_headers.insert(0, (letter_headers.REPLAYED_FOR, "/".join(calls.key).encode()))
-    if (task_header := stored.task_header) is not None:
+    if task_header is not None:
         original_headers.append((TASK_HEADER, task_header.encode()))
     count = len(info.partitions)
     partition = stored.letter.partition % count if key is None else partition_for(key, count)

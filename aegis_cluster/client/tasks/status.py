@@ -17,6 +17,7 @@ from aegis_cluster.client.subscriptions.record_reader import RecordReader, numbe
 from aegis_cluster.client.tasks.delayed import due_ms_of
 from aegis_cluster.client.tasks.overdue import find_overdue
 from aegis_cluster.client.tasks.results import decode_value
+from aegis_cluster.client.tasks.unlinked import is_lost
 from aegis_cluster.errors import CorruptRecord, Forbidden
 from aegis_cluster.wire.messages.delayed import SCHEDULE
 from aegis_cluster.wire.messages.tasks import (
@@ -198,12 +199,13 @@ async def _read(
 async def with_expiry(
     session: Session, calls: TaskClient, sighting: TaskLookup, deadline: float
 ) -> TaskLookup:
-    """Let a task expire that waits beyond its time. Otherwise only its worker would notice."""
+    """Let a task expire that waits beyond its time, or for a message that is gone. Otherwise only
+    its worker would notice, or nobody."""
     # A task header's `terms` are its name, expiry, time limit and retry delay.
     expires_ms = sighting.header.terms.expires_ms
     view = sighting.view
     is_late = expires_ms is not None and expires_ms <= session.virtual_time_ms(now_ms())
-    if is_late and view.state in AWAITING_ATTEMPT:
+    if (is_late and view.state in AWAITING_ATTEMPT) or await is_lost(calls, view, deadline):
         with suppress(Forbidden):  # a reader sees what the worker will find
             ended = (
                 await calls.ask(EndTask, view.key, State.EXPIRED.value, deadline=deadline)
@@ -267,8 +269,12 @@ def status_of(task_id: str, sighting: TaskLookup, time_ms: int) -> TaskStatus:
 
 
 def why_expired(view: TaskView) -> str:
-    outcome = TaskRecords.decode(view.rows).outcome
-    return FORGOTTEN if outcome is None or outcome.data == REMOVED else TOO_LATE
+    records = TaskRecords.decode(view.rows)
+    if records.outcome is None or records.outcome.data == REMOVED:
+        return FORGOTTEN
+    schedule = records.submission and records.submission.schedule
+    header = header_in(SCHEDULE.decode(schedule).headers) if schedule else None
+    return FORGOTTEN if header is not None and header.terms.expires_ms is None else TOO_LATE
 
 
 def _history(

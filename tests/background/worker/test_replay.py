@@ -110,6 +110,13 @@ async def change_queue(engine, change):
             await queue.delete()
             async with engine.persistent_subscription("jobs", "workers", start=start, **RULES):
                 pass
+        case ["restore"]:  # the same messages at the same offsets, in a new topic
+            stored = await engine.history("jobs", 9)
+            await engine.delete_topic("jobs")
+            await engine.create_topic("jobs")
+            for message in stored:
+                await engine.publish("jobs", message.payload, timestamp=message.timestamp)
+            await engine.persistent_subscription("jobs", "workers", **RULES).create()
         case ["work"]:
             async with queue:
                 assert await payloads(queue) == [0, 1]
@@ -123,6 +130,7 @@ async def change_queue(engine, change):
         ("reset earliest, work, anew latest", [], False),
         ("reset earliest, reset latest", [1], False),
         ("reset earliest, work", [], True),
+        ("restore, work", [], False),
     ],
 )
 def test_a_replay_gives_only_the_jobs_that_are_not_done(world, monkeypatch, changes, left, is_old):

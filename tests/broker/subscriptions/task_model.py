@@ -75,6 +75,7 @@ class ToyCluster:
     """Its methods without an underscore are the operations. Each checks its own reply."""
 
     result_ttl_ms = TASK_RESULT_MS_DEFAULT
+    has_lost = True
 
     def __init__(self):
         self.now_ms = 1_000_000

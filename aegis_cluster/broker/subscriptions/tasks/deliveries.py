@@ -60,6 +60,10 @@ class Deliveries:
     def result_ttl_ms(self) -> int:
         return self.state.rules.result_ttl_ms
 
+    @property
+    def has_lost(self) -> bool:
+        return self.state.skipped > 0
+
     def status_of(self, position: Position) -> TaskSnapshot:
         log, offset = position
         progress = self.state.progress.get(log)

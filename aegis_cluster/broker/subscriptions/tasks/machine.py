@@ -39,6 +39,7 @@ from aegis_cluster.limits import (
     TASK_UNFLUSHED_BYTES_MAX,
     TASK_UNIQUE_NAMES_MAX,
 )
+from aegis_cluster.wire.messages.delayed import SCHEDULE
 from aegis_cluster.wire.messages.tasks import (
     FINAL_STATES,
     State,
@@ -95,6 +96,10 @@ class QueueView(Protocol):
 
     @property
     def result_ttl_ms(self) -> int: ...
+
+    @property
+    def has_lost(self) -> bool:
+        """Whether the queue has ever given up messages that retention had removed."""
 
     def status_of(self, position: Position) -> TaskSnapshot:
         """Return the status of a message. A settled one is expired, and a parked one has failed."""
@@ -267,11 +272,24 @@ class TaskMachine:
             checked.update(claim.key for claim in unchecked)
             self.reconcile(claim.key for claim in unchecked)
         for claim in self._claims.newest(task.unique):
+            if self._may_be_lost(claim):
+                continue
             queued = NOT_DELIVERED if claim.position is None else self._in_queue(claim.position)
             # A sole task is a duplicate even of one that has begun.
             if task.is_sole or (queued.state is State.WAITING and not queued.is_held):
                 return claim.key
         return None
+
+    def _may_be_lost(self, claim: UniqueNameClaim) -> bool:
+        """Whether the queue may have skipped a task of release 0.5, which has no departure to say
+        where its message is. Such a task must not absorb a new one."""
+        records = self._records(claim.key)
+        submission = records.submission
+        if claim.position or records.departure or submission is None or submission.unique:
+            return False
+        delay_ms = SCHEDULE.decode(submission.schedule).delay_ms if submission.schedule else 0
+        has_skipped = bool(self._table.purges) or bool(self._queue and self._queue.has_lost)
+        return has_skipped and self._age_of(submission.time_ms) >= delay_ms
 
     def _name_kept_ms(self, usual_ms: int) -> int:
         """Return for how long a name is kept, which is longer than its task's result.
@@ -483,6 +501,9 @@ class TaskMachine:
             for claim in earlier.of(unique):
                 if claim.position is None or self._will_run(claim.position):
                     self._claims.add(unique, claim)
+                if claim.position is None and not self._table.purges:
+                    # A purge of nothing tells `_may_be_lost` that messages may have been skipped.
+                    self.effects.purge = Purge(self.now_ms, 0, ())
 
     def reconcile(self, keys: Iterable[str]) -> None:
         """Free the unique names of those of these tasks that have expired, or whose messages were
