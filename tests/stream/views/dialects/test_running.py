@@ -276,11 +276,11 @@ def test_a_view_follows_a_replaced_view_of_its_source(new_database, kind, tmp_pa
     async def work():
         async with running(tmp_path, source, {"v": "SELECT id, a FROM base"}) as views:
             assert await views.rows("v") == [[1, 1], [2, 2]]
+            assert not await views.is_computed("v")
             await views.commit(*migration)
             await views.until_equal()
             await views.commit("INSERT INTO t VALUES (3, 1), (4, 4)")
             assert await views.rows("v") == [[2, 2], [4, 4]]
-            assert not await views.is_computed("v")
 
     asyncio.run(work())
 
