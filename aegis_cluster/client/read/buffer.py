@@ -392,16 +392,6 @@ class ReadBuffer:
         decode = from_record if self._typed is None else self._typed.message
         return decode(message.topic, message.partition, record, message.source)
 
-    def skipped(self, membership: Membership) -> tuple[TopicPartition, int] | None:
-        """Return the position at which a caught error has ended the program's loop, unless the
-        program has acknowledged that message or given it back."""
-        self.end_run()
-        for partition, offsets in offsets_of(self.delivery.skipped()).items():
-            handled = membership.positions.current.get(partition)
-            if handled is not None and (unfinished := handled.unfinished(offsets)):
-                return partition, unfinished[0]
-        return None
-
     def take_back(self) -> None:
         """Deliver again what the program has not finished, because it reads on."""
         self.end_run()
@@ -525,3 +515,16 @@ class ReadBuffer:
         for partition in [partition for partition, until in self.delayed.items() if until <= now]:
             del self.delayed[partition]
             self._continue(partition)
+
+
+def failed_position(
+    buffer: ReadBuffer, membership: Membership
+) -> tuple[TopicPartition, int] | None:
+    """Return the position at which a caught error has ended the program's loop, unless the program
+    has acknowledged that message or given it back."""
+    buffer.end_run()
+    for partition, offsets in offsets_of(buffer.delivery.skipped()).items():
+        handled = membership.positions.current.get(partition)
+        if handled is not None and (unfinished := handled.unfinished(offsets)):
+            return partition, unfinished[0]
+    return None

@@ -32,7 +32,7 @@ from aegis_cluster.client.delivery import AsyncLoopIterator
 from aegis_cluster.client.message import Offset, now_ms
 from aegis_cluster.client.read import forgotten
 from aegis_cluster.client.read.bad_records import BadRecords, SendDeadLetter
-from aegis_cluster.client.read.buffer import MessageRun, ReadBuffer
+from aegis_cluster.client.read.buffer import MessageRun, ReadBuffer, failed_position
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -251,7 +251,7 @@ class TopicConsumer:
     def _warn_of_failed_loop(self) -> None:
         if self.membership is None or not self.acks_on_next_read or self.transactional.is_on:
             return
-        if skipped := self.buffer.skipped(self.membership):
+        if skipped := failed_position(self.buffer, self.membership):
             partition, offset = skipped
             self._warning.warn(
                 "skipped",
