@@ -25,7 +25,8 @@ _HARMLESS: Final = system.signals("SIGURG")
 
 
 def wake_after(signals: Container[int]) -> None:
-    """From now on, wake the main thread after these signals, if that thread of a worker calls."""
+    """Wake the main thread after these signals. Only a call by a worker's main thread has an
+    effect."""
     processes = sys.modules.get("multiprocessing.process")
     if processes is None or not processes.current_process().daemon or not _HARMLESS:
         return

@@ -126,3 +126,15 @@ def test_keys_that_pair_nothing_or_everything_are_a_warning(
     driver.finish()
     assert len(driver.read("out")) == (left_key == right_key)
     assert [warning in text for text in caplog.messages] == ([True] if warning else [])
+
+
+def test_two_tables_that_pair_rows_by_a_missing_field_warn(caplog):
+    app = StreamProcessor(None, "app")
+    left, right = (app.source(name).key_by("user").to_table() for name in "lr")
+    left.join(right, paired).sink("out")
+    driver = TopologyTestDriver(app)
+    for topic in "lr":
+        driver.pipe(topic, {"n": topic, "user": None})
+    driver.finish()
+    assert [message.payload for message in driver.read("out")] == [["l", "r"]]
+    assert "pairs records without a key" in caplog.text

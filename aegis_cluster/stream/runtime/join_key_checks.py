@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.stream.node_specs import TableJoin
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.topology import follows_key_by
 
@@ -34,7 +35,9 @@ class JoinKeyCheck(Step):
         self._step = step
         self._types = types
         self._warn_once = warn_once
-        self._skips_null = follows_key_by(step.context.topology, step.node)
+        # In a join of two tables, None is a key like any other.
+        has_stream = not isinstance(step.node.spec, TableJoin)
+        self._skips_null = has_stream and follows_key_by(step.context.topology, step.node)
 
     async def process(self, batch: Columns, index: int) -> None:
         if self._types.left.isdisjoint(self._types.right):

@@ -502,7 +502,7 @@ class TaskMachine:
                 if claim.position is None or self._will_run(claim.position):
                     self._claims.add(unique, claim)
                 if claim.position is None and not self._table.purges:
-                    # A purge of nothing tells `_may_be_lost` that messages may have been skipped.
+                    # An empty purge records for `_may_be_lost` that messages may have been skipped.
                     self.effects.purge = Purge(self.now_ms, 0, ())
 
     def reconcile(self, keys: Iterable[str]) -> None:
