@@ -49,7 +49,8 @@ def written(path: Path, *, checkpointed: bool) -> Path:
 @pytest.fixture(scope="module")
 def originals(module_path: Path) -> dict[bool, Path]:
     with pytest.MonkeyPatch.context() as patch:
-        small = StoreLimits(segment_bytes=SEGMENT_BYTES)
+        # A periodic checkpoint would empty the journal.
+        small = StoreLimits(segment_bytes=SEGMENT_BYTES, checkpoint_interval_ms=10**9)
         patch.setattr(shard_main, "StoreLimits", lambda **_: small)
         return {
             flag: written(module_path / f"data-{flag}", checkpointed=flag) for flag in (False, True)
