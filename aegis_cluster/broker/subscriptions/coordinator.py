@@ -65,6 +65,8 @@ to no delay."""
 ORPHANS_EVERY_MS: Final = 10 * 60_000
 """The subscription of a deleted topic stays for this time at least, so that its consumers learn the
 reason, and a program can still delete it."""
+REJOIN_MS: Final = 5_000
+"""The time for running consumers to find a new coordinator. The log does not list consumers."""
 
 logger = logging.getLogger(__name__)
 
@@ -91,6 +93,9 @@ class SubscriptionCoordinator(LiveSubscriptions):
         if consumers_are_dead:
             # Unknown consumers may hold messages that were delivered before `forgot_ms`.
             self.forgot_ms -= ACK_TIMEOUT_MS_MAX
+        self._rejoined_ms = now_ms if consumers_are_dead else now_ms + REJOIN_MS
+        self._new_tokens: set[str] = set()
+        """The subscriptions that were created or reset here before `_rejoined_ms`."""
         self.is_deleted = is_deleted
         self._orphans: set[str] = set()
         """The tokens of the subscriptions whose topics were deleted at the last search."""
@@ -131,11 +136,28 @@ class SubscriptionCoordinator(LiveSubscriptions):
             live = self._load_live(created(command))
             past = periods.at_creation(command, left, self.partition.time.now())
             live.append([command, *self._if_finalized(past)])
+            self._note_new(live)
         elif given and live.state.rules._replace(paused=command.rules.paused) != command.rules:
             self.refuse_on_commit(live.index, exchange, _other_rules(live.state, command.rules))
             return
         state = live.state
         live.answer(exchange, [state.token, list(state.rules.stored)], is_proposer=live.index > 0)
+
+    def _note_new(self, live: LiveSubscription) -> None:
+        if self.now_ms < self._rejoined_ms:
+            self._new_tokens.add(live.state.token)
+
+    def is_in_use(self, live: LiveSubscription) -> bool:
+        """Whether a subscription has consumers. Raises `NotReady` while those of the previous
+        coordinator may still be looking for this one."""
+        if live.consumers:
+            return True
+        if self.now_ms < self._rejoined_ms and live.state.token not in self._new_tokens:
+            raise NotReady(
+                f"Subscription {live.state.key} has a new coordinator, which waits"
+                f" {REJOIN_MS // 1000} seconds for running consumers to find it."
+            )
+        return False
 
     def _if_finalized(self, past: MarkLettersResolved | None) -> list[MarkLettersResolved]:
         is_written = versions.supports_feature(versions.PERIODS, self.release())
@@ -181,7 +203,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         if live.state.token == request.token:
             live.answer(exchange, [], is_proposer=False)
             return
-        if live.consumers:
+        if self.is_in_use(live):
             self.refuse_on_commit(live.index, exchange, _in_use(live))
             return
         if live.manager is not None:
@@ -192,6 +214,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         with self._restarting_tasks(key):
             live.append([command, *self._if_finalized(past)])
             self.restart_dispatch(live)
+        self._note_new(live)
         live.answer(exchange, [])
 
     def drop(self, exchange: Exchange, request: subscription_admin.DeleteSubscription) -> None:
@@ -379,8 +402,10 @@ class SubscriptionCoordinator(LiveSubscriptions):
         """Return a subscription. Raises `TopicNotFound`, and `SubscriptionNotFound`, also for an
         outdated token."""
         live = self.find(key)
-        if live is None or (token is not None and token != live.state.token):
+        if live is None:
             raise _not_found(key)
+        if token is not None and token != live.state.token:
+            raise _begun_anew(key)
         if self.is_orphan(live.state):
             raise _topic_deleted(key)
         return live
@@ -394,6 +419,15 @@ def pairs(starts: Iterable[messages.StartOffset]) -> tuple[tuple[LogId, int], ..
 def _not_found(key: Key) -> SubscriptionNotFound:
     return SubscriptionNotFound(
         f"Topic {key.topic!r} has no subscription {key.name!r}.",
+        topic=key.topic,
+        subscription=key.name,
+    )
+
+
+def _begun_anew(key: Key) -> SubscriptionNotFound:
+    return SubscriptionNotFound(
+        f"Subscription {key} was reset, or deleted and created again, after this consumer had"
+        " opened it. Open it again.",
         topic=key.topic,
         subscription=key.name,
     )

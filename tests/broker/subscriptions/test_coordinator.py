@@ -26,6 +26,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Settle,
     SettleOnCommit,
 )
+from aegis_cluster.broker.subscriptions.coordinator import REJOIN_MS
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.broker.subscriptions.repairs import FailedMessageRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
@@ -486,10 +487,44 @@ def test_a_reset_starts_over_and_earlier_deliveries_settle_nothing() -> None:
     assert exchange.answer == []
     reset(exchange := Exchange(), ResetSubscription(*KEY, "new", (StartOffset(LOG, 2),)))
     assert exchange.answer == [], "a repeat changes nothing"
-    with pytest.raises(SubscriptionNotFound):
+    with pytest.raises(SubscriptionNotFound, match="was reset"):
         model.settle("a", "ack", 1, 1)  # the message was delivered before the reset
     state = model.partition.state_machine.table.subscriptions[KEY]
     assert (state.token, state.of(LOG).position, unsettled(model)) == ("new", 0, [])
+
+
+def reset_to_start(model: Model, token: str = "new") -> Exchange:
+    exchange = Exchange()
+    model.coordinator.reset(exchange, ResetSubscription(*KEY, token, (StartOffset(LOG, 0),)))
+    model.partition.commit()
+    return exchange
+
+
+def test_a_new_coordinator_resets_nothing_before_running_consumers_have_found_it() -> None:
+    model = filled()
+    assert taken(model, "a", 0) == {}
+    model.fail_over()
+    model.pass_time(REJOIN_MS - 50)
+    with pytest.raises(NotReady, match="new coordinator"):
+        reset_to_start(model)
+    model.poll("a")
+    model.pass_time(50)
+    assert isinstance(reset_to_start(model).error, SubscriptionInUse)
+
+
+def test_a_new_coordinator_resets_a_subscription_whose_consumers_stay_away() -> None:
+    model = filled()
+    model.fail_over()
+    model.pass_time(REJOIN_MS)
+    assert reset_to_start(model).answer == []
+
+
+def test_a_reset_does_not_wait_for_consumers_that_cannot_exist() -> None:
+    model = filled()
+    assert reset_to_start(model).answer == [], "this coordinator has created the subscription"
+    assert reset_to_start(model, "newer").answer == []
+    model.fail_over(consumers_are_dead=True)
+    assert reset_to_start(model, "newest").answer == []
 
 
 STEPS = st.one_of(

@@ -140,8 +140,8 @@ class TaskRequests:
         queue = coordinator.queue_of(manager)
         is_known = versions.supports_feature(versions.SUCCESSIONS, coordinator.release())
         handler = request.handler if is_known else ""
-        is_stopped = queue is None or not queue.consumers
-        succeeds = request.is_new and is_stopped and handler == table.handler != ""
+        is_renamed = request.is_new and handler == table.handler != ""
+        succeeds = is_renamed and (queue is None or not coordinator.is_in_use(queue))
         if not (manager.is_written or request.creates):
             manager.answer(exchange, [""])
         elif request.name == request.queue:
