@@ -114,6 +114,10 @@ class Step:
         be in the store."""
         raise NotImplementedError
 
+    def batch_for(self, follower: Step, batch: Columns) -> Columns:
+        """Return its records in the form that a following step gets."""
+        return batch
+
     async def emit(self, batch: Columns, output: int = 0) -> None:
         """Pass records to the steps that follow. Each gets its own copy of the values, because
         users' functions may change them."""
@@ -121,7 +125,7 @@ class Step:
             return
         followers = self.next.get(output, ())
         for count, (step, index) in enumerate(followers, 1):
-            given = batch if count == len(followers) else batch.copied()
+            given = self.batch_for(step, batch if count == len(followers) else batch.copied())
             shift = step.shifts[index]
             if shift:
                 given = given.with_marks([mark - shift for mark in batch.marks])

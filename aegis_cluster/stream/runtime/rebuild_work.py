@@ -58,7 +58,7 @@ async def send_rows(task: Task) -> int:
     for step, side in base.next.get(0, ()):
         # A derived step computes its state from the rows of other tables.
         if len(batch) and is_derived(step.node.spec):  # these do not change their rows in place
-            await step.process(batch, side)
+            await step.process(base.batch_for(step, batch), side)
     await task.settle()
     if len(page) == count:
         progress.cursor = page[-1][0] + b"\0"

@@ -23,6 +23,7 @@ from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.databases.catalog import RELATIONS, CannotPreserve, Catalog
 from aegis_cluster.databases.errors import ErrorCategory, classify, error_line, is_driver_error
 from aegis_cluster.errors import SourceError
+from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.sinks.table_sink import as_json
 from aegis_cluster.stream.tables.column_types import AS_TEXT, Field, widest
 from aegis_cluster.wire.types import TypedText, text_of
@@ -303,6 +304,8 @@ def _fits(value: Any, declared: str, is_certain: bool) -> bool:
 
 
 def _type_of(value: Any) -> str:
+    if verbatim.is_document(value):
+        return "jsonb"
     if type(value) is TypedText:
         return "interval" if value.type == "interval" else "text"
     if type(value) is int and value.bit_length() > 63:
@@ -319,9 +322,16 @@ def _converted(name: str, value: Any, kind: str, is_document: bool) -> Any:
     kind: the column's type in PostgreSQL; empty in SQLite.
     is_document: the value was JSON in its source, so decimals are written as numbers.
     """
-    value = str(value) if type(value) is TypedText else value
+    if type(value) is TypedText:
+        if verbatim.is_document(value):
+            return JsonText(value)
+        value = str(value)
+    if kind in ("json[]", "jsonb[]"):
+        value = _with_json_texts(value)
     if value is None or (kind.endswith("[]") and isinstance(value, list)):
         return value
+    if type(value) is list:
+        value = verbatim.parsed(value)
     if type(value) not in _TYPES or kind in ("json", "jsonb"):
         return JsonText(as_json(value, is_document=is_document))
     if kind in _INTEGERS and isinstance(value, float | Decimal):
@@ -332,3 +342,9 @@ def _converted(name: str, value: Any, kind: str, is_document: bool) -> Any:
     if kind and isinstance(value, float):
         return repr(value)  # a cast binds more tightly than a minus
     return text_of(value) if isinstance(value, timedelta) and not kind else value
+
+
+def _with_json_texts(array: Any) -> Any:
+    if type(array) is list:
+        return [_with_json_texts(item) for item in array]
+    return JsonText(array) if verbatim.is_document(array) else array

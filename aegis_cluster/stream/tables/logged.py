@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.stream.node_specs import Source
+from aegis_cluster.stream.node_specs import Source, WriteTable
 from aegis_cluster.stream.tables.specs import CapturedTable, Route, TableOutput, View, ViewInput
 from aegis_cluster.stream.topology import NodeOutput
 
@@ -46,6 +46,20 @@ def view_before(topology: Topology, sink: Node) -> Node | None:
         return None
     view = topology.nodes[output.inputs[0].node]
     return view if isinstance(view.spec, View) else None
+
+
+def outputs_to_tables(topology: Topology, view: Node) -> set[int]:
+    """Return the numbers of the steps that pass a view's rows to nothing but a `TableSink`."""
+
+    def is_table(sink: Node) -> bool:
+        return isinstance(sink.spec, WriteTable) and view_before(topology, sink) is not None
+
+    return {
+        output.number
+        for output in topology.fed_by(NodeOutput(view.number))
+        if isinstance(output.spec, TableOutput)
+        if all(map(is_table, topology.fed_by(NodeOutput(output.number))))
+    }
 
 
 def is_only_for_views(topology: Topology, node: Node) -> bool:

@@ -18,6 +18,7 @@ import msgspec
 from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.query.trees import error_message_of, nodes_in
+from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.tables.specs import ROW
 from aegis_cluster.stream.views import clock, syntax
 from aegis_cluster.stream.views.compiler import Compiler, point_to
@@ -176,6 +177,11 @@ class QueryPlan:
             self.results[number] = OutputColumn(names[number], "numeric", parse)
             # `ANY_DECIMAL` marks decimals without a fixed scale.
             kinds[number] = ANY_DECIMAL if kinds[number] == "VARCHAR" else kinds[number]
+        is_translated = self.view.parsers is not None
+        for number, name in enumerate(names):
+            # Keys are compared by value.
+            if is_translated and kinds[number] == "JSON" and name not in self.view.key:
+                self.results[number] = self.results[number]._replace(parse=verbatim.document)
         # The header is the record that lists the columns in the view's topic.
         self.header = header_of([*zip(names, kinds, strict=True)])
         self._texts = f"to_json([{', '.join(f'{column}::VARCHAR' for column in columns)}])::VARCHAR"

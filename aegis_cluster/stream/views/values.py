@@ -83,6 +83,10 @@ class InputColumn(NamedTuple):
         is_rounded = general == "numeric" and kind == "DOUBLE" and connector != SQLITE
         return cls(column.name, kind + "[]" * column.is_array, is_padded, is_rounded)
 
+    def verbatim(self) -> InputColumn:
+        """Return the column with its documents as their source has spelled them."""
+        return self._replace(is_verbatim=self.kind == "JSON")
+
     def value(self, text: str) -> str:
         """Return the SQL for its value, which is NULL if that does not fit.
 

@@ -18,7 +18,7 @@ import msgspec
 
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.schemas import times
-from aegis_cluster.stream.sinks.table_sink import as_json
+from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.views.query_plan import Page, ResultRow
 from aegis_cluster.wire.view_topics import header_of
 
@@ -61,8 +61,6 @@ def text_for(value: Any, kind: str) -> str | None:
     """Return a text that DuckDB casts to a value."""
     if value is None:
         return None
-    if kind == "JSON":
-        return as_json(value, is_document=True)
     if isinstance(value, list):
         items = (text_for(item, kind.removesuffix("[]")) for item in value)
         escaped = (text and text.replace("\\", "\\\\").replace('"', '\\"') for text in items)
@@ -88,9 +86,13 @@ def values_of(columns: Sequence[ResultColumn], row: Sequence[Any]) -> list[Any]:
 
 
 class AnswerRows:
-    """The rows of one answer."""
+    """The rows of one answer.
 
-    def __init__(self, answer: SourceAnswer) -> None:
+    key: the columns of the view's key.
+    """
+
+    def __init__(self, answer: SourceAnswer, key: Sequence[str]) -> None:
+        self._key = key
         self._columns = answer.columns
         self._names = [column.name for column in answer.columns]
         self._kinds = kinds_of(answer)
@@ -101,22 +103,23 @@ class AnswerRows:
     def pages(self) -> Iterator[Page]:
         return _pages(self._result(row, 1) for row in self.counts.elements())
 
-    def changes_since(self, earlier: AnswerRows, key: Sequence[str]) -> list[Page]:
+    def changes_since(self, earlier: AnswerRows) -> list[Page]:
         """Return a delta, in which the rows of each key are together, the removed ones first."""
         results = [self._result(row, -1) for row in (earlier.counts - self.counts).elements()]
         results += (self._result(row, 1) for row in (self.counts - earlier.counts).elements())
+        if not self._key:
+            return [*_pages(iter(results))]
         by_key: dict[object, list[ResultRow]] = {}
-        for result in results if key else ():
-            values = (result.row[name] for name in key)
+        for result in results:
+            values = (result.row[name] for name in self._key)
             by_key.setdefault(tuple(map(_hashable, values)), []).append(result)
-        return [
-            *_pages(iter(results) if not key else (r for same in by_key.values() for r in same))
-        ]
+        return [*_pages(result for same in by_key.values() for result in same)]
 
     def _result(self, row: Sequence[Any], weight: int) -> ResultRow:
         values = values_of(self._columns, row)
         texts = msgspec.json.encode([*map(text_for, values, self._kinds)])
-        return ResultRow(weight, dict(zip(self._names, values, strict=True)), texts)
+        named = dict(zip(self._names, values, strict=True))
+        return ResultRow(weight, verbatim.with_parsed_key(named, self._key), texts)
 
 
 def _hashable(value: Any) -> object:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -105,8 +105,11 @@ class Recomputation:
     requested: the number of the last request.
     """
 
-    def __init__(self, name: str, query: SourceQuery, refresh_ms: int | None) -> None:
+    def __init__(
+        self, name: str, query: SourceQuery, key: Sequence[str], refresh_ms: int | None
+    ) -> None:
         self._name = name
+        self._key = key
         self._query = query
         self._refresh_ms = refresh_ms
         self._load = _LOADS.setdefault(query.address, SourceLoad(query.address))
@@ -231,4 +234,4 @@ class Recomputation:
         self._writers = writers or frozenset()
         is_in_doubt = writers is None and is_new
         self._again_at_ms = now_ms() + 1000 * LOOK_S if is_in_doubt else again_at_ms
-        return AnswerRows(answer)
+        return AnswerRows(answer, self._key)

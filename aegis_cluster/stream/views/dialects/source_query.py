@@ -185,7 +185,7 @@ def _input(connector: str, table: CatalogTable, kinds: Mapping[str, str]) -> Tab
     columns = tuple(
         InputColumn(column.name, kinds[column.name])
         if kinds[column.name]
-        else InputColumn.of(connector, column)
+        else InputColumn.of(connector, column).verbatim()
         for column in table.columns
         if column.name in kinds
     )

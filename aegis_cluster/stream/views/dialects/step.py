@@ -12,12 +12,16 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import UnsupportedPayload
+from aegis_cluster.stream.common import verbatim
+from aegis_cluster.stream.tables.logged import outputs_to_tables
 from aegis_cluster.stream.views.dialects.macros import guard_in
 from aegis_cluster.stream.views.dialects.recomputation import Recomputation, SourceOutcome
 from aegis_cluster.stream.views.failures import QueryFailed, ViewError
 from aegis_cluster.stream.views.step import ViewReading, ViewStep
 
 if TYPE_CHECKING:
+    from aegis_cluster.stream.common.columns import Columns
+    from aegis_cluster.stream.operators.steps import Step
     from aegis_cluster.stream.views.database import Examples
     from aegis_cluster.stream.views.dialects.answers import AnswerRows
     from aegis_cluster.stream.views.dialects.source_query import SourceQuery
@@ -43,6 +47,18 @@ class SourceViewStep(ViewStep):
         self._follow_at_ms = 0
         self._is_provisional = False
         self._premises = self._query.premises
+        self._table_outputs = outputs_to_tables(self.context.topology, self.node)
+
+    def batch_for(self, follower: Step, batch: Columns) -> Columns:
+        if follower.node.number in self._table_outputs:
+            return batch
+        return batch.with_values(verbatim.parsed(batch.values))
+
+    def query(self, key: Any) -> Any:
+        return verbatim.parsed(super().query(key))
+
+    def between(self, low: Any, high: Any) -> dict[Any, Any]:
+        return {key: verbatim.parsed(row) for key, row in super().between(low, high).items()}
 
     @property
     def is_due(self) -> bool:
@@ -107,7 +123,10 @@ class SourceViewStep(ViewStep):
         if has_news and self.plan is not None and may_follow and await self._follow():
             return
         if self._recomputation is None:
-            self._recomputation = Recomputation(self.node.name, self._query, self._view.refresh_ms)
+            view = self._view
+            self._recomputation = Recomputation(
+                self.node.name, self._query, view.key, view.refresh_ms
+            )
         if has_news:
             self.requested += 1
             self._recomputation.request(self.requested)
@@ -161,6 +180,6 @@ class SourceViewStep(ViewStep):
         if earlier is None or earlier.header != rows.header:
             await self._replace_rows(rows.pages, rows.header)
         else:
-            pages = await self._views.in_thread(rows.changes_since, earlier, self._view.key)
+            pages = await self._views.in_thread(rows.changes_since, earlier)
             await self._change_rows(pages.__iter__)
         self._answer = rows

@@ -13,10 +13,12 @@ from decimal import Decimal
 import duckdb
 import pytest
 
+from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.errors import SourceError
 from aegis_cluster.query.trees import SETTINGS
 from aegis_cluster.schemas import times
 from aegis_cluster.stream import StreamProcessor
+from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.views.dialects import macros
 from aegis_cluster.stream.views.dialects.answers import text_for, values_of
 from aegis_cluster.stream.views.dialects.session import CapturedInput
@@ -80,7 +82,11 @@ def _span(text):
 def feed_rows(address, table, condition="true"):
     rows, columns = answer_of(address, f"SELECT * FROM {table} WHERE {condition}")
     named = [dict(zip((column.name for column in columns), row, strict=True)) for row in rows]
-    return {row["id"]: row for row in named}
+    return {row["id"]: {name: _as_in_a_feed(value) for name, value in row.items()} for row in named}
+
+
+def _as_in_a_feed(value):
+    return JsonText(value) if verbatim.is_document(value) else value
 
 
 class Expressions:
@@ -149,6 +155,8 @@ class Expressions:
         )[1]
         rows = f"FROM (SELECT {columns} FROM stored) AS t0"
         outgoing = OutputColumn.of("x", self._duckdb.sql(f"SELECT {sql} {rows}").types[0])
+        if outgoing.declared == "jsonb":
+            outgoing = outgoing._replace(parse=verbatim.document)
         if 1 in translation.parsers:
             outgoing = OutputColumn("x", "", translation.parsers[1])
         tried = f"SELECT t0.id, TRY([{outgoing.selected(f'({sql})')}]) {rows}"

@@ -27,7 +27,7 @@ from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVeri
 from chaos.cdc.databases import connect, run
 from tests.needs import needs_postgres
 from tests.planted import assert_found
-from tests.stream.views.dialects.judging import DATABASES, MARIADB, POSTGRES, answer_of
+from tests.stream.views.dialects.judging import DATABASES, MARIADB, MYSQL, POSTGRES, answer_of
 from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -83,11 +83,11 @@ class RunningViews:
 
 
 @asynccontextmanager
-async def running(directory, source, queries, into=None, tables=None):
+async def running(directory, source, queries, into=None, tables=None, **options):
     into = into or f"sqlite:{directory}/report.db"
     app = StreamProcessor(None, "app")
     for name, query in queries.items():
-        view = app.sql(query, name=name, feed="shop", dialect="source", source=source)
+        view = app.sql(query, name=name, feed="shop", dialect="source", source=source, **options)
         view.sink(TableSink(into, name))
     async with (
         StreamingEngine.open(directory / "data") as engine,
@@ -163,7 +163,9 @@ def test_a_view_pauses_for_four_times_as_long_as_its_query_took(shop, monkeypatc
     app = StreamProcessor(None, "app")
     app.sql("SELECT hex(item) FROM orders", name="v", dialect="source", source=shop)
     pauses = []
-    with closing(recomputation.Recomputation("v", app.builder.nodes[-1].spec.origin, None)) as work:
+    with closing(
+        recomputation.Recomputation("v", app.builder.nodes[-1].spec.origin, (), None)
+    ) as work:
         monkeypatch.setattr(work._closed, "wait", pauses.append)
         work.request(1)
         asyncio.run(until(lambda: pauses and not work._load.busy))
@@ -226,6 +228,132 @@ def test_names_types_and_values_are_those_of_postgres(new_database, tmp_path):
             )
             await views.check()
             assert ["s", "character varying(20)"] in answer_of(into, described.format("copied"))[0]
+
+    asyncio.run(work())
+
+
+DOCUMENTS = ["null", '{"price": 10.50, "b": [1.0, null]}', '"10"', "1e20", '{"a":1,  "a":2}']
+
+
+def as_texts(address, query, columns):
+    """Let the database spell its values, so that none of our conversions is the judge."""
+    texts = ", ".join(f"{column}::text" for column in columns)
+    with closing(connect(address)) as connection, closing(connection.cursor()) as cursor:
+        cursor.execute(f"SELECT {texts} FROM ({query}) q")
+        return sorted(cursor.fetchall(), key=repr)
+
+
+@needs_postgres()
+def test_a_table_gets_documents_as_the_source_spells_them(new_database, tmp_path):
+    source = new_database("postgres")
+    into = new_database("postgres")
+    run(
+        source,
+        "CREATE TABLE t (id int PRIMARY KEY, b jsonb, j json)",
+        "INSERT INTO t VALUES (9, NULL, NULL)",
+        *(f"INSERT INTO t VALUES ({at}, '{text}', '{text}')" for at, text in enumerate(DOCUMENTS)),
+    )
+    queries = {
+        "copied": "SELECT id, b, j, b ->> 'price' AS more FROM t",
+        "computed": "SELECT id, b -> 'price' AS b, j, ARRAY[b] AS more FROM t",
+        "bounded": "SELECT id, b, j, array_fill(id, ARRAY[2], ARRAY[id]) AS more FROM t",
+    }
+    columns = ("id", "b", "j", "more")
+
+    async def check(views):
+        for name, query in queries.items():
+            await MaterializedView(views.engine, name).wait(timeout=WAIT_MAX_S)
+            assert as_texts(into, f"TABLE {name}", columns) == as_texts(source, query, columns)
+
+    async def work():
+        async with running(tmp_path, source, queries, into) as views:
+            await check(views)
+            await views.commit(
+                """UPDATE t SET b = '{"price": 10.5, "b": [1.0, null]}' WHERE id = 1""",
+                "UPDATE t SET b = NULL WHERE id = 0; UPDATE t SET j = 'null' WHERE id = 9",
+            )
+            await check(views)
+            assert [await views.is_computed(name) for name in queries] == [False, True, True]
+            assert {(await views.verify(name)).verdict for name in queries} == {"equal"}
+            run(into, "UPDATE copied SET b = 'null' WHERE id = 0")
+            assert (await views.verify("copied")).verdict == "differs"
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize("kind", [POSTGRES, MYSQL])
+def test_python_gets_parsed_documents_and_a_later_table_their_text(new_database, tmp_path, kind):
+    source = new_database(kind)
+    into = f"sqlite:{tmp_path}/report.db"
+    run(
+        source,
+        f"CREATE TABLE t (id int PRIMARY KEY, doc {'jsonb' if kind == 'postgres' else 'json'})",
+        """INSERT INTO t VALUES (1, 'null'), (2, '{"a": [1]}'), (3, '"x"'), (4, NULL)""",
+    )
+    documents = {1: None, 2: {"a": [1]}, 3: "x", 4: None}
+
+    def app_with(*tables):
+        app = StreamProcessor(None, "app")
+        view = app.sql("SELECT * FROM t", name="v", feed="shop", dialect="source", source=source)
+        view.sink("rows")
+        for table in tables:
+            view.sink(TableSink(into, table))
+        return app
+
+    async def work():
+        async with (
+            StreamingEngine.open(tmp_path / "data") as engine,
+            CDCEngine(engine, source_at(source, name="shop")),
+        ):
+            await engine.create_topic("rows")
+            async with await app_with("first").start(engine):
+                await MaterializedView(engine, "v").wait(timeout=WAIT_MAX_S)
+            async with await app_with("first", "later").start(engine) as worker:
+                await MaterializedView(engine, "v").wait(timeout=WAIT_MAX_S)
+                queried = (await worker.range(step="v"))["v"].values()
+                assert {row["id"]: row["doc"] for row in queried} == documents
+                await worker.finish()
+            rows = [message.payload for message in await engine.history("rows", 10)]
+            assert {row["id"]: row["doc"] for row in rows} == documents
+        for table in ("first", "later"):
+            stored, _ = answer_of(into, f"SELECT doc FROM {table} ORDER BY id")
+            assert stored == [["null"], ['{"a": [1]}'], ['"x"'], [None]]
+
+    asyncio.run(work())
+
+
+@needs_postgres()
+def test_a_verification_reports_the_array_bounds_that_a_feed_lacks(new_database, tmp_path):
+    source = new_database("postgres")
+    run(source, "CREATE TABLE t (id int PRIMARY KEY, a int[]); INSERT INTO t VALUES (1, '{1}')")
+
+    async def work():
+        async with running(tmp_path, source, {"v": "TABLE t"}, new_database("postgres")) as views:
+            assert (await views.verify("v")).verdict == "equal"
+            await views.commit("UPDATE t SET a[0] = 0")
+            verdict = (await views.verify("v")).verdict
+            # The verification after the first load may find it sooner, and have the source compute.
+            assert verdict == "differs" or await views.is_computed("v")
+
+    asyncio.run(work())
+
+
+@needs_postgres()
+def test_a_document_in_a_key_is_found_by_its_value(new_database, tmp_path):
+    source = new_database("postgres")
+    into = new_database("postgres")
+    run(
+        source,
+        "CREATE TABLE t (id int PRIMARY KEY, b jsonb)",
+        """INSERT INTO t VALUES (1, '"x"'), (2, '2.5')""",
+    )
+    queries = {"copied": "SELECT b, id FROM t", "computed": "SELECT b #> '{}' AS b, id FROM t"}
+
+    async def work():
+        async with running(tmp_path, source, queries, into, key="b") as views:
+            await views.check()
+            await views.commit("DELETE FROM t WHERE id = 1; UPDATE t SET id = 3")
+            await views.check()
 
     asyncio.run(work())
 

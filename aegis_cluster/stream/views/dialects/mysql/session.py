@@ -22,11 +22,12 @@ from aegis_cluster.cdc.mysql import connection as mysql
 from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
 from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.mysql.system_catalog import ColumnDefinition
-from aegis_cluster.cdc.values import exact_document, or_text
+from aegis_cluster.cdc.values import or_text
 from aegis_cluster.cdc.verify.holds import SnapshotPosition
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import MYSQL, Catalog, CatalogTable
+from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.views.definitions import ViewDefinition, with_views
 from aegis_cluster.stream.views.dialects.mysql.rules import MySQLRules
 from aegis_cluster.stream.views.dialects.parsed.queries import ParsedTranslation
@@ -56,7 +57,7 @@ _COLUMNS: Final[dict[int, tuple[str, str, Any]]] = {
         (7, 12), ("timestamp without time zone", "TIMESTAMP", or_text(datetime.fromisoformat))
     ),
     10: ("date", "DATE", or_text(date.fromisoformat)),
-    245: ("jsonb", "JSON", exact_document),
+    245: ("jsonb", "JSON", verbatim.document),
 }
 """By the protocol's codes. Only the values of other columns distinguish texts from bytes."""
 _DECLARED: Final = {

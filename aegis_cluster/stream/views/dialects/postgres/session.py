@@ -17,12 +17,13 @@ from aegis_cluster.cdc.mysql.values import shortest_float32
 from aegis_cluster.cdc.postgres.connection import query_runner
 from aegis_cluster.cdc.postgres.description import PublishedColumns, read_catalog
 from aegis_cluster.cdc.postgres.types import FIRST_USER_OID, TypeTable
-from aegis_cluster.cdc.values import JsonText, exact_document
+from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.cdc.verify.holds import SnapshotPosition
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.databases.postgres import connect, import_driver
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import POSTGRES, Catalog
+from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.views.definitions import ViewDefinition, ViewIndex, ViewName
 from aegis_cluster.stream.views.dialects.postgres.calls import KINDS, padded, stored
 from aegis_cluster.stream.views.dialects.postgres.inputs import PgInputs
@@ -300,10 +301,12 @@ def _plain(convert: Any, text: str) -> Any:
         if isinstance(value, list):
             return [*map(plain, value)]
         if isinstance(value, JsonText):
-            return exact_document(value)
+            return verbatim.document(value)
         return str(value) if isinstance(value, UUID) else value
 
-    return plain(convert(text))
+    value = convert(text)
+    # A list has no lower bound, so an array that does not begin at 1 stays text.
+    return text if isinstance(value, list) and text.startswith("[") else plain(value)
 
 
 def _without_rows(query: str) -> str:
