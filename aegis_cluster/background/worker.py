@@ -21,7 +21,7 @@ from aegis_cluster.client.subscriptions.descriptions import PersistentConfig, Pe
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.persistent import _MessageInThread
-from aegis_cluster.errors import SubscriptionNotFound
+from aegis_cluster.client.subscriptions.providing import OpenedQueues
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.payload_types import TypeOf
@@ -116,45 +116,19 @@ class _WorkerService(Service):
         self._queue = queue
         self._prepare = prepare
         self._config = config
-        self._topic_identity: int | None = None
-        self._was_deleted = False
+        self._opened = OpenedQueues()
 
     async def start(self, engine: StreamingEngine) -> None:
         self._handler = await self._prepare(engine, self.block)
         jobs = self._queue(engine)
         jobs._check_concurrency(self._config)
-        if self._was_deleted:
-            await self._check_exists(engine, jobs)
+        await self._opened.check(jobs, engine.deadline(None))
         self.running = await self.block.enter_async_context(jobs)
-        topic = await engine.cluster.topic(jobs.topic, engine.deadline(None))
-        self._topic_identity = topic.identity
-        self._was_deleted = False
-
-    async def _check_exists(
-        self, engine: StreamingEngine, jobs: PersistentSubscription[Any]
-    ) -> None:
-        """Refuse to create a deleted queue again, unless its topic is new too."""
-        deadline = engine.deadline(None)
-        await engine.cluster.find([jobs.topic], deadline)
-        if engine.cluster.metadata.topic(jobs.topic).identity != self._topic_identity:
-            return
-        try:
-            await jobs.calls.open("look", deadline)
-        except SubscriptionNotFound as error:
-            raise SubscriptionNotFound(
-                f"The queue {jobs.name} of {jobs.topic} was deleted while this worker ran. A new"
-                " queue would run finished messages again, so the worker waits. To go on, create"
-                " the queue, or start the worker's program again.",
-                **error.details,
-            ) from None
+        await self._opened.add(jobs, engine.deadline(None))
 
     async def wait(self) -> None:
         # Not `run`, which would keep SIGTERM from the rest of the application.
-        try:
-            await self.running._run(self._handler, self._config, _MessageInThread)
-        except SubscriptionNotFound:
-            self._was_deleted = True
-            raise
+        await self.running._run(self._handler, self._config, _MessageInThread)
 
     def stop(self) -> None:
         if self.running is not None:

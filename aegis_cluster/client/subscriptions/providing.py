@@ -1,23 +1,55 @@
-"""Creates a queue together with its topic, for libraries that create topics at their first use.
-
-Nothing is created before the cluster has the release in which a queue can suspend retention for its
-unfinished tasks (`QUEUE_CONTROLS`).
-"""
+"""Decides when a library or a worker creates a queue by itself."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import versions
-from aegis_cluster.errors import Forbidden
+from aegis_cluster.errors import Forbidden, SubscriptionNotFound
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
+    from aegis_cluster.ids import LogId
 
 
 async def ensure_queue(queue: PersistentSubscription, timeout: float | None = None) -> None:
-    """Create the queue of a new topic, so that it keeps the tasks before the first worker."""
+    """Create the queue of a new topic, so that it keeps the tasks before the first worker.
+
+    Nothing is created before the cluster has the release in which a queue can suspend retention for
+    its unfinished tasks (`QUEUE_CONTROLS`).
+    """
     if versions.supports_feature(versions.QUEUE_CONTROLS, queue.calls.cluster.metadata.release):
         with suppress(Forbidden):  # a sender need not be allowed to read; a worker creates it
             await queue.create(timeout=timeout)
+
+
+class OpenedQueues:
+    """The queues that a worker has opened. When it restarts or reconnects, it must not create one
+    again that an operator has deleted."""
+
+    def __init__(self) -> None:
+        self._topics: dict[tuple[str, str], LogId] = {}
+        """The identity of each queue's topic."""
+
+    async def add(self, queue: PersistentSubscription[Any], deadline: float) -> None:
+        topic = await queue.calls.cluster.topic(queue.topic, deadline)
+        self._topics[queue.calls.key] = topic.identity
+
+    async def check(self, queue: PersistentSubscription[Any], deadline: float) -> None:
+        """Raise `SubscriptionNotFound` if the queue was deleted, unless its topic is new too."""
+        if queue.calls.key not in self._topics:
+            return
+        cluster = queue.calls.cluster
+        await cluster.find([queue.topic], deadline)
+        if cluster.metadata.topic(queue.topic).identity != self._topics[queue.calls.key]:
+            return
+        try:
+            await queue.calls.open("look", deadline)
+        except SubscriptionNotFound as error:
+            raise SubscriptionNotFound(
+                f"The queue {queue.name} of {queue.topic} was deleted while this worker ran. A new"
+                " queue would run finished messages again, so the worker waits. To go on, create"
+                " the queue, or start the worker's program again.",
+                **error.details,
+            ) from None

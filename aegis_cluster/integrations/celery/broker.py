@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
+from aegis_cluster.client.subscriptions.providing import OpenedQueues
 from aegis_cluster.errors import AegisError
 from aegis_cluster.integrations.celery.bindings import MAILBOXES, Binding, Bindings
 from aegis_cluster.integrations.celery.mailboxes import Mailbox, Mailboxes
@@ -48,6 +49,7 @@ class Broker:
         """Queues that become mailboxes if they are bound to a fanout exchange."""
         self._highest: dict[str, int] = {}
         """The `x-max-priority` of the queues that this process has declared with one."""
+        self._opened = OpenedQueues()
         self._warning = RepeatedWarning(log)
 
     def _queue(self, name: str) -> TopicQueue:
@@ -234,8 +236,11 @@ class Broker:
 
         queue = self._queue(name)
         await queue.create()
-        reader = QueueConsumer(queue, queue.subscription(ack_timeout), capacity, wake)
+        subscription = queue.subscription(ack_timeout)
+        await self._opened.check(subscription, self._engine.deadline(None))
+        reader = QueueConsumer(queue, subscription, capacity, wake)
         await reader.open()
+        await self._opened.add(subscription, self._engine.deadline(None))
         return reader
 
     async def _mailbox(self, name: str) -> Mailbox | None:

@@ -10,7 +10,7 @@ import pytest
 
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
-from aegis_cluster.errors import RequestTimeout
+from aegis_cluster.errors import RequestTimeout, SubscriptionNotFound
 from aegis_cluster.integrations.celery import queues
 from aegis_cluster.integrations.celery.broker import Broker
 from aegis_cluster.integrations.celery.envelope import Envelope
@@ -109,6 +109,30 @@ def test_each_task_is_settled_by_itself_and_stays_locked_until_then(run):
         await first.sources[0].close()
         await asyncio.sleep(3)
         assert sorted(second.seen) == ["a", "c", "e"]
+
+    run(work)
+
+
+def test_a_worker_that_reconnects_does_not_create_its_deleted_subscription_again(run):
+    async def work(broker):
+        await send(broker, "finished")
+        consumer = await Consumer(5).start(broker, "q")
+        await asyncio.sleep(3)
+        consumer.settle("finished")
+        await asyncio.sleep(3)
+        subscription = broker._engine.persistent_subscription("celery.q", "celery", start="latest")
+        await subscription.delete()
+        await asyncio.sleep(3)
+        assert isinstance(consumer.sources[0].failure, SubscriptionNotFound)
+        await consumer.sources.pop().close()
+        with pytest.raises(SubscriptionNotFound, match="was deleted while this worker ran"):
+            await consumer.start(broker, "q")
+        await subscription.create()
+        await consumer.start(broker, "q")
+        await send(broker, "new")
+        await asyncio.sleep(3)
+        assert consumer.seen == ["finished", "new"]
+        await consumer.sources[0].close()
 
     run(work)
 
