@@ -435,6 +435,36 @@ def test_lists_by_state_are_complete_and_read_only_their_tasks(run, topic, monke
     run(main, partitions=2)
 
 
+@in_simulated_time
+@KEPT_AS
+@pytest.mark.parametrize("how", ["retry", "replay"])
+def test_a_task_keeps_each_attempt_through_retries_and_a_purge(run, topic, kept, how):
+    async def fail(job):
+        raise ValueError(job.delivery_count)
+
+    async def check(task, state, attempts):
+        status = await task.status()
+        assert (status.state, status.attempts) == (state, attempts)
+        assert status.error == f"ValueError: {attempts}"
+        errors = [attempt.error for attempt in status.history]
+        assert errors == [f"ValueError: {number}" for number in range(1, attempts + 1)]
+
+    async def main(engine):
+        queue = engine.persistent_subscription(topic, "workers")
+        task = await engine.enqueue(topic, 1, max_deliveries=2)
+        for attempts in (2, 4):
+            async with working(engine, topic, fail, **kept):
+                await task.wait()
+                await asyncio.sleep(15)  # its records are on disk by then
+            await check(task, "failed", attempts)
+            assert await (task.retry() if how == "retry" else replay_all(queue))
+            await check(task, "waiting", attempts)
+        await queue.purge()
+        await check(task, "cancelled", 4)
+
+    run(main)
+
+
 # ---- renaming, and keys with the same hash
 
 

@@ -132,8 +132,7 @@ class FailedMessageRequests:
         def begin(live: LiveSubscription) -> None:
             chosen = left[: len(left) if live.manager is None else PARKED_AT_ONCE]
             del left[: len(chosen)]
-            size = ERRORS_BYTES if dismisses else 0
-            self._with_records(exchange, live, chosen, size, lambda *found: finish(chosen, *found))
+            self._with_records(exchange, live, chosen, lambda *found: finish(chosen, *found))
 
         def finish(chosen: list[Position], live: LiveSubscription, lookup: Lookup | None) -> None:
             nonlocal count
@@ -184,8 +183,7 @@ class FailedMessageRequests:
             live.answer(exchange, [offsets], is_proposer=bool(commands))
             live.serve()
 
-        size = ERRORS_BYTES if dismisses else 0
-        self._with_records(exchange, coordinator.known(key), originals, size, decide)
+        self._with_records(exchange, coordinator.known(key), originals, decide)
 
     def resolve_task(
         self, exchange: Exchange, live: LiveSubscription, request: ResolveTask
@@ -208,14 +206,13 @@ class FailedMessageRequests:
             live.answer(exchange, [has_letter])
             live.serve()
 
-        self._with_records(exchange, live, [position], ERRORS_BYTES, decide)
+        self._with_records(exchange, live, [position], decide)
 
     def _with_records(
         self,
         exchange: Exchange,
         live: LiveSubscription,
         positions: Iterable[Position],
-        size: int,
         then: Step,
     ) -> None:
         """Call `then` with the records of the tasks at these positions, if the queue has tasks."""
@@ -231,7 +228,7 @@ class FailedMessageRequests:
                 raise NotReady(f"Subscription {manager.key} was reset or deleted meanwhile.")
             then(current, lookup)
 
-        self._store.find(live.coordinator, manager, keys, size, found, exchange.refuse)
+        self._store.find(live.coordinator, manager, keys, ERRORS_BYTES, found, exchange.refuse)
 
 
 def _is_parked(live: LiveSubscription, position: Position) -> bool:

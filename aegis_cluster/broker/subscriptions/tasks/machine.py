@@ -149,7 +149,8 @@ class TaskMachine:
         if (position := position_in(key)) is None:
             return self._status_of_name(key, records)
         status = self._status_at(position, records.outcome)
-        if status.state is State.RETRYING and not status.attempts:  # its delivery waits on disk
+        # The queue has no count for a delivery that waits on disk, or that was purged.
+        if status.state in (State.RETRYING, State.CANCELLED) and not status.attempts:
             return status._replace(attempts=max((a.number for a in records.attempts), default=0))
         return status
 
@@ -465,6 +466,8 @@ class TaskMachine:
     def revive(self, position: Position) -> None:
         """Note that the queue delivers a failed task again. It waits behind the other tasks with
         its unique name, and its expiry no longer applies."""
+        if self._table.size < TASK_UNFLUSHED_BYTES_MAX:  # a replay does not wait for a history
+            self._keep_last_attempt(key_at(*position))
         name = self._records(key_at(*position)).unique_name
         if name is None or self._table.is_cancelled(*position):
             return
@@ -480,17 +483,21 @@ class TaskMachine:
         for position in positions:
             key = key_at(*position)
             status = self.status(key)
-            failed = self._records(key).outcome
-            if failed is not None and status.state is State.FAILED:
-                keep_ms = self._age_of(failed.time_ms) + self._result_ttl_ms
-                ran = (failed.attempts, failed.worker, failed.started_ms, failed.data or b"")
-                self.effects.records.append(Attempt(key, failed.time_ms, keep_ms, *ran))
             if status.state is State.FAILED:
+                self._keep_last_attempt(key)
                 ended = (State.CANCELLED, status.attempts)
                 outcome = Outcome(key, self.now_ms, self._result_ttl_ms, *ended)
                 self.effects.records.append(outcome)
                 self._forbid(position)
                 self._ended[key] = TaskSnapshot(*ended, implied=outcome)
+
+    def _keep_last_attempt(self, key: str) -> None:
+        """Move the outcome of a failed task into its history, because another one follows."""
+        failed = self._records(key).outcome
+        if failed is not None and failed.state is State.FAILED:
+            keep_ms = self._age_of(failed.time_ms) + self._result_ttl_ms
+            ran = (failed.attempts, failed.worker, failed.started_ms, failed.data or b"")
+            self.effects.records.append(Attempt(key, failed.time_ms, keep_ms, *ran))
 
     # ---- changes that are not about single tasks
 
