@@ -164,9 +164,7 @@ def test_djangos_results_are_kept_and_its_tasks_run(file, folder):
     before, after = json.loads(record.with_django(TODAY, "continue", folder))
     failed = ["builtins.ValueError"] * 2
     assert before == json.loads((folder / "results.json").read_text())
-    errors_after_replay = failed
     if versions.release_of(file.parent.name) >= versions.TASKS.since:
-        errors_after_replay = failed[:1]  # a replay replaces the last error
         cancelled = ["FAILED", 0, ["aegis_cluster.errors.TaskCancelled"], None]
         assert before.pop("cancelled")["outcome"] == after.pop("cancelled")["outcome"] == cancelled
         assert before.pop("urgent")["outcome"] == ["READY", 0, [], None]
@@ -181,7 +179,7 @@ def test_djangos_results_are_kept_and_its_tasks_run(file, folder):
     assert {
         name: result["outcome"] for name, result in after.items() if result != before[name]
     } == {
-        "failed": ["SUCCESSFUL", 3, errors_after_replay, 3],
+        "failed": ["SUCCESSFUL", 3, failed, 3],
         "waiting": ["SUCCESSFUL", 1, [], [["waiting"], {}]],
         "in an hour": ["SUCCESSFUL", 1, [], [["soon"], {}]],
     }
