@@ -220,27 +220,30 @@ def balance(history: TransactionHistory) -> Iterator[str]:
         if sum(amounts):
             yield f"in the end accounts have {sum(amounts)} in all, not 0"
     seen = history.seen_by_reader()
+    readers = {moment.reader for moment in history.rounds}
+    unbalanced = {reader: [*_unbalanced(history, seen[reader])] for reader in readers}
     reported = set()
     for moment in history.rounds:
         if moment.reader in reported:
             continue
         total = sum(
-            _passed(transaction, moment.positions, seen[moment.reader])
-            for transaction in history.transactions
+            amount
+            for sides, amount in unbalanced[moment.reader]
+            if all(0 <= side.offset < moment.positions.get(side.partition, 0) for side in sides)
         )
         if total:
             reported.add(moment.reader)
             yield f"reader {moment.reader} has seen {total} in all, not 0"
 
 
-def _passed(
-    transaction: Transaction, positions: dict[TopicPartition, int], seen: set[bytes]
-) -> int:
-    """The sum that a reader has seen of a transfer, or 0 if it has not passed both sides."""
-    sides = [append for append in transaction.appends if append.amount]
-    if any(not 0 <= append.offset < positions.get(append.partition, 0) for append in sides):
-        return 0
-    return sum(append.amount for append in sides if append.value in seen)
+def _unbalanced(
+    history: TransactionHistory, seen: set[bytes]
+) -> Iterator[tuple[list[Append], int]]:
+    """The sides of each transfer, with the sum that a reader has seen of them, unless that is 0."""
+    for transaction in history.transactions:
+        sides = [append for append in transaction.appends if append.amount]
+        if amount := sum(side.amount for side in sides if side.value in seen):
+            yield sides, amount
 
 
 def latest_of_key(history: TransactionHistory) -> Iterator[str]:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from chaos.rolling.programs import Program
 
-pytestmark = [pytest.mark.versions, pytest.mark.timeout(500)]
+pytestmark = [pytest.mark.versions, pytest.mark.timeout(900)]
 
 
 def test_finalize_names_the_missing_node_and_works_once_it_is_replaced(

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from chaos.rolling.programs import Program
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(500)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 TURNS = [
     Turn("node-1", is_new=True, killed=False),

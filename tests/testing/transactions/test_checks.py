@@ -181,6 +181,14 @@ def test_transfers_that_change_the_total_are_reported() -> None:
     assert names(more) == {"balance"}
 
 
+def test_a_reader_that_has_passed_a_transfer_must_have_seen_both_sides() -> None:
+    history = good()
+    history.seen.pop()
+    assert "balance: reader 9 has seen -5 in all, not 0" in check_transactions(history)
+    history.rounds.pop()
+    assert check_transactions(history) == []
+
+
 def test_compaction_that_loses_the_latest_value_of_a_key_is_reported() -> None:
     found = names(lambda history: history.final.update({LATEST: [(0, b"k", b"1balance")]}))
     assert found == {"latest_of_key"}
