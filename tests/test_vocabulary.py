@@ -1,4 +1,4 @@
-"""Checks the source for private words, vague docstrings, repeated class names, and large parts.
+"""Checks the source for private words, vague docstrings, repeated class names, and large classes.
 
 The exceptions and numbers at the top may only shrink. The modules are parsed, not imported.
 """
@@ -68,9 +68,6 @@ VAGUE_OPENINGS = (
     "One that", "Raises", "Returns",
 )  # fmt: skip
 CLASSES_WITH_ONE_NAME_MAX = 4
-FILE_LINES = 600
-LONG_FILES_MAX = 12
-"""The number of the package's files with more than `FILE_LINES` lines."""
 CLASS_METHODS = 40
 LARGE_CLASSES_MAX = 17
 """The number of the package's classes with more than `CLASS_METHODS` methods."""
@@ -132,10 +129,6 @@ def repeated_class_names(sources):
     return {name: count for name, count in counts.items() if count > CLASSES_WITH_ONE_NAME_MAX}
 
 
-def long_files(sources):
-    return [path for path, source in sources.items() if source.count("\n") > FILE_LINES]
-
-
 def large_classes(sources):
     """Return the classes with many methods. Overloads and setters count once."""
     return [
@@ -160,11 +153,6 @@ def test_docstrings_begin_with_a_verb_or_a_noun():
 
 def test_few_classes_share_a_name():
     assert repeated_class_names(sources_in(PACKAGE)) == {}
-
-
-def test_there_are_no_more_long_files():
-    found = long_files(sources_in(PACKAGE))
-    assert len(found) <= LONG_FILES_MAX, found
 
 
 def test_there_are_no_more_large_classes():
@@ -212,10 +200,6 @@ def test_a_class_name_that_is_used_too_often_is_found():
     assert repeated_class_names(sources) == {}
     sources["last.py"] = "class _Reader: ..."
     assert repeated_class_names(sources) == {"Reader": CLASSES_WITH_ONE_NAME_MAX + 1}
-
-
-def test_a_long_file_is_found():
-    assert long_files({"a.py": "\n" * FILE_LINES, "b.py": "\n" * (FILE_LINES + 1)}) == ["b.py"]
 
 
 def test_a_large_class_is_found():

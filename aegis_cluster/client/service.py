@@ -20,6 +20,7 @@ from aegis_cluster.client.session import BackgroundActivity
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.ids import TopicPartition
 
 Engine = Any
@@ -32,6 +33,10 @@ class BackgroundPart(ABC):
     @abstractmethod
     def as_service(self) -> Service:
         """Return the object by which a `Background` runs this part."""
+
+    def planners(self) -> Sequence[Planner]:
+        """Return an object for each stored state of this part, by which `aegis plan` checks it."""
+        return ()
 
     @classmethod  # noqa: B027 - most kinds have nothing to check
     def check_together(cls, parts: Sequence[Self]) -> None:

@@ -33,6 +33,7 @@ COMMITS: Final = {
     "0.3.0": "08584678671676403ab7c01dd7598be50cb973e6",
     "0.4.0": "5c2609f42985f86e1c400b8ad98d67a839c6c3d3",
     "0.5.0": "08ccb338fd5a720655bba75c7d82e07fdf22524c",
+    "0.6.0": "955aa07957919853edf725b36f39e07a684a6d7d",
 }
 """The commit of each release."""
 PREVIOUS: Final = max(

@@ -179,6 +179,7 @@ def test_every_command_has_its_stored_fields_here() -> None:
         ("9304a866696e616c697a6504", 4),
         ("9305a866696e616c697a6505", 5),
         ("9306a866696e616c697a6506", 6),
+        ("9307a866696e616c697a6507", 7),
     ],
 )
 def test_the_command_that_finalizes_has_the_version_of_its_release(written, release) -> None:

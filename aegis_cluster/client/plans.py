@@ -1,0 +1,103 @@
+"""The plan of a start: what it does with the state that an earlier version of a part has stored.
+
+Every part that keeps state also stores its *definition*: the settings, and the fingerprints of the
+functions, on which that state depends. A start compares the stored definition with its own, and
+`aegis plan` shows the result of the same comparison.
+"""
+
+from __future__ import annotations
+
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Literal, TypeAlias
+
+from aegis_cluster.basics.options import invalid_option
+
+Outcome: TypeAlias = Literal["kept", "migrated", "recomputed", "rejected"]
+OnEdit: TypeAlias = Literal["warn", "rebuild", "refuse"]
+Definition: TypeAlias = dict[str, Any]
+"""A value of JSON, without passwords."""
+
+_ABSENT: Final = object()
+
+
+@dataclass(frozen=True, slots=True)
+class PartPlan:
+    """The effect that a start would have on the stored state of one part.
+
+    kind: such as `"processor"` or `"queue"`.
+    outcome: `"kept"` as it is, `"migrated"` without reading old input, `"recomputed"` from the
+        input, or `"rejected"` if there are refusals.
+    is_new: nothing is stored yet.
+    changes: how the definition differs from the stored one.
+    actions: what the start would do about that.
+    reread: how many records or rows it would read again, at most; None if that is not known.
+    losses: what would be deleted or left out, and could not be computed again.
+    refusals: why the start would be rejected, each with its remedy.
+    warnings: what may be a mistake.
+    """
+
+    kind: str
+    name: str
+    outcome: Outcome = "kept"
+    is_new: bool = False
+    changes: tuple[str, ...] = ()
+    actions: tuple[str, ...] = ()
+    reread: int | None = 0
+    losses: tuple[str, ...] = ()
+    refusals: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.refusals:
+            object.__setattr__(self, "outcome", "rejected")
+
+
+class Planner(ABC):
+    """Compares one part with its earlier version. No method changes anything.
+
+    kind, name: together they identify the part's state from one version to the next.
+    """
+
+    def __init__(self, kind: str, name: str) -> None:
+        self.kind = kind
+        self.name = name
+
+    @abstractmethod
+    def definition(self) -> Definition:
+        """Return what the state depends on. This needs no cluster and no database."""
+
+    @abstractmethod
+    def compare(self, saved: Definition) -> PartPlan:
+        """Plan a start after the version with this definition, without a cluster or a database.
+
+        That version is assumed to have state, and to have all of its input still.
+        """
+
+    @abstractmethod
+    async def plan(self, engine: Any) -> PartPlan:
+        """Plan a start on what is stored now. The earlier version may be running."""
+
+
+def checked_on_edit(value: str) -> OnEdit:
+    match value:
+        case "warn" | "rebuild" | "refuse":
+            return value
+    raise invalid_option("on_edit", value, "'warn', 'rebuild' or 'refuse'")
+
+
+def changed_settings(old: Mapping[str, object], new: Mapping[str, object]) -> tuple[str, ...]:
+    """Describe each setting whose value differs: `max_deliveries was 5 and is 10`."""
+    return tuple(
+        f"{name} was {_shown(old.get(name, _ABSENT))} and is {_shown(new.get(name, _ABSENT))}"
+        for name in {**old, **new}
+        if old.get(name) != new.get(name)
+    )
+
+
+def _shown(value: object) -> str:
+    if value is _ABSENT or value is None:
+        return "not set"
+    return json.dumps(value, ensure_ascii=False, default=str)
