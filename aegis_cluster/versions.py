@@ -605,6 +605,12 @@ TASK_DEPARTURES: Final = FormatFeature(
 VIEW_PAGES: Final = FormatFeature(
     "a processor's state and repartition topics", "the inputs of views, as pages of columns", 6
 )
+CAPTURE_DEFINITIONS: Final = FormatFeature(
+    "control topics; a mirror's offsets; a captured SQLite file",
+    "the definitions of connectors, subscriptions and publishers; tables with other rows",
+    7,
+    True,
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

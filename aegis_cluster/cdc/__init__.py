@@ -14,6 +14,7 @@ A change passes through these modules in this order:
 - `publisher` publishes a feed to other topics: `outbox` publishes a table's rows as messages, and
   `debezium` each table's changes in Debezium format. `mirror` applies a feed to another database,
   through `targets`.
+- `edits` compares a start with the stored definitions, and `planning` does so for a whole file.
 - `installation` describes what a source has created in its database, and removes it.
 - `verify` compares a feed and its mirrors with the live tables, and repairs them.
 
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.retention import MySQLLag
     from aegis_cluster.cdc.mysql.source import MySQLSource
     from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
+    from aegis_cluster.cdc.planning import planners_of
     from aegis_cluster.cdc.postgres import PostgresLag, PostgresSource
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.selection import CDCConfig
@@ -78,6 +80,7 @@ else:
             "mysql.retention": "MySQLLag",
             "mysql.source": "MySQLSource",
             "outbox": "OutboxConfig OutboxRouter",
+            "planning": "planners_of",
             "postgres": "PostgresLag PostgresSource",
             "progress": "SnapshotProgress",
             "selection": "CDCConfig",
@@ -125,5 +128,6 @@ __all__ = [
     "VerifyConfig",
     "VerifyProgress",
     "VerifyReport",
+    "planners_of",
     "release_column",
 ]

@@ -11,13 +11,13 @@ the rows before and after. Shadow copies that migration tools make of masked tab
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.cdc.envelope import RowChange, event_from, unreadable
 from aegis_cluster.cdc.events import before_and_after
-from aegis_cluster.cdc.names import normalize_case
+from aegis_cluster.cdc.names import is_table, normalize_case
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import TableSettings
 from aegis_cluster.cdc.values import JsonText
@@ -39,6 +39,8 @@ class ColumnFilter:
 
     def __init__(self, feed: str, tables: Mapping[str, CDCConfig]) -> None:
         self.settings = TableSettings(tables)
+        self.emptied: Sequence[str] = ()
+        """The tables whose truncates pass whatever their edited settings say."""
         self._feed = feed
         self._is_idle = not tables
 
@@ -58,6 +60,8 @@ class ColumnFilter:
         return replace(batch, changes=tracked)
 
     def _kept(self, change: Change) -> Change | None:
+        if change.is_broadcast and is_table(change.source, self.emptied):
+            return change
         if self.settings.is_copy(change.source):
             return change if change.is_broadcast else None
         settings = self.settings.of(change.source) or CDCConfig()

@@ -129,6 +129,7 @@ _MIRROR_KEYS: Final[_Keys] = {
     "tables": _TABLES,
     "schema": (_is(str), "a schema of PostgreSQL, in quotes"),
     "triggers": _SWITCH,
+    "accept_loss": _SWITCH,
     "on_error": (_one_of("stop", "skip", "dead_letter"), '"stop", "skip" or "dead_letter"'),
     "dead_letter": (_is(str), "a topic's name, in quotes"),
     "skip": _SKIP,
@@ -162,6 +163,8 @@ _TABLE_KEYS: Final[_Keys] = {
     ),
     "include_old_values": _SWITCH,
     "old_values": _SWITCH,
+    "on_edit": (_one_of("warn", "rebuild", "refuse"), '"warn", "rebuild" or "refuse"'),
+    "accept_loss": _SWITCH,
 }
 _DEBEZIUM_KEYS: Final[_Keys] = {
     "prefix": (
@@ -188,6 +191,7 @@ class MirrorConfig(NamedTuple):
     skip: Sequence[str]
     on_error: Literal["stop", "skip", "dead_letter"] = "stop"
     dead_letter: str | None = None
+    accept_loss: bool = False
 
 
 class ConnectorConfig(NamedTuple):
@@ -298,7 +302,8 @@ def _mirror(directory: Path, settings: dict[str, Any], source: str) -> MirrorCon
         raise ConfigError('`cdc.mirror.dead_letter` needs on_error = "dead_letter".')
     tables = settings.get("tables", ["*"])
     skip = settings.get("skip", ())
-    return MirrorConfig(name, target, tables, skip, on_error, settings.get("dead_letter"))
+    more = settings.get("dead_letter"), settings.get("accept_loss", False)
+    return MirrorConfig(name, target, tables, skip, on_error, *more)
 
 
 def _database(directory: Path, address: str) -> object:

@@ -34,6 +34,7 @@ from aegis_cluster.cdc.bad_changes import SkipPolicy
 from aegis_cluster.cdc.catalog_keeper import CatalogKeeper, as_in_feed
 from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.control_topic import newest, store
+from aegis_cluster.cdc.edits.connector import ConnectorEdits, ConnectorPlanner
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.snapshot_notes import NotedSnapshots
@@ -126,6 +127,7 @@ class Connector:
         buffer_size: int,
         tracker: ColumnFilter | None = None,
         skip: Sequence[str] = (),
+        edits: ConnectorEdits | None = None,
     ) -> None:
         self.state = ConnectorState()
         # Identifies the connector in the monitoring.
@@ -148,6 +150,7 @@ class Connector:
         self.source = source
         self._info = info
         self._tracker = tracker or ColumnFilter(info.name, {})
+        self.edits = edits or ConnectorEdits(engine, ConnectorPlanner(source, {}), info)
         source.on_tables = self._take_tables
         self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
         self.holds = Holds(source, self.checkpoints)
@@ -279,6 +282,7 @@ class Connector:
 
     async def _hold(self, lease: Lease | None) -> None:
         """Copy changes until an error occurs."""
+        decision = await self.edits.decide()
         feed = FeedLog(self._engine.cluster, self._info)
         # A lease's token may depend on the clock, which can be set back.
         before = await feed.read(self._engine.deadline(None))
@@ -291,10 +295,14 @@ class Connector:
         await self._load_copies()
         try:
             await self.source.open(identity, points, self._rows_max)
+            await self.edits.begin(decision, self._tracker)
+            self.warn("edits", " ".join(decision.warnings) or None)
             keeper = CatalogKeeper(self._engine, feed, self.warn)
             await keeper.note(self.checkpoints.catalog)
             self._set_role("running")
-            await self._copy(FeedSender(self._engine, feed, points, self._skips), keeper, lease)
+            snapshots = self.edits.take_snapshots(self.snapshots, self.checkpoints)
+            async with background_tasks(snapshots, on_failure=self.helpers.report):
+                await self._copy(FeedSender(self._engine, feed, points, self._skips), keeper, lease)
         finally:
             with contextlib.suppress(AegisError):
                 await self.source.close()
@@ -317,7 +325,7 @@ class Connector:
                 await sender.send(batch)
                 await sender.confirm(self.source, batch)
                 await keeper.settle(batch.checkpoint and batch.checkpoint.catalog)
-                self._note(batch, is_settled=keeper.is_settled)
+                self._note(batch, is_settled=keeper.is_settled and not self.edits.has_snapshots)
                 await self.checkpoints.sent(batch)
         finally:
             self.checkpoints.interrupt()

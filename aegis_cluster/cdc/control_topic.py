@@ -12,7 +12,9 @@ from __future__ import annotations
 import contextlib
 import shlex
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+import msgspec
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.message import Message, from_record
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.wire.records import Record
 
+T = TypeVar("T")
 POLL_S: Final = 0.5
 STATUS: Final = "status"
 COMMAND: Final = "command"
@@ -143,11 +146,28 @@ async def separate(engine: StreamingEngine, feed: str) -> None:
 
 
 async def store(
-    engine: StreamingEngine, kind: str, name: str, payload: dict[str, Any] | None
+    engine: StreamingEngine,
+    kind: str,
+    name: str,
+    payload: dict[str, Any] | None,
+    *,
+    creates: bool = True,
 ) -> None:
-    """Store a message, which replaces the one of the same kind and name. None deletes that."""
-    topic = await make_topic(engine, feed_in(name))
-    await engine.publish(topic, Message(key=f"{kind}/{name}", payload=payload))
+    """Store a message, which replaces the one of the same kind and name. None deletes that.
+
+    creates: False: do nothing if the topic does not exist, or if ACLs hide it.
+    """
+    topic = await (make_topic if creates else topic_of)(engine, feed_in(name))
+    if creates or topic in engine.cluster.metadata.topics:
+        await engine.publish(topic, Message(key=f"{kind}/{name}", payload=payload))
+
+
+async def load(engine: StreamingEngine, kind: str, name: str, form: type[T]) -> T | None:
+    """Return one message in a form of msgspec; None if it is absent, hidden or malformed."""
+    with contextlib.suppress(Forbidden, msgspec.ValidationError):
+        if (message := (await newest(engine, kind, feed_in(name))).get(name)) is not None:
+            return msgspec.convert(message.payload, form, str_keys=True)
+    return None
 
 
 async def newest(engine: StreamingEngine, kind: str, feed: str) -> dict[str, Any]:

@@ -15,7 +15,7 @@ import logging
 import weakref
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from aegis_cluster.basics import arguments
@@ -28,6 +28,7 @@ from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.commands import SNAPSHOT, ConnectorControl, command, tables_of
 from aegis_cluster.cdc.connector import Connector
 from aegis_cluster.cdc.debezium.publisher import DebeziumConfig, DebeziumPublisher
+from aegis_cluster.cdc.edits.connector import ConnectorEdits, ConnectorPlanner
 from aegis_cluster.cdc.installation import FirstStart
 from aegis_cluster.cdc.mirror.mirror import Mirror, target_of
 from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
@@ -43,6 +44,7 @@ from aegis_cluster.cdc.verify.schedule import verify_regularly
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.health import Health
+from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.service import ScopedTask
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
 from aegis_cluster.errors import (
@@ -64,6 +66,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.report import VerifyProgress, VerifyReport
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.databases.address import DatabaseLocation
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
@@ -134,6 +137,7 @@ class CDCEngine(ScopedTask):
         self._connector: Connector | None = None
         self._control: ConnectorControl | None = None
         self._was_running = False
+        self._started_ms = 0
         self.first_start: FirstStart | None = None
         """Set if it has created its feed. It is for this package."""
         name = f"The connector of feed {self.feed}"
@@ -152,6 +156,14 @@ class CDCEngine(ScopedTask):
     def state(self) -> ConnectorState | None:
         """The status of this process's connector; None: it has none."""
         return None if self._connector is None else self._connector.state
+
+    @cached_property
+    def _planner(self) -> ConnectorPlanner:
+        return ConnectorPlanner(self._source, self._tables)
+
+    def planners(self) -> Sequence[Planner]:
+        """Return what `aegis plan` asks about the connector; nothing if this engine only reads."""
+        return [self._planner] if self._captures else []
 
     async def __aenter__(self) -> Self:
         """Start the connector. Returns once this process or another one captures changes. It also
@@ -174,6 +186,9 @@ class CDCEngine(ScopedTask):
         async with with_acl_hint(self._engine.cluster, "connector", self.feed):
             is_new = await self._make_feed()
             info = await self._engine.cluster.topic(self.feed, self._engine.deadline(None))
+        self._started_ms = self._started_ms or now_ms()
+        edits = ConnectorEdits(self._engine, self._planner, info, self._started_ms)
+        await edits.decide()  # also if another process has the lease, which then keeps it
         self.first_start = await FirstStart.of(self._engine, self._source) if is_new else None
         self._connector = Connector(
             self._engine,
@@ -182,6 +197,7 @@ class CDCEngine(ScopedTask):
             buffer_size=self._engine.settings.cdc.buffer_size,
             tracker=ColumnFilter(self.feed, self._tables),
             skip=self._skip,
+            edits=edits,
         )
         self._connector.on_change = self._news.set
         self._running = self._tasks.start(self._run(self._connector), name=f"cdc {self.feed}")
@@ -353,6 +369,7 @@ class CDCEngine(ScopedTask):
         skip: str | Sequence[str] = (),
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,
+        accept_loss: bool = False,
     ) -> Mirror:
         """Apply the feed's changes of some tables to another database, exactly once: the target
         stores the progress in the same transaction as the rows.
@@ -366,6 +383,8 @@ class CDCEngine(ScopedTask):
         on_error: what to do with other rows that the target rejects. `"skip"` records and skips
             them; `"dead_letter"` also sends their changes to the topic `dead_letter`, by default
             `<feed>.dead`.
+        accept_loss: a truncate may also delete the rows that a table had before the mirror first
+            wrote to it. Otherwise the mirror stops there.
         """
         if on_error not in ("stop", "skip", "dead_letter"):
             raise invalid_option("on_error", on_error, "'stop', 'skip' or 'dead_letter'")
@@ -385,6 +404,8 @@ class CDCEngine(ScopedTask):
             check_tables=check,
             on_error=on_error,
             dead_letter=dead_letter,
+            accept_loss=accept_loss,
+            siblings=self._mirrors,
         )
         self._mirrors.add(mirror)
         return self._watched(mirror, f"mirror {getattr(target, 'name', '')} {tables}")
@@ -428,6 +449,8 @@ class CDCEngine(ScopedTask):
         state = self._connector.state
         if state.role != "running":
             return state.role == "waiting"
+        if self._connector.edits.has_snapshots:
+            return False
         if not hasattr(self._source, "log_end"):  # a source of the application's own
             return state.is_current
         await self._connector.checkpoints.reach()

@@ -59,6 +59,14 @@ def is_table(source: ChangeSource, names: Iterable[str]) -> bool:
     )
 
 
+def covers(patterns: Iterable[str], name: str) -> bool:
+    """Whether every table with a name or pattern surely matches one of these."""
+    return any(
+        other == name or ("?" not in other and "[" not in other and fnmatchcase(name, other))
+        for other in patterns
+    )
+
+
 def table_hint(name: str, there: Iterable[tuple[str, str]]) -> str:
     """Like `hint`, for pairs of schema and table. It shows schemas if the name has one."""
     has_schema = "." in name

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.cdc.edits.publishers import OUTBOX, PublisherPlanner
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Insert, Truncate
 from aegis_cluster.cdc.outbox_memory import EarlierRows, first_start
@@ -102,6 +103,12 @@ class OutboxConfig:
         return topic, Message(key=_key(key), payload=payload, headers=headers)
 
 
+def outbox_planner(feed: str, config: OutboxConfig) -> PublisherPlanner:
+    settings = {name: getattr(config, name) for name in ("topic", "key", "payload", "snapshot")}
+    settings["headers"] = sorted(config.headers)
+    return PublisherPlanner(OUTBOX, feed, f"cdc-outbox/{feed}/{config.table}", settings)
+
+
 def _key(value: Any) -> str | bytes | None:
     return value if value is None or isinstance(value, (str, bytes)) else str(value)
 
@@ -121,7 +128,7 @@ class OutboxRouter(FeedPublisher):
     _changes_keys = True
 
     def __init__(self, engine: StreamingEngine, feed: str, config: OutboxConfig) -> None:
-        super().__init__(engine, feed, f"cdc-outbox/{feed}/{config.table}")
+        super().__init__(engine, feed, outbox_planner(feed, config))
         self._config = config
         self._earlier: EarlierRows | None = None
         self._topics: set[str] = set()

@@ -21,11 +21,13 @@ from aegis_cluster.cdc.feed_follower import LOOK_S, FeedFollower
 from aegis_cluster.cdc.source_order import SourceOrder
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.coordinators import describe_group
+from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.publish.producer import ProducerConfig
 from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.read.subscribe_config import DeliveryMode, SubscribeConfig
 from aegis_cluster.errors import (
+    AegisError,
     GroupNotFound,
     InvalidTopic,
     KeyRequired,
@@ -39,7 +41,6 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import (
-    GROUP_NAME_CHARS_MAX,
     TRANSACTION_TIMEOUT_MS_MAX,
     TRANSACTIONAL_ID_CHARS_MAX,
 )
@@ -48,8 +49,10 @@ from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
 
+    from aegis_cluster.cdc.edits.publishers import PublisherPlanner
     from aegis_cluster.cdc.events import ChangeEvent
     from aegis_cluster.client.message import ReceivedMessage
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.publish.producer import Producer
     from aegis_cluster.client.publish.transaction import Transaction
     from aegis_cluster.client.read.subscriber import Subscriber
@@ -72,7 +75,6 @@ class FeedPublisher(FeedFollower):
     and `_send`.
 
     published: the number of messages or changes published since the block was entered.
-    name: the name of the consumer group.
     """
 
     # Further transient errors, after which the publisher restarts: another one has taken over, or a
@@ -80,20 +82,35 @@ class FeedPublisher(FeedFollower):
     _passing = (MemberFenced, MemberInUse, ProducerFenced, TransactionAborted)
     _changes_keys = False
 
-    def __init__(self, engine: StreamingEngine, feed: str, name: str) -> None:
+    def __init__(self, engine: StreamingEngine, feed: str, planner: PublisherPlanner) -> None:
         super().__init__(engine, feed)
+        self._planner = planner
         self.published = 0
         self._timeouts = 0
         self._stands_by = False
+        self._has_begun = False
         self._reader: Subscriber | None = None
         """The feed's subscriber, unless it holds records back."""
         self._read: dict[int, int] = {}
         """The offsets after the records that `_prepare` has got."""
-        self._name = bounded_name(name, bytes_max=GROUP_NAME_CHARS_MAX)
+        self._name = planner.group
         # Identifies the publisher in the monitoring.
         self._subject = ConsumerIdentity(
             "outbox" if self._changes_keys else "debezium", feed, self._name
         )
+
+    def planners(self) -> Sequence[Planner]:
+        """Return what `aegis plan` asks about this publisher."""
+        return [self._planner]
+
+    async def _open(self) -> None:
+        try:
+            await self._planner.begin(self._engine)
+        except AegisError as error:
+            if not is_transient(error):  # otherwise it waits for the cluster, as during its work
+                raise
+        else:
+            self._has_begun = True
 
     def _as_report(self) -> Report:
         return Report("standby") if self._stands_by else super()._as_report()
@@ -133,16 +150,19 @@ class FeedPublisher(FeedFollower):
         timeout = f"{TIMEOUTS.pause_s(self._timeouts):.0f}s"
         writing = ProducerConfig(transactional_id=name, transaction_timeout=timeout)
         try:
+            if not self._has_begun:
+                await self._planner.begin(self._engine)
+                self._has_begun = True
             merged = len(await self._engine.offsets(self._feed)) if self._changes_keys else 0
             while merged > 1 and await self._has_members():
                 self._stands_by = True
                 self._progressed()
                 await asyncio.sleep(2 * LOOK_S)
             self._stands_by = False
-            async with (
-                self._engine.subscribe(self._feed, reading) as subscriber,
-                self._engine.producer(writing) as producer,
-            ):
+            subscriber = self._engine.subscribe(self._feed, reading)
+            subscriber.consumer.member_prefix = self._planner.label.prefix
+            async with subscriber, self._engine.producer(writing) as producer:
+                await self._planner.refuse_rivals(self._engine)
                 await self._publish(subscriber, producer, merged)
         finally:
             await self._release()

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.cdc.events import Delete, Insert, Operation, Update, before_and_after
 from aegis_cluster.cdc.names import hint, normalize_case
 from aegis_cluster.client.message import Offset
+from aegis_cluster.client.plans import OnEdit, checked_on_edit
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.client.user_functions import call_sync, is_async, keep_result, result_as_bool
 from aegis_cluster.errors import ConfigError
@@ -41,6 +42,12 @@ class CDCConfig:
     group_id: another name for `name`.
     ack_mode: with AUTO a change is acknowledged when the next one is requested, with MANUAL when
         `ack()` is called; None: AUTO, unless the settings have `auto_commit = false`.
+    on_edit: what a start does after an edit that only you can judge: `"warn"`, `"refuse"`, or
+        `"rebuild"`. For a connector's table, that is an edited function, and the rows are read
+        again. For a named subscription, it is any edit of these filters, and all changes are
+        delivered again from `start`.
+    accept_loss: an edit of a connector's table may empty its mirrors even if no snapshot can bring
+        all their rows back, as when `operations` has left out deletes.
 
     Raises `ConfigError`.
     """
@@ -55,6 +62,8 @@ class CDCConfig:
     start: Offset = Offset.EARLIEST
     ack_mode: AckMode | AckWord | None = None
     group_id: InitVar[str | None] = None
+    on_edit: OnEdit = "warn"
+    accept_loss: bool = False
 
     def __post_init__(self, group_id: str | None) -> None:
         if group_id is not None:
@@ -91,6 +100,9 @@ class CDCConfig:
             raise self._refused("columns", "a list of names, one at least")
         if self.where is not None and not _is_plain(self.where):
             raise self._refused("where", "a function, not an async one")
+        checked_on_edit(self.on_edit)
+        if not isinstance(self.accept_loss, bool):
+            raise self._refused("accept_loss", "True or False")
         object.__setattr__(self, "masks", dict(self.masks))
         object.__setattr__(self, "columns", copy_value(self.columns))
 

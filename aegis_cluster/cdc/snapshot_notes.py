@@ -73,10 +73,16 @@ class NotedSnapshots:
     def wish(self, wish: RowsRequest) -> None:
         self._wishes.put_nowait(wish)
 
-    async def take(self, table: str) -> None:
-        """Request a snapshot. Raises the errors of `Source.snapshot`."""
+    async def take(self, table: str, *, empties: bool = False) -> None:
+        """Request a snapshot. Raises the errors of `Source.snapshot`.
+
+        empties: a truncate comes first, unless the source is the application's own.
+        """
         begin = await feed_ends(self._engine, self._feed.name)
-        await self._request(table)
+        if empties and hasattr(self._source, "rebuild"):
+            await self._source.rebuild(table)
+        else:
+            await self._request(table)
         with suppress(AegisError):  # it is taken all the same, as without a control topic
             await self._begin(table, begin, error=self._why_no_rows(table))
 

@@ -63,7 +63,7 @@ class LogReader(Database, Protocol):
     def is_left(self) -> bool:
         """Whether the server is shutting down. It waits for its readers, so this closes them."""
 
-    def ask_for(self, table: str) -> Any:
+    def ask_for(self, table: str, *, empties: bool = False) -> Any:
         """Request a snapshot of a table. Returns the argument for `has_asked`. Raises `SourceError`
         for a table that is not captured."""
 
@@ -171,7 +171,7 @@ class LogSource(SourceThread[L]):
                 f"on_lost_slot = {on_lost_slot!r}; allowed: 'stop', 'snapshot'.", key="on_lost_slot"
             )
         super().__init__(name)
-        self._resnapshot_if_lost = on_lost_slot == "snapshot"
+        self.may_start_over = on_lost_slot == "snapshot"
         self._tasks = Tasks(lambda _: None)  # the next `read` has the same error
 
     async def _begin(self, start: Callable[[], None]) -> None:
@@ -201,8 +201,15 @@ class LogSource(SourceThread[L]):
 
     async def snapshot(self, table: str) -> None:
         """See `Source.snapshot`."""
+        await self._request(table, empties=False)
+
+    async def rebuild(self, table: str) -> None:
+        """Like `snapshot`, after a truncate."""
+        await self._request(table, empties=True)
+
+    async def _request(self, table: str, *, empties: bool) -> None:
         database = self._opened()
-        asked = await self._run(lambda: database.ask_for(table))
+        asked = await self._run(lambda: database.ask_for(table, empties=empties))
         while not database.has_asked(asked):  # the source's thread sets no event
             if self._database is not database:
                 raise SourceUnavailable(f"The connection was lost before {table} was noted.")

@@ -14,14 +14,16 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from aegis_cluster.basics.concurrency.failure import raise_unreported
+from aegis_cluster.cdc.edits.subscriptions import SubscriptionPlanner
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import before_and_after
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import check_reader
+from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.delivery import AsyncItemIterator, DeliveryTracker
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
-from aegis_cluster.errors import AegisError, Misuse
+from aegis_cluster.errors import AegisError, ConfigError, Misuse
 from aegis_cluster.host import python_internals
 from aegis_cluster.wire.copies import copy_value
 
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
     from aegis_cluster.client.message import ReceivedMessage
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
 
@@ -117,14 +120,45 @@ class ChangeSubscription:
         # time.
         self._ahead = POLL_RECORDS if config.name is None else 1
         self._subscriber: Subscriber = engine.subscribe(feed, reading, timeout=timeout)
+        self._planner = None if config.name is None else SubscriptionPlanner(feed, tables, config)
+        self._has_joined = False
         self.delivery: DeliveryTracker[Any] = self._subscriber.consumer.delivery
         """The records of the change or transaction that was returned last. The subscriber does not
         acknowledge them while they are unfinished. It is for this package."""
 
     async def __aenter__(self) -> Self:
         await self._check_names()
+        await self._join()
         await self._subscriber.__aenter__()
         return self
+
+    def planners(self) -> Sequence[Planner]:
+        """Return what `aegis plan` asks about a named subscription."""
+        return [] if self._planner is None else [self._planner]
+
+    async def _join(self) -> None:
+        """Join the group of a named subscription. Raises `ConfigError` if it has another
+        selection."""
+        if self._planner is None or self._has_joined or self._subscriber.is_closed:
+            return
+        engine = self._engine
+        group = [self._config.name]
+        async with with_acl_hint(engine.cluster, "consumer", topic=[self._feed], group=group):
+            await self._planner.before_joining(engine)
+        self._subscriber.consumer.member_prefix = self._planner.label.prefix
+        try:
+            await self._subscriber.consumer.start()
+            await self._planner.after_joining(engine)
+        except ConfigError:
+            await self.close()
+            raise
+        self._has_joined = True
+
+    def _seen(self, change: ChangeEvent) -> ChangeEvent | None:
+        """Return a change with the filters and masks applied, or None if it is left out."""
+        if self._planner is not None and self._planner.was_delivered(change):
+            return None
+        return self._config.seen(change) if is_table(change.source, self._tables) else None
 
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
@@ -178,6 +212,7 @@ class ChangeSubscription:
                 there = await self._tables_now()
             check_reader(self._tables, self._config, there)
             self._tables_now = None
+        await self._join()
         while not self._fetched:
             if self._subscriber.is_closed:
                 return False
@@ -214,8 +249,7 @@ class ChangeSubscription:
                 continue
             if changes and change.transaction_id != changes[-1].transaction_id:
                 return self._taken()  # its last change, which marks the end, was filtered out
-            # `seen` is the change after filters and masks; None if it is filtered out.
-            seen = self._config.seen(change) if is_table(change.source, self._tables) else None
+            seen = self._seen(change)
             messages.append(self._fetched.popleft())
             if seen is not None:
                 changes.append(seen)
@@ -248,9 +282,7 @@ class ChangeSubscription:
 
     async def _wanted(self, message: ReceivedMessage) -> ChangeEvent | None:
         change = _change_in(message)
-        seen = None
-        if change is not None and is_table(change.source, self._tables):
-            seen = self._config.seen(change)
+        seen = None if change is None else self._seen(change)
         if seen is None and self._ack_mode is AckMode.MANUAL:
             await message.ack()  # the caller never sees it
         return seen

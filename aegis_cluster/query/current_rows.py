@@ -27,6 +27,7 @@ from aegis_cluster.query.remarks import NulledValues
 from aegis_cluster.query.rows import BinaryColumn
 from aegis_cluster.query.wanted import WantedColumns
 from aegis_cluster.schemas.declared import merged, nested_type, of_column
+from aegis_cluster.schemas.key_changes import is_key_change
 from aegis_cluster.wire.types import UNCHANGED_PLACEHOLDER
 
 if TYPE_CHECKING:
@@ -44,6 +45,8 @@ _ALL_TABLES: Final = "*"
 class _EnvelopeSource(msgspec.Struct, gc=False):
     table: str
     schema: str | None = None
+    lsn: Any = None
+    sequence: Any = None
 
 
 class _ChangeEnvelope(msgspec.Struct, gc=False):
@@ -140,8 +143,8 @@ class _Partition:
         self._changed: dict[str, dict[bytes, bytes | None]] = {}
         self._truncated: set[str] = set()
         """`_changed` and `_truncated` have the changes since the last consistent point."""
-        self._deleted: bytes | None = None
-        """A row whose key changes is deleted, and inserted again without its long values."""
+        self._deleted: tuple[Any, bytes | None] = None, None
+        """The position and the row of the last delete, which may begin a change of its key."""
         self._end = 0
 
     def rows(self) -> Iterator[bytes]:
@@ -188,15 +191,16 @@ class _Partition:
 
     def _apply(self, table: str, key: bytes, change: _ChangeEnvelope) -> None:
         changed = self._changed.setdefault(table, {})
-        moved = self._deleted
-        self._deleted = None
+        position = change.source.lsn, change.source.sequence
         if change.op == "t":
             changed.clear()
             self._truncated.add(table)
         elif change.op == "d":
-            self._deleted = self._row(table, key)
+            self._deleted = position, self._row(table, key)
             changed[key] = None
         elif _UNCHANGED in (row := bytes(change.after)):
+            deleted_at, deleted = self._deleted
+            moved = deleted if is_key_change(deleted_at, position) else None
             changed[key] = _completed(row, moved if change.op == "c" else self._row(table, key))
         else:
             changed[key] = row

@@ -136,4 +136,10 @@ async def plan_mirror(
         return database in sinks or (is_similar and consumer.is_running)
 
     await in_thread_to_end(partial(plan_writer, removal, address, feed, is_key, table_of, keeps))
+    if drops_tables and removal.artifacts:
+        removal.notes.append(
+            "A new mirror gets back only what the feed still has, and after `aegis cdc snapshot`"
+            " what the source has now. Rows that only these tables have cannot come back: those"
+            " that you added, and deleted ones if the connector leaves out deletes."
+        )
     consumers.claim(removal, consumers.where(is_there))

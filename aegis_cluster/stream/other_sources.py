@@ -107,7 +107,7 @@ def feed_source(
         if table_type := types and types.get(f"{schema}.{table}" if schema else table):
             before = before and with_types(before, table_type)
             after = after and with_types(after, table_type)
-        return {
+        change = {
             "table": table,
             "op": _OPERATIONS[envelope.op],
             "before": before,
@@ -115,6 +115,9 @@ def feed_source(
             "schema": schema,
             "is_snapshot": envelope.op == SNAPSHOT_OP,
         }
+        if is_table and envelope.op in ("c", "d"):  # to pair the halves of a changed key
+            change["position"] = [envelope.source.lsn, envelope.source.sequence]
+        return change
 
     def read(batch: MessageBatch) -> Iterator[Read]:
         values = Changes.of(batch).values

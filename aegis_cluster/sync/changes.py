@@ -24,6 +24,7 @@ from aegis_cluster.sync.engine import StreamingEngine, portal_and_engine
 if TYPE_CHECKING:
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.targets.target import Target
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.topics import TopicConfig
 
 
@@ -31,6 +32,10 @@ class ChangeSubscription(BlockingReader[cdc.ChangeSubscription]):
     """See `aegis_cluster.cdc.ChangeSubscription`; `next()` blocks until there is a change."""
 
     close = blocking_close(cdc.ChangeSubscription.close)
+
+    def planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.ChangeSubscription.planners`."""
+        return self._inner.planners()
 
     def ack(self, change: cdc.ChangeEvent | cdc.ChangeTransaction) -> None:
         """Call `change.ack()` or `transaction.ack()`."""
@@ -56,6 +61,10 @@ class Mirror(BlockingJob[cdc.Mirror]):
     healthy = blocking_health_check(cdc.Mirror.healthy)
     close = blocking_close(cdc.Mirror.close)
 
+    def planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.Mirror.planners`."""
+        return self._inner.planners()
+
     @property
     def applied(self) -> int:
         """See `aegis_cluster.cdc.Mirror.applied`."""
@@ -75,6 +84,10 @@ class OutboxRouter(BlockingJob[cdc.OutboxRouter]):
     healthy = blocking_health_check(cdc.OutboxRouter.healthy)
     close = blocking_close(cdc.OutboxRouter.close)
 
+    def planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.OutboxRouter.planners`."""
+        return self._inner.planners()
+
     @property
     def published(self) -> int:
         """See `aegis_cluster.cdc.OutboxRouter.published`."""
@@ -88,6 +101,10 @@ class DebeziumPublisher(BlockingJob[cdc.DebeziumPublisher]):
     wait = blocking(cdc.DebeziumPublisher.wait)
     healthy = blocking_health_check(cdc.DebeziumPublisher.healthy)
     close = blocking_close(cdc.DebeziumPublisher.close)
+
+    def planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.DebeziumPublisher.planners`."""
+        return self._inner.planners()
 
     @property
     def published(self) -> int:
@@ -146,6 +163,10 @@ class CDCEngine(BlockingJob[cdc.CDCEngine]):
     def state(self) -> cdc.ConnectorState | None:
         """See `aegis_cluster.cdc.CDCEngine.state`."""
         return self._inner.state
+
+    def planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.CDCEngine.planners`."""
+        return self._inner.planners()
 
     def progress(self) -> cdc.SnapshotProgress | None:
         """See `aegis_cluster.cdc.CDCEngine.progress`."""

@@ -55,7 +55,7 @@ def test_options_that_error_messages_suggest_can_be_set_in_the_file(tmp_path: Pa
     file.write_text(text + 'keeps_max = "2KB"\n')
     source = load_connector(file).source
     assert isinstance(source, PostgresSource)
-    assert source._resnapshot_if_lost
+    assert source.may_start_over
     assert source._keeps_max == 2048
     for other in (text, text.replace("postgresql://ann@x/shop", "sqlite:shop.db")):
         file.write_text(other.replace("snapshot", "go on"))

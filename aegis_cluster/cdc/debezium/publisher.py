@@ -18,6 +18,7 @@ from aegis_cluster.cdc.bad_changes import SkipPolicy, bad_record, how_to_skip, s
 from aegis_cluster.cdc.debezium.declared_columns import DeclaredColumns
 from aegis_cluster.cdc.debezium.records import DebeziumFormat, TableRecords, topic_of
 from aegis_cluster.cdc.debezium.values import DECIMALS
+from aegis_cluster.cdc.edits.publishers import DEBEZIUM, PublisherPlanner
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Truncate
 from aegis_cluster.cdc.publisher import RECORD_ERRORS, FeedPublisher
@@ -73,6 +74,14 @@ class DebeziumConfig:
             arguments.name(self.prefix, "prefix")
 
 
+def debezium_planner(feed: str, config: DebeziumConfig) -> PublisherPlanner:
+    names = "schemas", "decimals", "tombstones", "truncates"
+    settings = {name: getattr(config, name) for name in names}
+    return PublisherPlanner(
+        DEBEZIUM, feed, f"cdc-debezium/{feed}/{config.prefix or feed}", settings
+    )
+
+
 _Record = tuple["ChangeEvent", "ReceivedMessage", TableRecords]
 """A change, with its record in the feed and the writer of its table."""
 
@@ -88,7 +97,7 @@ class DebeziumPublisher(FeedPublisher):
         self, engine: StreamingEngine, feed: str, source: Source, config: DebeziumConfig
     ) -> None:
         prefix = feed if config.prefix is None else config.prefix
-        super().__init__(engine, feed, f"cdc-debezium/{feed}/{prefix}")
+        super().__init__(engine, feed, debezium_planner(feed, config))
         self._config = config
         # Decides which unpublishable changes are skipped, and records them.
         self._skips = SkipPolicy(engine, feed, config.skip, "publisher")

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
@@ -32,7 +32,15 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
 from aegis_cluster.cdc.feed_follower import FeedFollower
 from aegis_cluster.cdc.mirror import offsets
-from aegis_cluster.cdc.mirror.owners import NOBODY, OWNER_PARTITION, other_owner, schema_number
+from aegis_cluster.cdc.mirror.owners import (
+    FOREIGN_PARTITION,
+    NOBODY,
+    OWNER_PARTITION,
+    has_rows,
+    other_owner,
+    schema_number,
+)
+from aegis_cluster.cdc.mirror.plan import MirrorPlanner, lacking_rows, resumption, stored_offsets
 from aegis_cluster.cdc.names import is_table, quoted
 from aegis_cluster.cdc.source_order import SourceOrder
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
@@ -43,7 +51,6 @@ from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import UNCHANGED
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
-from aegis_cluster.client.read.continuity import Continuity, check, has_lost_records
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.address import ALLOWED, SEARCH_PATH, Address
@@ -57,12 +64,14 @@ from aegis_cluster.errors import (
     SourceUnavailable,
 )
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.schemas.key_changes import is_key_change
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
     from aegis_cluster.client.message import ReceivedMessage
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -79,11 +88,6 @@ EMPTIED_SEQUENCE = -2
 """Numbers that replace a partition's number in the table of offsets. They store the source's
 position at which a table was last emptied."""
 START: Final = Position(0, 0)
-_START_AGAIN: Final = (
-    "The target is unchanged; copy what only it has. To start again, empty its tables, also"
-    f" {OFFSETS}, or run `aegis cdc remove-mirror` with --drop-tables. If retention has shortened"
-    " the feed, then run `aegis cdc snapshot` for each table."
-)
 
 log = logging.getLogger(__name__)
 
@@ -107,7 +111,8 @@ class Mirror(FeedFollower):
     tables: names or patterns. The target stores the progress for each of them.
     skip: ids and patterns of rejected changes to continue without.
     check_tables: warns of tables that are not captured, and returns whether it could check.
-    on_error, dead_letter: see `CDCEngine.apply_to`.
+    on_error, dead_letter, accept_loss: see `CDCEngine.apply_to`.
+    siblings: the other mirrors of the feed in this program.
     """
 
     def __init__(
@@ -121,8 +126,12 @@ class Mirror(FeedFollower):
         check_tables: Callable[[], Awaitable[bool]] | None = None,
         on_error: str = "stop",
         dead_letter: str | None = None,
+        accept_loss: bool = False,
+        siblings: Iterable[Mirror] = (),
     ) -> None:
         super().__init__(engine, feed)
+        self._accepts_loss = accept_loss
+        self._siblings = siblings
         self._on_error = on_error
         self._dead_topic = dead_letter or f"{feed}.dead"
         self._check_tables = check_tables
@@ -163,6 +172,11 @@ class Mirror(FeedFollower):
     def is_entered(self) -> bool:
         """Whether its `async with` block runs."""
         return self._thread is not None
+
+    def planners(self) -> Sequence[Planner]:
+        """Return what `aegis plan` asks about this mirror, and about others in the same target."""
+        mirrors = (m for m in (self, *self._siblings) if name_of(m.target) == self._database)
+        return [MirrorPlanner(self._feed, self._target, [t for m in mirrors for t in m.tables])]
 
     async def close(self) -> None:
         """Stop the mirror. Applied changes stay."""
@@ -240,31 +254,15 @@ class Mirror(FeedFollower):
 
     async def _checked(self, info: TopicInfo, have: offsets.Rows, name: str) -> Checkpoint:
         """Return where one of `tables` continues in each partition."""
-        cluster = self._engine.cluster
-        deadline = self._engine.deadline(None)
-        stored = offsets.checkpoint_in(have, name)
-        is_old = not any(point.fingerprint for point in stored.points.values())
-        if is_old and (why := await offsets.old_objection(cluster, info, have, deadline)):
-            raise SourceError(f"{why} {_START_AGAIN}")
-        new = {*range(len(info.partitions))} - stored.points.keys()
-        status = await check(cluster, info, stored, deadline, also=new)
-        if status.continuity is Continuity.DIVERGED:
-            raise SourceError(
-                f"This is another feed {self._feed}, or the target has later changes."
-                f" {status.reason} {_START_AGAIN}"
-            )
-        start = status.require(_START_AGAIN)
-        if await has_lost_records(cluster, info, new, deadline):
+        start, new, lacks_rows = await resumption(self._engine, info, have, name)
+        if lacks_rows:
             if any(self._stored.get((name, number)) for number in new):
                 raise SourceError(
                     f"The target has lost changes that retention has removed from the feed"
                     f" {self._feed}. Start the mirror again, and run `aegis cdc snapshot` for each"
                     " table."
                 )
-            log.warning(
-                "Retention has shortened the feed %s, so the mirror of %s may lack older rows. Run"
-                " `aegis cdc snapshot` for each table.", self._feed, name,
-            )  # fmt: skip
+            log.warning("%s", lacking_rows(self._feed, name))
         return start
 
     def _note_start(self, starts: Mapping[str, Checkpoint], identities: Mapping[int, int]) -> None:
@@ -287,9 +285,7 @@ class Mirror(FeedFollower):
 
     def _have(self) -> dict[tuple[str, int], int]:
         """Return the target's offsets, by the names in `tables` and partition."""
-        start = len(self._feed) + 1
-        applied = self._target.offsets(self._feed)
-        return {(key[start:] or "*", number): offset for (key, number), offset in applied.items()}
+        return stored_offsets(self._target, self._feed)
 
     def _have_no_less(self) -> dict[tuple[str, int], int]:
         """Return `_have`. Raises `SourceUnavailable` if the target has lost commits, so that the
@@ -408,7 +404,7 @@ class Mirror(FeedFollower):
             return
         record = next((last for last in reversed(messages) if last.payload is not None), None)
         change = None if record is None else change_from(record)
-        if record is None or change is None:
+        if record is None or change is None or refusal.details.get("needs") == "accept_loss":
             raise refusal
         why = str(refusal)
         row = getattr(change, "new_row", {})
@@ -491,7 +487,7 @@ class Mirror(FeedFollower):
             if isinstance(change, Truncate) and change.position > known.get(table, START):
                 if other_owner(self._target, self._feed, change.source) is not None:
                     continue  # the target has none of its rows
-                # `OWNER_PARTITION` stores which source schema owns the target's table.
+                self._check_loss(table, have)
                 self._target.move_offset(self._key(table), OWNER_PARTITION, NOBODY)
                 self._written.discard(change.source)
                 known[table] = new[table] = change.position
@@ -500,6 +496,20 @@ class Mirror(FeedFollower):
             self._target.move_offset(self._key(table), EMPTIED_LSN, position.lsn)
             self._target.move_offset(self._key(table), EMPTIED_SEQUENCE, position.sequence)
         return known
+
+    def _check_loss(self, table: str, have: offsets.Rows) -> None:
+        """Refuse to empty a table with rows that the feed has not brought."""
+        is_marked = bool(have.get((table, FOREIGN_PARTITION)))
+        is_new = (table, OWNER_PARTITION) not in have
+        if (is_marked or is_new) and not self._accepts_loss and has_rows(self._target, table):
+            raise SourceError(
+                f"The feed {self._feed} empties {table}, but the table in {self._database} had rows"
+                " before this mirror first wrote to it, which the feed may not bring back. Copy"
+                " what you need. Then empty the table, or give the mirror accept_loss.",
+                needs="accept_loss",
+            )
+        if is_marked:
+            self._target.move_offset(self._key(table), FOREIGN_PARTITION, 0)
 
     # ---- one change
 
@@ -521,7 +531,7 @@ class Mirror(FeedFollower):
             return False
         if old.source != new.source or UNCHANGED not in new.new_row.values():
             return False
-        if new.position != (old.position.lsn, old.position.sequence + 1):
+        if not is_key_change(old.position, new.position):
             return False
         table = new.source.table
         self._target.prepare(table, [*new.new_row], [*new.key])
@@ -539,6 +549,9 @@ class Mirror(FeedFollower):
                 " was renamed, empty the target's table, and run there: DELETE FROM"
                 f" {OFFSETS} WHERE partition = {OWNER_PARTITION}."
             )
+        is_new = (source.table, OWNER_PARTITION) not in self._have()
+        if is_new and has_rows(self._target, source.table):
+            self._target.move_offset(self._key(source.table), FOREIGN_PARTITION, 1)
         self._target.move_offset(self._key(source.table), OWNER_PARTITION, schema_number(source))
         self._written.add(source)
 

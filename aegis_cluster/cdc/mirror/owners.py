@@ -20,6 +20,14 @@ OWNER_PARTITION: Final = -4
 schema whose table of this name has rows in the target."""
 NOBODY: Final = -1
 """Replaces that schema once the table was emptied."""
+FOREIGN_PARTITION: Final = -6
+"""Like `OWNER_PARTITION`. It stores 1 if the table had rows before the feed's first one."""
+
+
+def has_rows(target: Target, table: str) -> bool:
+    if target.key_of(table) is None:
+        return False
+    return bool(target.ask(f"SELECT 1 FROM {target.named(table)} LIMIT 1"))
 
 
 def schema_number(source: ChangeSource) -> int:

@@ -488,6 +488,10 @@ class MySQLReader:
             return
         self._schema.settle(stream.at)
         self._show_warnings()
+        for request in [request for request in self._requests if request.empties]:
+            self._requests.remove(request)
+            self._schema.needs.rebuilt.append(request.table)
+            request.number = progress.number + 1
         has_changed = snapshots.take_needs() or self._schema.has_new_tables
         # `asked` lists the tables that wait for snapshots.
         while self._requests and len(progress.asked) < QUEUED_MAX:
@@ -517,9 +521,9 @@ class MySQLReader:
 
     # ---- requests of the source
 
-    def ask_for(self, table: str) -> SnapshotRequest:
+    def ask_for(self, table: str, *, empties: bool = False) -> SnapshotRequest:
         """Request a snapshot of a table."""
-        request = SnapshotRequest(self._scope.named(table))
+        request = SnapshotRequest(self._scope.named(table), empties=empties)
         known = self._schema.captured
         if request.table not in known:
             raise not_captured(self._scope.feed, table, hint(table, known))

@@ -519,6 +519,7 @@ class SnapshotRequest:
     number: the mark that records it in the feed.
     """
 
-    def __init__(self, table: str) -> None:
+    def __init__(self, table: str, *, empties: bool = False) -> None:
         self.table = table
+        self.empties = empties
         self.number = 0

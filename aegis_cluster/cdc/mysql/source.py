@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.cdc.edits.decision import SourceDefinition
 from aegis_cluster.cdc.mysql.connection import Address, LostLog, import_driver, wrap_error
 from aegis_cluster.cdc.mysql.probe import MySQLInspector
 from aegis_cluster.cdc.mysql.progress import LogPosition
@@ -25,6 +26,7 @@ from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
 from aegis_cluster.host import system
+from aegis_cluster.schemas.catalog import MYSQL
 
 if TYPE_CHECKING:
     from contextlib import ExitStack
@@ -67,6 +69,7 @@ class MySQLSource(LogSource[MySQLReader]):
             self._address = replace(self._address, others=_names_of(self._address, databases))
         self._tables = TableChoice.of(tables, exclude)
         super().__init__(name or self._address.database, on_lost_slot)
+        self.definition = SourceDefinition.of(MYSQL, self._tables, databases=self._address.others)
         self._lag: MySQLLag | None = None
         self._lag_at = 0.0
 
@@ -76,7 +79,7 @@ class MySQLSource(LogSource[MySQLReader]):
         def start() -> None:
             self._database = MySQLReader(
                 self._address, self._name, feed, self._tables, self.on_tables, self.warnings,
-                again_if_lost=self._resnapshot_if_lost, rows_max=rows_max,
+                again_if_lost=self.may_start_over, rows_max=rows_max,
             )  # fmt: skip
             self._database.start(points)
 

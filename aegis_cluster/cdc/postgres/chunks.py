@@ -100,7 +100,7 @@ class Snapshots:
 
     # ---- requests
 
-    def ask_for(self, table: str) -> RequestedTable:
+    def ask_for(self, table: str, *, empties: bool = False) -> RequestedTable:
         """Request a snapshot of a table."""
         published = self._publication.tables
         names = {f"{schema}.{name}": (schema, name) for schema, name in published}
@@ -112,7 +112,7 @@ class Snapshots:
             meant = others[0]
         if meant is None:
             raise not_captured(self._system_catalog.database, table, table_hint(table, published))
-        asked = RequestedTable(*meant, READ, number=-1)
+        asked = RequestedTable(*meant, EMPTY if empties else READ, number=-1)
         self._requests.append(asked)
         return asked
 
@@ -125,7 +125,8 @@ class Snapshots:
         progress = self._output.progress
         while self._requests and len(progress.asked) < QUEUED_MAX:
             request = self._requests.popleft()
-            if any(waiting.name == request.name for waiting in progress.asked[1:]):
+            is_waiting = any(waiting.name == request.name for waiting in progress.asked[1:])
+            if is_waiting and request.step == READ:
                 request.number = progress.number
             else:
                 self._output.ask_for(request)

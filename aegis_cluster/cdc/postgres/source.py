@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.quantities import parse_size
+from aegis_cluster.cdc.edits.decision import SourceDefinition
 from aegis_cluster.cdc.postgres.connection import (
     TIMED_OUT,
     UNDEFINED,
@@ -39,6 +40,7 @@ from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.schemas.catalog import POSTGRES
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.source import Installation, PartitionResumeState
@@ -107,9 +109,8 @@ class PostgresSource(LogSource[PostgresReader]):
         self._dsn = dsn
         # The database's name in status reports.
         self._place = name_of(Address(dsn, True))
-        self._options = Options(
-            dsn, database, self._name, self._slot, wanted, self._resnapshot_if_lost
-        )
+        self._options = Options(dsn, database, self._name, self._slot, wanted, self.may_start_over)
+        self.definition = SourceDefinition.of(POSTGRES, wanted, slot=self._slot)
         self._tries = 0
         """The number of attempts to create a slot that took too long."""
         self._is_stuck = False

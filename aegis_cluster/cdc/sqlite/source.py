@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.consistency import ConsistentPoint
+from aegis_cluster.cdc.edits.decision import SourceDefinition
 from aegis_cluster.cdc.envelope import RowChange, changes_of_row
 from aegis_cluster.cdc.names import Tables, hint, without_case
 from aegis_cluster.cdc.source import (
@@ -68,6 +69,7 @@ from aegis_cluster.cdc.sqlite.triggers import Triggers
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.host import system
+from aegis_cluster.schemas.catalog import SQLITE
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.progress import SnapshotProgress
@@ -122,6 +124,7 @@ class SQLiteSource(SourceThread["_Database"]):
         self._place = self._path.name
         super().__init__(name or self._path.stem)
         self._choice = TableChoice.of(tables, exclude)
+        self.definition = SourceDefinition.of(SQLITE, self._choice)
         self._commits = CommitWatcher(self._path)
         self._active_at = 0.0
         """The time of the start, or of the last batch."""
@@ -180,6 +183,10 @@ class SQLiteSource(SourceThread["_Database"]):
     async def snapshot(self, table: str) -> None:
         """See `Source.snapshot`."""
         await self._run(lambda: self._opened().read_again(table))
+
+    async def rebuild(self, table: str) -> None:
+        """Like `snapshot`, after a truncate."""
+        await self._run(lambda: self._opened().read_again(table, empties=True))
 
     def last_position(self, file: int, offset: int) -> int:
         """Return the highest first number of the changes up to an id of the log."""
@@ -403,7 +410,7 @@ class _Database:
 
     # ---- snapshots
 
-    def read_again(self, name: str) -> None:
+    def read_again(self, name: str, *, empties: bool = False) -> None:
         """See `Source.snapshot`."""
         known = self._file.known_tables()
         by_name = {without_case(name): schema for name, schema in known.items()}
@@ -411,7 +418,7 @@ class _Database:
         if schema is None:
             raise not_captured(self._file.name, name, hint(name, known))
         with self._file.transaction():
-            self._file.note(schema, START)
+            self._file.note(schema, START, void=empties)
         self._data_version = -1
 
     def progress(self) -> SnapshotProgress | None:

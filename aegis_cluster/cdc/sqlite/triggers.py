@@ -24,6 +24,7 @@ from aegis_cluster.cdc.sqlite.schema import (
     ROWIDS,
     SCHEMAS,
     SNAPSHOTS,
+    STATE,
     TableSchema,
     blind_spots,
     columns_max,
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
 
 _ORDERED: Final = "ordered"
 """An entry of the file's state: the log was written while our triggers were the newest."""
+_LEFT_OUT: Final = "left out: "
+"""With a table's name, an entry of the file's state: the feed has missed its deletes."""
 
 log = logging.getLogger(__name__)
 
@@ -145,6 +148,8 @@ class Triggers:
         if self._file.is_wanted(name):
             log.warning("Table %s of %s was dropped.", name, self._file.name)
             self._file.note(schema, GONE)
+        else:
+            self._file.set_state(_LEFT_OUT + without_case(name), 1)
 
     def _try_table(self, table: TableSchema, known: int | None, *, again: bool) -> str | None:
         """Capture a table. If that is impossible, returns the reason and leaves the file
@@ -221,7 +226,10 @@ class Triggers:
         # Deletes may have been missed if a trigger was missing, or if another one fired first. If
         # the key's columns were renamed, each row has another key. So the table is truncated in the
         # feed.
-        void = again or has_missed
+        was_left_out = self._file.run(
+            f"DELETE FROM {STATE} WHERE key = ?", _LEFT_OUT + without_case(name)
+        ).rowcount
+        void = again or has_missed or bool(was_left_out)
         if known is not None:
             void = (
                 void

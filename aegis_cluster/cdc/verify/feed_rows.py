@@ -27,6 +27,7 @@ from aegis_cluster.cdc.verify.spill import (
     differing_columns,
     digest_long_values,
 )
+from aegis_cluster.schemas.key_changes import is_key_change
 
 if TYPE_CHECKING:
     import sqlite3
@@ -139,8 +140,11 @@ class FeedRows:
             return _row(table, after)
         # Large values that did not change are those of the row before, which had another key if
         # this is the second half of a changed key.
-        is_moved = self._deleted[:2] == (source["lsn"], source["sequence"] - 1)
-        before = self._deleted[2] if is_moved and envelope["op"] == "c" else self._state(table, key)
+        if envelope["op"] == "c":
+            is_moved = is_key_change(self._deleted[:2], (source["lsn"], source["sequence"]))
+            before = self._deleted[2] if is_moved else None
+        else:
+            before = self._state(table, key)
         old = dict(zip(table.columns, json.loads(before), strict=True)) if before else {}
         tags = envelope.get("types", {}).get("after", {})
         kept = {name: old[name] for name in old if tags.get(name) == "unchanged"}

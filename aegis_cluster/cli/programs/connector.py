@@ -92,6 +92,7 @@ def _followers(
             skip=[*mirror.skip, *skip],
             on_error=mirror.on_error,
             dead_letter=mirror.dead_letter,
+            accept_loss=mirror.accept_loss,
         )
         yield f"the mirror in {mirror.name}", apply
     for outbox in config.outboxes:

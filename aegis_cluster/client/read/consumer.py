@@ -98,6 +98,7 @@ class TopicConsumer:
         self.session = session
         self.topics = TopicWatch(session, topics, config, timeout)
         self.config = config
+        self.member_prefix = "member"
         self._member: forgotten.WatchedMember | None = None
         self.timeout = timeout
         self.max_poll_records = config.max_poll_records or max_poll_records
@@ -664,7 +665,7 @@ class TopicConsumer:
             background=self.session.background,
             config=MemberConfig(
                 group=group,
-                name=config.member_id or f"member-{uuid.uuid4().hex}",
+                name=config.member_id or f"{self.member_prefix}-{uuid.uuid4().hex}",
                 static=config.member_id is not None,
                 topics=self.topics.all,
                 session_timeout_ms=config.session_timeout_ms(defaults.session_timeout_ms),

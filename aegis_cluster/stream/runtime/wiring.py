@@ -23,6 +23,7 @@ from aegis_cluster.stream.tables.captured import CapturedStep
 from aegis_cluster.stream.tables.groups import GroupStep
 from aegis_cluster.stream.tables.join import JoinStep
 from aegis_cluster.stream.tables.output import OutputStep
+from aegis_cluster.stream.tables.seen_keys import SeenKeysStep
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Schemas
@@ -58,7 +59,7 @@ _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
     specs.Route: routing.RouteStep,
     specs.Collect: routing.CollectStep,
     specs.AwaitTable: snapshots.AwaitTableStep,
-    specs.SeenKeys: snapshots.SeenKeysStep,
+    specs.SeenKeys: SeenKeysStep,
 }
 
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from aegis_cluster.errors import ProcessingFailed, SourceError, UnsupportedPayload
+from aegis_cluster.schemas.key_changes import is_key_change
 from aegis_cluster.stream.common.declared import text_types, with_types
 from aegis_cluster.stream.common.ordering import canonical
 from aegis_cluster.stream.stores.state import NEVER, key_bytes, split_key
@@ -65,6 +66,8 @@ class CapturedStep(QueriedStep):
         super().__init__(node, context)
         self._saved = self._state.get(self._prefix(b"s"))
         self._begin(*(unpack(self._saved) if self._saved else ()))
+        self._deleted_at = self._saved_at = self._load(self._prefix(b"d"))
+        """The position of the last delete."""
         self._origins = self._prefix(b"o")
         self._unplaced = self._prefix(b"u")
         self._has_unplaced = has_entries(self._state, self._unplaced)
@@ -126,6 +129,9 @@ class CapturedStep(QueriedStep):
         if saved != self._saved:
             self._saved = saved
             self._state.put(self._prefix(b"s"), saved)
+        if self._deleted is not None and self._deleted_at != self._saved_at:
+            self._saved_at = self._deleted_at
+            self._state.put(self._prefix(b"d"), pack(self._deleted_at))
 
     # ---- changes
 
@@ -144,6 +150,8 @@ class CapturedStep(QueriedStep):
             except (KeyError, TypeError, ValueError, AttributeError) as error:
                 self.context.failed(self.node, origin, error)
                 continue
+            if change["op"] == "delete":
+                self._deleted_at = change.get("position")
             if is_truncate:
                 await self._store_waiting()
                 await (self._empty(table) if is_indirect else self.truncate())
@@ -152,7 +160,10 @@ class CapturedStep(QueriedStep):
             # `_has_failed`: the base class keeps rows that have failed, to retry them.
             elif is_indirect or self._has_failed or not is_whole:
                 await self._store_waiting()
-                await self._store_one(table, *upsert, is_insert=change["op"] == "insert")
+                is_insert = change["op"] == "insert"
+                if is_insert and not is_key_change(self._deleted_at, change.get("position")):
+                    self._deleted = None
+                await self._store_one(table, *upsert, is_insert=is_insert)
             else:
                 if upsert[1] is not None and [*upsert[1]] != self._columns:
                     await self._store_waiting()

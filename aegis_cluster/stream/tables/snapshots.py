@@ -1,4 +1,4 @@
-"""Protects streams of changes from snapshots, which repeat rows and read tables in any order.
+"""Protects streams of changes from snapshots, which read tables in any order.
 
 The changes come from a CDC topic (a feed). A lookup in a materialized table (`is_live`) also waits
 for the end of each source transaction, which `consistency.is_reached` reports.
@@ -6,14 +6,13 @@ for the end of each source transaction, which `consistency.is_reached` reports.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.stores.state import NEVER, key_bytes, prefix_end, time_bytes
-from aegis_cluster.wire.copies import copy_value
+from aegis_cluster.stream.stores.state import NEVER, prefix_end, time_bytes
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
@@ -73,31 +72,3 @@ class AwaitTableStep(Step):
             batch.add(key, value, time, mark, self.context.origin, *metadata)
         self.ceiling = self._first_mark()
         await self.emit(batch)
-
-
-class SeenKeysStep(Step):
-    """Remembers the keys of inserted rows, each with the number of its table's truncates.
-
-    Keys survive a truncate, since a connector also sends one before it reads a table again.
-    """
-
-    async def process(self, batch: Columns, index: int) -> None:
-        for key, change in zip(batch.keys, batch.values, strict=True):
-            if change["op"] != "update":
-                self._note(key, change)
-        await self.emit(batch)
-
-    def _note(self, key: str | None, change: dict[str, Any]) -> None:
-        state = self.context.state
-        table = state.prefix_of(self.node.number, b"k") + key_bytes(change["table"])
-        table += key_bytes(change["schema"])
-        truncates = state.get(table) or pack(0)
-        if change["op"] == "truncate":
-            state.put(table, pack(unpack(truncates) + 1))
-        elif key is not None:
-            new = truncates if change["op"] == "insert" else None
-            old = state.replace(table + key_bytes(key), new)
-            # A feed that was created again may also repeat the insert itself.
-            if old is not None and (change["is_snapshot"] or old == new):
-                before = copy_value(change["after"]) if old == truncates else None
-                change.update(op="update", before=before)

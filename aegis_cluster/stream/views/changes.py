@@ -18,6 +18,7 @@ import pyarrow.compute as pc
 
 from aegis_cluster.cdc.envelope import encode_row_key
 from aegis_cluster.cdc.values import JsonText, decode_row, encode_row, with_exact_json
+from aegis_cluster.schemas.key_changes import is_key_change
 from aegis_cluster.stream.common.envelopes import RawChanges, RawEnvelope
 from aegis_cluster.stream.sinks.table_sink import as_json
 from aegis_cluster.wire.types import UNCHANGED, TypedText
@@ -34,6 +35,9 @@ origin: if the row lacks long values, the key under which its last version has t
 LEFT_OUT: Final = "unchanged"
 """The tag of a long value that a change lacks."""
 _NO_TEXT: Final = pa.scalar(None, pa.string())
+_NO_TAGS: Final = msgspec.Raw(b"null")
+_NO_ORIGIN: Final = ""
+"""No row has this key."""
 _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _TAGS: Final = msgspec.json.Decoder(dict[str, str]).decode
 
@@ -46,8 +50,8 @@ Change = dict[str, Any]
 
 @lru_cache(1)  # each table of a task asks for the same batch
 def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
-    """Return the changes of all tables, with `op` in the place of `origin`; and the offset and the
-    error of each record that is no change."""
+    """Return the changes of all tables, with `op` and `position` in the place of `origin`; and the
+    offset and the error of each record that is no change."""
     # A `RawEnvelope` is a Debezium-style change event whose row is still JSON.
     values = RawChanges.of(records).values
     keys = records.columns.keys
@@ -57,12 +61,14 @@ def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
         keys = [key for key, value in zip(keys, values, strict=True) if type(value) is RawEnvelope]
         pairs = zip(records.offsets, values, strict=True)
         failures = [(offset, value) for offset, value in pairs if isinstance(value, Exception)]
+    operations = [change.op for change in envelopes]
     columns = {
         "part": _table_names(envelopes),
         "key": pa.array(keys, pa.string()),
         "row": _documents([change.after for change in envelopes]),
         "types": _documents([change.types.after for change in envelopes]),
-        "op": _texts([change.op for change in envelopes]),
+        "op": _texts(operations),
+        "position": _positions(envelopes, operations),
     }
     changes = pa.table(columns)
     if changes["key"].null_count:  # a table without a key has no rows in a view
@@ -76,6 +82,19 @@ def _table_names(envelopes: Sequence[RawEnvelope]) -> Any:
     if _are_equal(schemas) and _are_equal(tables):
         return pa.repeat(".".join(filter(None, (schemas[0], tables[0]))), len(tables))
     return pc.binary_join_element_wise(_texts(schemas), _texts(tables), ".", null_handling="skip")
+
+
+def _positions(envelopes: Sequence[RawEnvelope], operations: Sequence[str]) -> Any:
+    """Return the positions that may pair the halves of a changed key, as JSON; else nulls."""
+    if "d" not in operations and "c" not in operations:
+        return pa.nulls(len(envelopes), pa.binary())
+    positions = [
+        msgspec.json.encode((change.source.lsn, change.source.sequence))
+        if change.op == "d" or (change.op == "c" and change.types.after != _NO_TAGS)
+        else None
+        for change in envelopes
+    ]
+    return pa.array(positions, pa.binary())
 
 
 def _are_equal(items: Sequence[Any]) -> bool:
@@ -98,21 +117,32 @@ def _documents(items: Sequence[msgspec.Raw]) -> Any:
     return pc.if_else(pc.equal(texts, "null"), _NO_TEXT, texts)
 
 
-def with_origins(changes: Any, deleted: str | None) -> Any:
-    """Return one table's share of `changes_in` in the form of `SCHEMA`. A row whose key changes is
-    deleted, and the next change inserts it without its long values.
+def with_origins(changes: Any, deleted: str | None, deleted_at: Sequence[Any] | None) -> Any:
+    """Return one table's share of `changes_in` in the form of `SCHEMA`.
 
-    deleted: the key of the change before them, if that is a deletion.
+    deleted, deleted_at: the key and the position of the change before them, if that is a deletion.
     """
     origins = pa.nulls(len(changes), pa.string())
     is_partial = pc.match_substring(changes["types"], f':"{LEFT_OUT}"')
     if pc.any(is_partial).as_py():
-        keys = changes["key"]
-        gone = pc.if_else(pc.equal(changes["op"], "d"), keys, _NO_TEXT)
-        before = pa.chunked_array([[deleted], *gone[:-1].chunks], pa.string())
-        moved = pc.if_else(pc.equal(changes["op"], "c"), before, _NO_TEXT)
-        origins = pc.if_else(is_partial, pc.coalesce(moved, keys), _NO_TEXT)
-    return changes.drop_columns("op").append_column("origin", origins)
+        keys = pc.if_else(is_partial, changes["key"], _NO_TEXT).to_pylist()
+        for at, op in enumerate(changes["op"].to_pylist()):
+            if op == "c" and keys[at] is not None:
+                key, position = deletion_at(changes, at - 1) if at else (deleted, deleted_at)
+                keys[at] = key if is_key_change(position, _position(changes, at)) else _NO_ORIGIN
+        origins = pa.array(keys, pa.string())
+    return changes.drop_columns(["op", "position"]).append_column("origin", origins)
+
+
+def deletion_at(changes: Any, index: int) -> tuple[str | None, list[Any] | None]:
+    """Return the key and the position of a change from `changes_in`, if it is a deletion."""
+    if changes["op"][index].as_py() != "d":
+        return None, None
+    return changes["key"][index].as_py(), _position(changes, index)
+
+
+def _position(changes: Any, index: int) -> list[Any]:
+    return msgspec.json.decode(changes["position"][index].as_py(), type=list[Any])
 
 
 def of_partition(changes: Any, partition: str) -> Any:

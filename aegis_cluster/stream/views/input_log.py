@@ -115,7 +115,7 @@ class LogHeader(msgspec.Struct):
     rows, size: the sums over its pages.
     small_pages: how many were written since the last merge.
     parts: the names under which its table may have rows.
-    deleted: the key of the last change, if that is a deletion.
+    deleted, deleted_at: the key and the position of the last change, if that is a deletion.
     senders: the source partitions whose changes up to a consistent point have only partly arrived.
     unsent: the sequence number of the first message that other tasks have yet to get.
     """
@@ -129,6 +129,7 @@ class LogHeader(msgspec.Struct):
     small_pages: int = 0
     parts: list[str] = []
     deleted: str | None = None
+    deleted_at: list[Any] | None = None
     senders: list[str] = []
     unsent: int | None = None
 

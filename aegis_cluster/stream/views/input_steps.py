@@ -273,8 +273,8 @@ class LoggedTableStep(LoggedStep, CapturedStep):
             found = found.filter(pc.is_in(found["part"], pa.array(parts)))
         header = self.log.header
         header.parts = sorted({*header.parts, *parts})
-        self.log.add(changes.with_origins(found, header.deleted))
-        header.deleted = found["key"][-1].as_py() if found["op"][-1].as_py() == "d" else None
+        self.log.add(changes.with_origins(found, header.deleted, header.deleted_at))
+        header.deleted, header.deleted_at = changes.deletion_at(found, len(found) - 1)
 
     def _is_part(self, name: str) -> bool:
         return name in self.parts if self.parts else is_among(name, [self.source.table])

@@ -1,0 +1,259 @@
+"""Stores a connector's definition, and takes the snapshots that an edit of it needs.
+
+The new definition is stored together with these snapshots, before the feed gets a change under the
+new settings. They are removed from it once the feed has their rows, so a crash loses none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from aegis_cluster.cdc.control_topic import POLL_S, load, store
+from aegis_cluster.cdc.edits.decision import (
+    KIND,
+    ConnectorDefinition,
+    Decision,
+    SourceDefinition,
+    decide,
+)
+from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json
+from aegis_cluster.cdc.names import is_table
+from aegis_cluster.client.message import now_ms
+from aegis_cluster.client.plans import Definition, PartPlan, Planner
+from aegis_cluster.errors import (
+    AegisError,
+    ConfigError,
+    Forbidden,
+    SourceError,
+    TopicNotFound,
+)
+from aegis_cluster.host.loop_thread import in_thread_to_end
+from aegis_cluster.schemas.feed_catalog import CatalogReader
+from aegis_cluster.wire.descriptions import FEED_KIND
+
+if TYPE_CHECKING:
+    from aegis_cluster.cdc.column_filter import ColumnFilter
+    from aegis_cluster.cdc.selection import CDCConfig
+    from aegis_cluster.cdc.snapshot_notes import NotedSnapshots
+    from aegis_cluster.cdc.source import Source
+    from aegis_cluster.cdc.verify.checkpoints import Checkpoints
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+DEFINITIONS: Final = "definition"
+"""The kind of the message in the control topic."""
+log = logging.getLogger(__name__)
+
+
+class StoredConnector(msgspec.Struct, frozen=True):
+    """feed: the identity of the feed's topic.
+    started_ms: when the program that stored the definition was started.
+    snapshots, archives: see `Decision`. The snapshots are not complete yet.
+    are_requested: the source has recorded these snapshots.
+    """
+
+    feed: str
+    definition: ConnectorDefinition
+    started_ms: int = 0
+    snapshots: dict[str, bool] = {}
+    are_requested: bool = False
+    archives: tuple[str, ...] = ()
+
+
+class ConnectorPlanner(Planner):
+    def __init__(self, source: Source, tables: Mapping[str, CDCConfig]) -> None:
+        super().__init__(KIND, source.name)
+        self._source = source
+        self._tables = tables
+        described = getattr(source, "definition", None)
+        self.current = ConnectorDefinition(
+            described if isinstance(described, SourceDefinition) else SourceDefinition(),
+            tuple((name, Selection.of(config)) for name, config in tables.items()),
+        )
+
+    def definition(self) -> Definition:
+        return as_json(self.current)
+
+    def compare(self, saved: Definition) -> PartPlan:
+        return self._decide(StoredConnector("", from_json(saved, ConnectorDefinition))).as_plan()
+
+    async def plan(self, engine: Any) -> PartPlan:
+        info = await feed_if_any(engine, self.name)
+        if info is None:
+            return PartPlan(KIND, self.name, is_new=True, reread=await self._rows_of(["*"]))
+        if info.settings.kind != FEED_KIND:
+            text = f"The topic {self.name!r} is not a change feed; give the source another name."
+            return PartPlan(KIND, self.name, refusals=(text,))
+        _, decision = await self.decision(engine, info)
+        plan = decision.as_plan()
+        if tables := [*decision.snapshots, *decision.new_tables]:
+            plan = replace(plan, reread=await self._rows_of(tables))
+        return plan
+
+    async def decision(
+        self, engine: StreamingEngine, feed: TopicInfo
+    ) -> tuple[StoredConnector | None, Decision]:
+        """Return what is stored, and what a start does. A feed without a definition is adopted."""
+        stored = await load(engine, DEFINITIONS, self.name, StoredConnector)
+        if stored is None or stored.feed != str(feed.identity):
+            return None, Decision(self.name)
+        catalog = None
+        if stored.definition != self.current:
+            found = await CatalogReader(engine.cluster, self.name).read(engine.deadline(None))
+            catalog = found and found.catalog
+        return stored, self._decide(stored, catalog)
+
+    def _decide(self, stored: StoredConnector, catalog: Any = None) -> Decision:
+        if stored.definition == self.current:
+            return Decision(self.name, archives={*stored.archives})
+        return decide(
+            self.name,
+            stored.definition,
+            self.current,
+            self._tables,
+            catalog,
+            stored.archives,
+            may_start_over=getattr(self._source, "may_start_over", False),
+        )
+
+    async def _rows_of(self, names: list[str]) -> int | None:
+        """Return the database's estimate of the rows in some tables that are captured now."""
+        probe = getattr(self._source, "probe", None)
+        if probe is None:
+            return None
+
+        def estimate() -> int | None:
+            with ExitStack() as opened:
+                tables = [t for t in probe(opened).tables() if is_table(t.source, names)]
+            counts = [table.estimate for table in tables]
+            is_known = all(any(is_table(t.source, [name]) for t in tables) for name in names)
+            return sum(counts) if is_known and None not in counts else None
+
+        try:
+            return await in_thread_to_end(estimate)
+        except Exception as error:  # noqa: BLE001 - the number is optional, and drivers differ
+            log.debug("The rows of feed %s were not counted: %s", self.name, error)
+            return None
+
+
+async def feed_if_any(engine: StreamingEngine, feed: str) -> TopicInfo | None:
+    """Return a topic's description, without creating it."""
+    try:
+        await engine.describe_topic(feed)
+    except TopicNotFound:
+        return None
+    return await engine.cluster.topic(feed, engine.deadline(None))
+
+
+class ConnectorEdits:
+    """Carries out the decision of one connector, each time it takes over its feed.
+
+    started_ms: when its program was started.
+    """
+
+    def __init__(
+        self,
+        engine: StreamingEngine,
+        planner: ConnectorPlanner,
+        feed: TopicInfo,
+        started_ms: int = 0,
+    ) -> None:
+        self._engine = engine
+        self._planner = planner
+        self._feed = feed
+        self._started_ms = started_ms or now_ms()
+        self._stored: StoredConnector | None = None
+        self._next = StoredConnector(str(feed.identity), planner.current)
+
+    @property
+    def has_snapshots(self) -> bool:
+        """Whether the feed still lacks rows under the present settings."""
+        return bool(self._next.snapshots)
+
+    async def decide(self) -> Decision:
+        """Raises `ConfigError` if this connector must not write to the feed."""
+        name = self._feed.name
+        stored, decision = await self._planner.decision(self._engine, self._feed)
+        if stored is not None and decision.changes and stored.started_ms > self._started_ms:
+            # Or an old standby would take a new mask off again.
+            raise ConfigError(
+                f"A connector that was started later has given the feed {name} other settings, so"
+                " this one stops. To go back to its settings, start it again."
+            )
+        if decision.refusals:
+            raise ConfigError(
+                f"The connector of {name} cannot start. {' '.join(decision.refusals)}"
+            )
+        self._stored = stored
+        if stored is not None and (
+            decision.is_undecided or stored.definition == self._planner.current
+        ):
+            self._next = stored
+            return decision
+        snapshots = dict(stored.snapshots if stored else {})
+        for table, empties in decision.snapshots.items():
+            snapshots[table] = empties or snapshots.get(table, False)
+        self._next = StoredConnector(
+            str(self._feed.identity),
+            self._planner.current,
+            self._started_ms,
+            snapshots,
+            are_requested=bool(stored and stored.are_requested and not decision.snapshots),
+            archives=tuple(sorted(decision.archives)),
+        )
+        return decision
+
+    async def begin(self, decision: Decision, column_filter: ColumnFilter) -> None:
+        """Store the definition. The source has accepted it, and the feed has no change under it."""
+        await self._store(self._next)
+        column_filter.emptied = [
+            table for table, empties in self._next.snapshots.items() if empties
+        ]
+        if decision.actions:
+            log.warning(
+                "The settings of feed %s have changed (%s). The connector will %s.",
+                *(self._feed.name, "; ".join(decision.changes), "; ".join(decision.actions)),
+            )
+        for lost in decision.losses:
+            log.warning("As accept_loss allows, the mirrors of %s lose %s.", self._feed.name, lost)
+
+    async def take_snapshots(self, snapshots: NotedSnapshots, checkpoints: Checkpoints) -> None:
+        """Request the snapshots, and wait until the feed has their rows."""
+        while self.has_snapshots:
+            try:
+                if not self._next.are_requested:
+                    await self._request(snapshots, checkpoints.tracker)
+                    await self._store(msgspec.structs.replace(self._next, are_requested=True))
+                await checkpoints.reach()
+                await self._store(msgspec.structs.replace(self._next, snapshots={}))
+                checkpoints.tracker.emptied = []
+            except AegisError:
+                await asyncio.sleep(POLL_S)
+
+    async def _request(self, snapshots: NotedSnapshots, column_filter: ColumnFilter) -> None:
+        names = self._next.snapshots
+        there = [t.full_name for t in column_filter.settings.tables if is_table(t, names)]
+        emptied = {
+            t.full_name for t in column_filter.settings.tables if is_table(t, column_filter.emptied)
+        }
+        for table in there if column_filter.settings.tables else names:
+            with suppress(SourceError):  # it is not captured any more
+                await snapshots.take(table, empties=table in emptied)
+
+    async def _store(self, record: StoredConnector) -> None:
+        if record != self._stored:
+            try:
+                await store(self._engine, DEFINITIONS, self._feed.name, as_json(record))
+            except Forbidden as error:
+                if self._stored is not None:  # the next start would trust the old definition
+                    raise
+                if record.definition.settings:
+                    log.warning("Edits of feed %s cannot be noticed. %s", self._feed.name, error)
+        self._stored = self._next = record

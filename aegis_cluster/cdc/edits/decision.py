@@ -1,0 +1,348 @@
+"""Decides what a connector does with the rows that it has captured under other settings.
+
+A snapshot replaces each row that the source still has. It removes neither rows nor columns from the
+feed's copies, so some edits also need a truncate. That is sent only if the snapshot brings all rows
+back, or if the settings accept the loss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from aegis_cluster.cdc.edits.selections import Selection, listed
+from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.names import is_table, normalize_case
+from aegis_cluster.cdc.selection import CDCConfig
+from aegis_cluster.cdc.source import NEW_FEED_ADVICE
+from aegis_cluster.cdc.table_choice import TableChoice
+from aegis_cluster.client.plans import PartPlan, changed_settings
+from aegis_cluster.schemas.catalog import NOT_CHOSEN, SQLITE
+
+if TYPE_CHECKING:
+    from aegis_cluster.schemas.catalog import Catalog
+
+KIND: Final = "connector"
+
+
+class SourceDefinition(msgspec.Struct, frozen=True):
+    """The options of a source on which its feed depends.
+
+    kind: as `ChangeSource.connector`; empty for a source of the application's own.
+    """
+
+    kind: str = ""
+    tables: tuple[str, ...] | None = None
+    exclude: tuple[str, ...] = ()
+    descendants: bool = False
+    databases: tuple[str, ...] | None = None
+    slot: str | None = None
+
+    @classmethod
+    def of(
+        cls,
+        kind: str,
+        choice: TableChoice,
+        *,
+        databases: Sequence[str] | None = None,
+        slot: str | None = None,
+    ) -> SourceDefinition:
+        tables = None if choice.tables is None else tuple(sorted(choice.tables))
+        others = None if databases is None else tuple(sorted(databases))
+        return cls(kind, tables, tuple(sorted(choice.exclude)), choice.descendants, others, slot)
+
+    def captures(self, table: ChangeSource) -> bool:
+        return TableChoice(self.tables, self.exclude).may_have(table)
+
+
+class ConnectorDefinition(msgspec.Struct, frozen=True):
+    """settings: by name or pattern, in their order, since the first match counts."""
+
+    source: SourceDefinition
+    settings: tuple[tuple[str, Selection], ...] = ()
+
+    def selection_of(self, table: ChangeSource) -> Selection:
+        matching = (selection for name, selection in self.settings if is_table(table, [name]))
+        return next(matching, Selection())
+
+
+class KnownTable(NamedTuple):
+    """A table of the database. Without a catalog, only names and patterns are known.
+
+    key: the columns in the keys of its records; None: unknown.
+    columns: those that the feed has; None: unknown.
+    """
+
+    source: ChangeSource
+    is_captured: bool
+    key: Collection[str] | None = None
+    columns: Collection[str] | None = None
+
+
+@dataclass
+class Decision:
+    """snapshots: the tables to read again, each with whether a truncate comes first.
+    archives: the tables whose copies may have rows that the source has deleted.
+    is_undecided: only functions have changed, and the rows keep the results of the old ones.
+    """
+
+    feed: str
+    snapshots: dict[str, bool] = field(default_factory=dict)
+    new_tables: list[str] = field(default_factory=list)
+    archives: set[str] = field(default_factory=set)
+    is_undecided: bool = False
+    changes: list[str] = field(default_factory=list)
+    actions: list[str] = field(default_factory=list)
+    losses: list[str] = field(default_factory=list)
+    refusals: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    def as_plan(self) -> PartPlan:
+        reads = bool(self.snapshots or self.new_tables)
+        return PartPlan(
+            KIND,
+            self.feed,
+            "recomputed" if reads else "kept",
+            changes=tuple(self.changes),
+            actions=tuple(self.actions),
+            reread=None if reads else 0,
+            losses=tuple(self.losses),
+            refusals=tuple(self.refusals),
+            warnings=tuple(self.warnings),
+        )
+
+
+def decide(
+    feed: str,
+    old: ConnectorDefinition,
+    new: ConnectorDefinition,
+    configs: Mapping[str, CDCConfig],
+    catalog: Catalog | None,
+    archives: Collection[str] = (),
+    *,
+    may_start_over: bool = False,
+) -> Decision:
+    """Compare two definitions of a connector.
+
+    configs: the new settings, for their `on_edit` and `accept_loss`.
+    catalog: that of the feed, as the old version has stored it.
+    archives: those of the last decision.
+    may_start_over: the source has `on_lost_slot="snapshot"`.
+    """
+    decision = Decision(feed, archives={*archives})
+    _compare_sources(decision, old.source, new.source, may_start_over=may_start_over)
+    for table in _known_tables(old, new, catalog):
+        name = table.source.full_name
+        was_chosen = old.source.captures(table.source)
+        is_chosen = new.source.captures(table.source)
+        if is_chosen and not was_chosen:
+            decision.new_tables.append(name)
+            decision.actions.append(f"capture {name}, and read its rows")
+        elif was_chosen and not is_chosen and table.is_captured:
+            decision.actions.append(
+                f"stop capturing {name}; the feed and its mirrors keep its rows"
+            )
+        elif table.is_captured:
+            matching = (config for key, config in configs.items() if is_table(table.source, [key]))
+            before, now = (definition.selection_of(table.source) for definition in (old, new))
+            _TableEdit(table, before, now, next(matching, CDCConfig())).add_to(decision)
+    decision.is_undecided &= not decision.snapshots and old.source == new.source
+    return decision
+
+
+def _compare_sources(
+    decision: Decision, old: SourceDefinition, new: SourceDefinition, *, may_start_over: bool
+) -> None:
+    decision.changes += changed_settings(*map(msgspec.structs.asdict, (old, new)))
+    if old.kind != new.kind:
+        if old.kind and new.kind:
+            text = f"The feed was filled from another kind of database. {NEW_FEED_ADVICE}"
+            decision.refusals.append(text)
+    elif (old.databases is None) != (new.databases is None):
+        how = "without" if old.databases is None else "with"
+        text = f"The feed began {how} `databases`, which names its tables. {NEW_FEED_ADVICE}"
+        decision.refusals.append(text)
+    elif old.slot != new.slot and not may_start_over:
+        decision.refusals.append(
+            f"The slot {old.slot} has the feed's position. Keep it, or read all rows again with"
+            " on_lost_slot='snapshot'."
+        )
+    elif old.slot != new.slot:
+        decision.new_tables.append("*")
+        decision.actions.append("empty all tables in the feed, and read their rows again")
+        decision.warnings.append(
+            f"The slot {old.slot} keeps the server's log until you remove it: aegis cdc remove"
+            f" ADDRESS --slot {old.slot} --only database"
+        )
+    elif added := [
+        f"{name}.*" for name in new.databases or () if name not in (old.databases or ())
+    ]:
+        decision.new_tables += added
+        decision.actions.append(f"capture {listed(added)}, and read their rows")
+    elif new.descendants and not old.descendants:
+        decision.new_tables.append("*")
+        decision.actions.append("capture partitions and child tables, and read their rows")
+
+
+def _known_tables(
+    old: ConnectorDefinition, new: ConnectorDefinition, catalog: Catalog | None
+) -> list[KnownTable]:
+    if catalog is None:
+        names = [name for definition in (old, new) for name, _ in definition.settings]
+        for source in (old.source, new.source):
+            names += (*(source.tables or ["*"]), *source.exclude)
+        tables = (_table_named(name, new.source.kind) for name in dict.fromkeys(names))
+        return [KnownTable(table, old.source.captures(table)) for table in tables]
+    return [
+        KnownTable(
+            ChangeSource("", table.schema, table.name, catalog.connector),
+            not table.obstacle,
+            table.record_key or ["rowid"] * (catalog.connector == SQLITE),
+            [column.name for column in table.columns],
+        )
+        for table in catalog.tables
+        if not table.is_partitioned and table.obstacle in ("", NOT_CHOSEN)
+    ]
+
+
+def _table_named(name: str, kind: str) -> ChangeSource:
+    schema, _, table = name.rpartition(".")
+    return ChangeSource("", schema, table, kind)
+
+
+class _TableEdit:
+    """The effect of other settings on the rows of one captured table."""
+
+    def __init__(
+        self, table: KnownTable, old: Selection, new: Selection, config: CDCConfig
+    ) -> None:
+        self._table = table
+        self._name = table.source.full_name
+        self._old = old
+        self._new = new
+        self._config = config
+        self._has_edited_function = bool(new.edited_masks(old)) or new.has_edited_where(old)
+        rebuilds = config.on_edit == "rebuild"
+        self._masks = new.changed_masks(old) + new.edited_masks(old) * rebuilds
+        self._has_other_rows = (old.where is None) != (new.where is None) or (
+            rebuilds and new.has_edited_where(old)
+        )
+
+    def add_to(self, decision: Decision) -> None:
+        name = self._name
+        changes = self._new.changes_since(self._old)
+        if not changes:
+            return
+        decision.changes += (f"{name}: {change}" for change in changes)
+        if not self._old.has_deletions:
+            decision.archives.add(name)
+        if self._has_edited_function and self._config.on_edit != "rebuild":
+            decision.is_undecided = True
+            self._object(
+                decision,
+                f"A function in the settings of {name} has changed, and earlier rows keep the"
+                " results of the old one. To read them again, set on_edit='rebuild'.",
+            )
+        if self._needs_rows or self._leftovers:
+            self._read_again(decision)
+        if hidden := self._hidden:
+            decision.warnings.append(
+                f"The history of the feed {decision.feed} keeps the earlier values of {hidden} in"
+                f" {name}, and so do topics published from it. To remove them from the feed, let"
+                f" its readers catch up, run `aegis topic alter {decision.feed} --retention 1m`,"
+                " and restore the retention once the messages are gone. Then run `aegis cdc"
+                " snapshot` for each table, for new readers."
+            )
+
+    def _read_again(self, decision: Decision) -> None:
+        name = self._name
+        if not self._new.has_snapshots:
+            lost = f"the rows of {name}, since its settings leave out snapshots"
+        elif name in decision.archives:
+            lost = f"the rows that {name} has deleted while its settings left out deletions"
+        else:
+            lost = ""
+        leftovers = self._leftovers
+        if lost and not leftovers and self._masks:
+            leftovers = f"the earlier values of {listed(self._masks)} in those rows"
+        empties = bool(leftovers) and (not lost or self._config.accept_loss)
+        if leftovers and not empties:
+            text = (
+                f"No snapshot can bring back {lost}. So the table is not emptied, and its mirrors"
+                f" keep {leftovers}. To empty it all the same, set accept_loss in its settings."
+            )
+            if self._would_repeat_rows:
+                decision.refusals.append(text)
+            else:
+                self._object(decision, text)
+        elif not leftovers and not self._new.has_snapshots:
+            text = (
+                f"The settings of {name} leave out snapshots, so its earlier rows stay as they are."
+            )
+            self._object(decision, text)
+        if empties:
+            decision.snapshots[name] = True
+            decision.archives.discard(name)
+            decision.actions.append(f"empty {name} in the feed and its mirrors, and read it again")
+            decision.losses += [lost] * bool(lost)
+        elif self._needs_rows and self._new.has_snapshots:
+            decision.snapshots[name] = False
+            decision.actions.append(f"take a new snapshot of {name}")
+
+    def _object(self, decision: Decision, text: str) -> None:
+        (decision.refusals if self._config.on_edit == "refuse" else decision.warnings).append(text)
+
+    @property
+    def _needs_rows(self) -> bool:
+        """Whether the feed lacks rows or values that the new settings would have given it."""
+        old, new = self._old, self._new
+        has_more_columns = old.columns is not None and (
+            new.columns is None or not self._names(new.columns) <= self._names(old.columns)
+        )
+        has_more_changes = bool({*new.operations} - {*old.operations} & {"insert", "update"})
+        has_more_rows = self._has_other_rows or new.has_snapshots > old.has_snapshots
+        return bool(self._masks) or has_more_columns or has_more_changes or has_more_rows
+
+    @property
+    def _leftovers(self) -> str:
+        """What a snapshot without a truncate would leave in the copies of the table."""
+        if self._would_repeat_rows:
+            return "each row twice, since the rows have other keys or none"
+        if dropped := self._dropped_columns:
+            return f"the values of {listed(dropped)}"
+        if self._has_other_rows and self._new.where is not None:
+            return "the rows that `where` leaves out now"
+        if {*self._new.operations} - {*self._old.operations} & {"delete", "truncate"}:
+            return "the rows that were deleted so far"
+        key = self._table.key
+        if key is None and {*self._masks} & {*self._old.mask_functions, *self._new.mask_functions}:
+            return "each row twice, if a masked column is in its key"
+        return ""
+
+    @property
+    def _would_repeat_rows(self) -> bool:
+        key = self._table.key
+        if key is None:
+            return False
+        return bool(self._names(key) & self._names(self._masks)) if key else self._needs_rows
+
+    @property
+    def _dropped_columns(self) -> list[str]:
+        if self._new.columns is None:
+            return []
+        had = self._table.columns or self._old.columns
+        if had is None:
+            return ["the columns that are not listed"]
+        kept = self._names([*self._new.columns, *(self._table.key or ())])
+        return [name for name in had if normalize_case(self._table.source, name) not in kept]
+
+    @property
+    def _hidden(self) -> str:
+        masked = (name for name in self._masks if self._new.is_masked(name))
+        return listed(dict.fromkeys((*masked, *self._dropped_columns)))
+
+    def _names(self, columns: Collection[str]) -> set[str]:
+        return {normalize_case(self._table.source, name) for name in columns}

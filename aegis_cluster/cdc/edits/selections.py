@@ -1,0 +1,118 @@
+"""The stored form of a `CDCConfig`, and the differences between two of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
+from aegis_cluster.cdc.events import Operation
+from aegis_cluster.client.plans import changed_settings
+from aegis_cluster.errors import ConfigError
+
+if TYPE_CHECKING:
+    from aegis_cluster.cdc.selection import CDCConfig
+    from aegis_cluster.client.plans import Definition
+
+T = TypeVar("T")
+_OPERATIONS: Final = tuple(sorted(operation.name.lower() for operation in Operation))
+
+
+class Selection(msgspec.Struct, frozen=True):
+    """Which changes and columns a `CDCConfig` lets through. Functions are given by fingerprints."""
+
+    operations: tuple[str, ...] = _OPERATIONS
+    include_old_values: bool = True
+    columns: tuple[str, ...] | None = None
+    masks: dict[str, str] = {}
+    mask_functions: dict[str, str] = {}
+    where: str | None = None
+    snapshot: bool = True
+
+    @classmethod
+    def of(cls, config: CDCConfig) -> Selection:
+        masks = sorted(config.masks.items())
+        operations = map(Operation, config.operations or Operation)
+        return cls(
+            tuple(sorted(operation.name.lower() for operation in operations)),
+            bool(config.include_old_values),
+            None if config.columns is None else tuple(sorted({*config.columns})),
+            {name: mask for name, mask in masks if isinstance(mask, str)},
+            {name: _fingerprint(mask) for name, mask in masks if not isinstance(mask, str)},
+            None if config.where is None else _fingerprint(config.where),
+            bool(config.snapshot),
+        )
+
+    @property
+    def has_snapshots(self) -> bool:
+        return self.snapshot and "insert" in self.operations
+
+    @property
+    def has_deletions(self) -> bool:
+        return {"delete", "truncate"} <= {*self.operations}
+
+    def changes_since(self, old: Selection) -> tuple[str, ...]:
+        """Describe the differences, also those of functions."""
+        edited = [f"the mask of {name}" for name in self.edited_masks(old)]
+        edited += ["where"] * self.has_edited_where(old)
+        functions = (f"the function of {name} has changed" for name in edited)
+        return (*changed_settings(old._shown(), self._shown()), *functions)
+
+    def changed_masks(self, old: Selection) -> list[str]:
+        """Return the columns whose masks were added, removed or replaced by another text."""
+        names = {*self.masks, *self.mask_functions, *old.masks, *old.mask_functions}
+        return sorted(name for name in names if self._mask(name) != old._mask(name))
+
+    def edited_masks(self, old: Selection) -> list[str]:
+        functions = self.mask_functions.items()
+        return [name for name, now in functions if _is_edited(old.mask_functions.get(name), now)]
+
+    def has_edited_where(self, old: Selection) -> bool:
+        return _is_edited(old.where, self.where)
+
+    def is_masked(self, column: str) -> bool:
+        return column in self.masks or column in self.mask_functions
+
+    def _mask(self, column: str) -> str | bool:
+        return self.masks.get(column, column in self.mask_functions)
+
+    def _shown(self) -> dict[str, Any]:
+        masks = self.masks | dict.fromkeys(self.mask_functions, "a function")
+        return {
+            "operations": self.operations,
+            "include_old_values": self.include_old_values,
+            "columns": self.columns,
+            **{f"the mask of {name}": mask for name, mask in masks.items()},
+            "where": self.where and "a function",
+            "snapshot": self.snapshot,
+        }
+
+
+def _fingerprint(function: object) -> str:
+    return fingerprint(function, FingerprintScope.APPLICATION)
+
+
+def _is_edited(old: str | None, new: str | None) -> bool:
+    """Fingerprints from another version of Python say nothing."""
+    if old is None or new is None:
+        return False
+    return is_comparable(old) and is_comparable(new) and old != new
+
+
+def as_json(value: msgspec.Struct) -> Definition:
+    plain: Definition = msgspec.json.decode(msgspec.json.encode(value))
+    return plain
+
+
+def from_json(saved: Definition, kind: type[T]) -> T:
+    """Raises `ConfigError` for a definition that was damaged or belongs to another kind of part."""
+    try:
+        return msgspec.convert(saved, kind)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"The saved definition cannot be read: {error}. Save it again.") from None
+
+
+def listed(names: Iterable[str]) -> str:
+    return ", ".join(names)
