@@ -1,6 +1,6 @@
 """Lets a release from the project's history write the files that its folder lacks.
 
-python -m tests.released.record 0.5.0
+python -m tests.released.record 0.6.0
 """
 
 from __future__ import annotations
@@ -76,6 +76,8 @@ ARCHIVES = {
     "jobs.tar.gz": module_of("jobs"),
     "celery.tar.gz": module_of("celery_tasks", "store"),
     "views.tar.gz": module_of("views"),
+    "typed-tasks.tar.gz": module_of("typed_tasks"),
+    "dialect.tar.gz": module_of("dialect"),
     "secret-cluster.tar.gz": secret_cluster.store,
 }
 SINCE = {
@@ -91,6 +93,8 @@ SINCE = {
     "celery.tar.gz": 5,
     "views.tar.gz": 5,
     "secret-cluster.tar.gz": 5,
+    "typed-tasks.tar.gz": 6,
+    "dialect.tar.gz": 6,
 }
 """The first release that has a file, unless all have it."""
 
