@@ -264,6 +264,10 @@ class SubjectErased(Refused):
     """The subject's key was destroyed, so no more data about this subject can be stored."""
 
 
+class SubjectKeyMissing(Refused):
+    """An event is encrypted with a key that this store lacks, and that was not destroyed."""
+
+
 class WindowTooLarge(Refused):
     """One window of one key has more values than its limit."""
 

@@ -611,6 +611,12 @@ CAPTURE_DEFINITIONS: Final = FormatFeature(
     7,
     True,
 )
+SNAPSHOT_SUBJECTS: Final = FormatFeature(
+    "snapshots of aggregates; the settings of the stream `$upcasters`",
+    "the subjects whose data a snapshot has; the types of events that have upcasters",
+    7,
+    True,
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

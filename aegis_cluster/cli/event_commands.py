@@ -25,6 +25,7 @@ from aegis_cluster.event import (
     StreamInfo,
 )
 from aegis_cluster.event.event_json import event_to_json, shown
+from aegis_cluster.event.upcaster_notes import upcast_types
 from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.wire.exact_json import exact_numbers, number, text_of
 
@@ -39,6 +40,11 @@ WORDS: Final = {
 LIST_PAGE: Final = 10_000
 
 topic_option = click.option("--topic", default=TOPIC, help="The topic that holds the streams.")
+store_option = click.option(
+    "--store",
+    metavar="MODULE:FUNCTION",
+    help="Returns the application's EventStore for an engine, with its topic, upcasters and keys.",
+)
 
 
 def _version(_context: click.Context, _option: click.Parameter, value: str) -> int:
@@ -134,6 +140,7 @@ async def append(
 @click.option("--from", "from_version", type=click.IntRange(min=0), help="First version to load.")
 @click.option("--backwards", is_flag=True, help="Start with the newest event.")
 @click.option("--limit", type=click.IntRange(min=0), help="The largest number of events to load.")
+@store_option
 @topic_option
 @exact_numbers()
 @cluster_command(with_json=False)
@@ -144,6 +151,7 @@ async def load(
     from_version: int | None,
     backwards: bool,
     limit: int | None,
+    store: str | None,
     topic: str,
     as_json: bool,
 ) -> None:
@@ -153,10 +161,22 @@ async def load(
     Example:
       aegis event load account-123 --limit 10 --json
     """
+    from aegis_cluster.cli.loading import load_variable
+    from aegis_cluster.cli.programs.projections import store_of
+
+    if store is None:
+        reader = EventStore(engine, topic)
+    else:
+        reader = await store_of(load_variable(store, example="app:make_store"), engine)
+        if topic not in (TOPIC, reader.topic):
+            raise click.UsageError(f"--store reads the topic {reader.topic}; leave --topic out.")
+        topic = reader.topic
     await engine.describe_topic(topic)  # the store would create a topic with a mistyped name
-    events = await EventStore(engine, topic).load(
-        stream, from_version=from_version, backwards=backwards, limit=limit
-    )
+    events = await reader.load(stream, from_version=from_version, backwards=backwards, limit=limit)
+    if store is None and events:
+        upcast = await upcast_types(reader, engine.deadline(None))
+        if bypassed := sorted(upcast & {stored.event_type for stored in events}):
+            note(f"{', '.join(bypassed)}: shown as stored. --store applies the upcasters.")
     if as_json:
         write_exact_json([event_to_json(event) for event in events])
         return
@@ -218,11 +238,7 @@ async def list_streams(
 @click.option("--rebuild", is_flag=True, help="Build the tables again from all events.")
 @click.option("--accept-loss", is_flag=True, help="Keep the tables although events were lost.")
 @click.option("--follow", is_flag=True, help="Keep applying new events until Ctrl-C or SIGTERM.")
-@click.option(
-    "--store",
-    metavar="MODULE:FUNCTION",
-    help="Returns the application's EventStore for an engine, with its topic, upcasters and keys.",
-)
+@store_option
 @click.option(
     "--on-error",
     type=click.Choice(["stop", "skip", "dead_letter"]),

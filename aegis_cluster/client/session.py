@@ -160,6 +160,8 @@ class Session:
         None until a worker has run."""
         self.append_queues: dict[str, Any] = {}
         """By topic, the queue that all `EventStore` objects of this engine share."""
+        self.upcasters: dict[str, Mapping[str, Any]] = {}
+        """By topic, those of the last `EventStore` of this engine that has any."""
         self.task_calls: dict[str, Any] = {}
         """By topic, the `TaskClient` that all its tasks share."""
         self._cluster: ClusterClient | None = None

@@ -13,7 +13,7 @@ The rule it protects: a stored event never changes, and an append that is repeat
 only once.
 """
 
-from aegis_cluster.errors import StreamDeleted, WrongExpectedVersion
+from aegis_cluster.errors import StreamDeleted, SubjectKeyMissing, WrongExpectedVersion
 from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.consumer import EventConsumer, LeasedEvent
 from aegis_cluster.event.log import TOPIC
@@ -22,6 +22,7 @@ from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.event.postgres_target import PostgresTarget
 from aegis_cluster.event.projection import ProjectionRunner
 from aegis_cluster.event.projections.base import Projection, StateProjection
+from aegis_cluster.event.snapshot_plan import Snapshots
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subjects import ERASED, SubjectErased, SubjectKeys
 from aegis_cluster.event.subscription import EventSubscription, Position
@@ -44,10 +45,12 @@ __all__ = [
     "Projection",
     "ProjectionRunner",
     "SQLiteTarget",
+    "Snapshots",
     "StateProjection",
     "StreamDeleted",
     "StreamInfo",
     "SubjectErased",
+    "SubjectKeyMissing",
     "SubjectKeys",
     "Target",
     "WrongExpectedVersion",

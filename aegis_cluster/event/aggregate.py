@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
+from aegis_cluster.basics import arguments
 from aegis_cluster.client.user_functions import call_sync, discard_result
+from aegis_cluster.errors import WrongExpectedVersion
 from aegis_cluster.event.model import OwnedEvents, copy_event
 from aegis_cluster.event.names import check_synchronous
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.models.kinds import is_model
 
 if TYPE_CHECKING:
-    from aegis_cluster.event.model import Event
+    from aegis_cluster.event.model import Appended, Event
 
 
 class AggregateRoot:
@@ -28,9 +31,9 @@ class AggregateRoot:
     snapshot_revision: ClassVar[int] = 1
     """Increase it when `snapshot` or `apply` change, so that older snapshots are ignored. Changed
     attributes or upcasters are detected without it."""
-    snapshot_on_edit: ClassVar[Literal["warn", "rebuild"]] = "warn"
+    snapshot_on_edit: ClassVar[Literal["warn", "rebuild", "refuse"]] = "warn"
     """The way in which a load treats a snapshot from before a method of the class was edited, under
-    the same revision: use it with a warning, or ignore it."""
+    the same revision: use it with a warning, ignore it, or raise `Misuse`."""
     subject: str | None = None
     """The person whose key encrypts the snapshots."""
     _recorded: list[Event]
@@ -54,7 +57,11 @@ class AggregateRoot:
         if is_model(type(event.data)):
             event._decode_data(*event._encoded_data())
         kept = copy_event(event)
-        call_sync(discard_result, self.apply, copy_event(event))
+        version = self.version
+        try:
+            call_sync(discard_result, self.apply, copy_event(event))
+        finally:
+            self.version = version  # `save` expects it, also if `apply` counts versions itself
         self.recorded.append(kept)
 
     @property
@@ -110,3 +117,29 @@ class AggregateRoot:
             for name, slot in vars(base).items()
             if isinstance(slot, MemberDescriptorType)
         ]
+
+
+def recorded_by(aggregate: AggregateRoot) -> list[Event]:
+    arguments.instance(aggregate, AggregateRoot, "aggregate", "give what `load_aggregate` gave")
+    return list(aggregate.recorded)
+
+
+def mark_saved(aggregate: AggregateRoot, events: list[Event], done: Appended) -> None:
+    """Events that were recorded during the append stay, for the next save."""
+    saved = set(map(id, events))
+    later = [event for event in aggregate.recorded if id(event) not in saved]
+    aggregate.saved(done.version)
+    aggregate.recorded.extend(later)
+
+
+@contextmanager
+def explaining_version(*aggregates: AggregateRoot) -> Iterator[None]:
+    """Add a note to a conflict whose cause is an `__init__` that sets `version`."""
+    try:
+        yield
+    except WrongExpectedVersion as error:
+        for kind in dict.fromkeys(map(type, aggregates)):
+            with suppress(Exception):  # `load_aggregate` reports an `__init__` that fails
+                if error.details.get("actual") == -1 and kind().version != -1:
+                    error.add_note(f"{kind.__name__}.__init__ sets `version`; leave that out.")
+        raise

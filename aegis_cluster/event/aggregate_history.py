@@ -1,24 +1,24 @@
-"""Encodes and finds the snapshots of aggregates, and the versions that a history lacks.
+"""The snapshots of aggregates as events, and the history from which an aggregate is computed.
 
-A snapshot is kept in the *settings stream* that accompanies each stream. Its fingerprint is a hash
-of the code that made it. If it has personal data, it is encrypted with the key of its *subject*,
-the person whom it is about.
+A snapshot is kept in the *settings stream* that accompanies each stream.
 """
 
 from __future__ import annotations
 
 import logging
-from base64 import b64decode, b64encode
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
+from base64 import b64encode
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster import versions
+from aegis_cluster.basics.fingerprints.walker import VERSION
 from aegis_cluster.client.user_functions import call_sync, discard_result, keep_result
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.fingerprint import code_of
 from aegis_cluster.event.model import Event, OwnedEvents
-from aegis_cluster.event.state import feature_for, packed, unpacked
-from aegis_cluster.wire.event_frames import DELETED, TOMBSTONE
+from aegis_cluster.event.state import feature_for, packed
+from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
     from aegis_cluster.event.aggregate import AggregateRoot
@@ -29,10 +29,12 @@ if TYPE_CHECKING:
 SNAPSHOT_TYPE: Final = "Snapshot"
 PACKED_SNAPSHOT_TYPE: Final = "PackedSnapshot"
 """A snapshot whose state cannot be stored as JSON. Release 0.1 ignores events of this type."""
-# The event that changes a stream's settings, such as its deletion or retention.
+_MIXED: Final = f"{VERSION}mixed"
+"""The fingerprint of a state that two versions of the code have computed, and that fits neither."""
 DECISION_TYPE: Final = "Decided"
-# The placeholder event of a partition in which an append only checks versions.
+"""The event that changes a stream's settings, such as its deletion or retention."""
 CONDITION_TYPE: Final = "Expected"
+"""The placeholder event of a partition in which an append only checks versions."""
 
 log = logging.getLogger("aegis_cluster.event.store")  # programs configure it by this name
 
@@ -40,24 +42,33 @@ log = logging.getLogger("aegis_cluster.event.store")  # programs configure it by
 class AggregateSnapshot(NamedTuple):
     """A stored state of an aggregate.
 
-    is_current: whether the aggregate had the present attributes and upcasters when the snapshot was
-        taken.
+    subjects: those whose data it may contain; None if its release has not recorded them.
+    is_current: whether a load may use it although the events are still there.
+    is_edited: whether the aggregate's methods have changed since.
     """
 
     version: int
     state: Any
+    subjects: frozenset[str] | None
     is_current: bool
+    is_edited: bool
+
+    @property
+    def is_outdated(self) -> bool:
+        return self.is_edited or not self.is_current
 
 
 class AggregateHistory(NamedTuple):
     """The snapshot and the events from which an aggregate is computed.
 
     missing: the versions that both lack.
+    subjects: those whose data they contain.
     """
 
     snapshot: AggregateSnapshot | None
     events: list[Event]
     missing: range
+    subjects: frozenset[str] = frozenset()
 
 
 def empty_aggregate(kind: type[A]) -> A:
@@ -72,6 +83,8 @@ def aggregate_from(kind: type[A], history: AggregateHistory) -> A:
     aggregate = empty_aggregate(kind)
     if history.snapshot is None:
         aggregate = kind.from_events(OwnedEvents(history.events))
+        if not history.events:
+            aggregate.version = -1  # whatever `__init__` has set
     else:
         call_sync(discard_result, aggregate.restore, history.snapshot.state)
         aggregate.version = history.snapshot.version
@@ -90,69 +103,88 @@ def warn_of_missing_subject(
         warned.add(kind)
         log.warning(
             "%s has events with a subject, but no subject of its own. So its snapshots are not"
-            " encrypted, and keep the data after its key is destroyed. Set `self.subject ="
+            " encrypted, and their stored bytes outlast its key. Set `self.subject ="
             " event.subject` in `apply`.",
             kind.__name__,
         )
 
 
-def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Event, bool]:
-    """Return the event that stores an aggregate's state, and whether it needs the format feature
-    `versions.STORED_TYPES`, which only newer releases can read."""
-    kind = type(aggregate)
-    data = {
-        "kind": kind.__name__,
-        "revision": kind.snapshot_revision,
-        "version": aggregate.version,
-        "code": code_of(kind),
-        **inputs.fields(),
-    }
-    state = call_sync(keep_result, aggregate.snapshot)
-    kept = packed(state, f"The state of {kind.__name__}")
-    if isinstance(kept, str):
-        event = Event(SNAPSHOT_TYPE, data | {"state": state}, subject=aggregate.subject)
-    else:
-        data["state"] = b64encode(kept).decode()
-        event = Event(PACKED_SNAPSHOT_TYPE, data, subject=aggregate.subject)
-    is_new = isinstance(kept, bytes) and feature_for(state) is versions.STORED_TYPES
-    return event, is_new
+def definition_of(inputs: SnapshotInputs, base: AggregateSnapshot | None = None) -> dict[str, str]:
+    """Return the fingerprints for a new snapshot.
 
-
-async def newest_snapshot(
-    decisions: AsyncIterable[Event],
-    kind: type[AggregateRoot],
-    least: int,
-    is_current: Callable[[Any], Awaitable[bool]],
-) -> AggregateSnapshot | None:
-    """Return the newest current snapshot of at least the version `least`, or else the newest one.
-    None if there is none, or if the stream was deleted after it.
-
-    decisions: the settings and snapshots of a stream, newest first.
-    is_current: gets the data of a snapshot's event.
+    base: the earlier snapshot from which its state was computed.
     """
-    newest: AggregateSnapshot | None = None
-    async for event in decisions:
-        data = event.data
-        is_packed = event.event_type == PACKED_SNAPSHOT_TYPE
-        if event.event_type == CONDITION_TYPE:
-            continue
-        if event.event_type != SNAPSHOT_TYPE and not is_packed:
-            if data.get(DELETED) or data.get(TOMBSTONE):
-                break
-            continue
-        if (data.get("kind"), data.get("revision")) != (
-            kind.__name__,
-            kind.snapshot_revision,
-        ):
-            continue
-        if data["version"] < least:
-            break
-        state = unpacked(b64decode(data["state"])) if is_packed else data["state"]
-        snapshot = AggregateSnapshot(data["version"], state, await is_current(data))
-        if snapshot.is_current:
-            return snapshot
-        newest = newest or snapshot
-    return newest
+    code = _MIXED if base and base.is_edited else code_of(inputs.kind)
+    fields = {"made_from": _MIXED} if base and not base.is_current else inputs.fields()
+    return {"code": code, **fields}
+
+
+class FrozenAggregate(NamedTuple):
+    """The state of an aggregate at one moment, in the form in which a snapshot stores it.
+
+    has_new_types: whether it needs the format feature `versions.STORED_TYPES`.
+    """
+
+    kind: type[AggregateRoot]
+    version: int
+    subject: str | None
+    event_type: str
+    state: Any
+    has_new_types: bool
+
+    @classmethod
+    def of(cls, aggregate: AggregateRoot) -> FrozenAggregate:
+        """Raise `Misuse` for unsaved events, and `UnsupportedPayload` for a state that would not
+        be restored equal."""
+        if aggregate.recorded or aggregate.version < 0:
+            raise Misuse("The aggregate has events that are not stored; save it first.")
+        kind = type(aggregate)
+        state = call_sync(keep_result, aggregate.snapshot)
+        kept = packed(state, f"The state of {kind.__name__}")
+        frozen = partial(cls, kind, aggregate.version, aggregate.subject)
+        if isinstance(kept, str):
+            return frozen(SNAPSHOT_TYPE, copy_value(state), False)
+        has_new_types = feature_for(state) is versions.STORED_TYPES
+        return frozen(PACKED_SNAPSHOT_TYPE, b64encode(kept).decode(), has_new_types)
+
+    def event(self, definition: Mapping[str, str], subjects: Iterable[str] | None) -> Event:
+        data = {
+            "kind": self.kind.__name__,
+            "revision": self.kind.snapshot_revision,
+            "version": self.version,
+            **definition,
+            "state": self.state,
+        }
+        if subjects is not None:
+            data["subjects"] = sorted(subjects)
+        return Event(self.event_type, data, subject=self.subject)
+
+
+def edit_refusal(kind: type[AggregateRoot], *, is_edited: bool) -> str:
+    """Return why a snapshot may not be loaded; empty if it may."""
+    if not is_edited or kind.snapshot_on_edit != "refuse":
+        return ""
+    return (
+        f"{kind.__name__} has snapshots from before its methods were edited. If the edit changes"
+        ' its state, increase snapshot_revision. Otherwise set snapshot_on_edit = "warn".'
+    )
+
+
+def edit_warning(kind: type[AggregateRoot]) -> str:
+    return (
+        f"{kind.__name__} is loaded from snapshots from before its methods were edited, until the"
+        " next snapshot of each stream, which is computed from all its events. If the edit changes"
+        ' the state, increase snapshot_revision. With snapshot_on_edit = "rebuild", every edit'
+        " ignores older snapshots."
+    )
+
+
+def hidden_events_warning(kind: type[AggregateRoot], stream: str) -> str:
+    return (
+        f"A snapshot of {stream!r} was taken with other attributes, methods or upcasters of"
+        f" {kind.__name__}. It is used all the same because the first events of the stream are"
+        " hidden. If its state is right, store it again with `store.snapshot(…, accept_edit=True)`."
+    )
 
 
 def missing_versions(events: Sequence[Event], first: int, last: int) -> range:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -72,6 +72,12 @@ def ids_of(stream: str, events: Sequence[Event]) -> bytes:
     if len(set(ids)) != len(ids):
         raise Misuse(f"An append to {stream!r} has two events with one id.")
     return b"".join(ids)
+
+
+def subjects_in(records: Iterable[tuple[int, Record]]) -> set[str]:
+    """Return the subjects of a stream's records, without decrypting them."""
+    headers = (header for _, record in records for header in record.headers)
+    return {value.decode() for name, value in headers if name == SUBJECT_HEADER and value}
 
 
 def checked_size(records: Sequence[Row], info: TopicInfo) -> int:

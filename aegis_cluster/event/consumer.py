@@ -19,12 +19,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import raise_unreported
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.client.delivery import AsyncItemIterator
 from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig, lose, put_back
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
+from aegis_cluster.event.given_up import GivenUpEvents
 from aegis_cluster.event.model import Event
 from aegis_cluster.host import python_internals
 from aegis_cluster.wire.event_frames import decode_annotation
@@ -120,8 +122,10 @@ class EventConsumer:
         self._read = defaultdict(lambda: deque(maxlen=READS_KEPT))
         """By partition and offset, events that were read and not returned yet. The server may
         deliver events of different streams in another order than that of the log."""
+        self._given_up = GivenUpEvents(self.subscription)
 
     async def __aenter__(self) -> Self:
+        end_dry_run_at(self)
         await self._store.info()  # creates the topic if it does not exist
         await self.subscription.__aenter__()
         return self
@@ -218,6 +222,7 @@ class EventConsumer:
                 else:
                     others.append(message)
             unreadable = None
+            await self._given_up.check(events)
             if others:
                 with contextlib.suppress(AegisError):  # the next consumer that gets them retries
                     await self.subscription.ack(others)

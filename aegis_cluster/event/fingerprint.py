@@ -66,6 +66,12 @@ class SnapshotInputs:
             fields["fingerprint"] = self.fingerprint
         return fields
 
+    def matches(self, snapshot: Mapping[str, Any]) -> bool:
+        """Whether these are the inputs of a snapshot, as far as its `fields` show."""
+        if "fingerprint" in snapshot:
+            return bool(snapshot["fingerprint"] == self.fingerprint)
+        return snapshot.get("made_from") == self.legacy_digest
+
 
 def code_of(kind: type[AggregateRoot]) -> str:
     """Return the fingerprint of an aggregate's methods. `apply` may call any of them by name."""
@@ -76,51 +82,38 @@ def code_of(kind: type[AggregateRoot]) -> str:
     return _CODES[kind]
 
 
+def has_other_methods(snapshot: Mapping[str, Any], kind: type[AggregateRoot]) -> bool:
+    code = snapshot.get("code", "")
+    return is_comparable(code) and code != code_of(kind)
+
+
 class SnapshotValidator:
     """Compares the snapshots of one store with their present inputs.
 
     read: yields the events of `ADOPTIONS_STREAM`, newest first, within a deadline.
-    append: adds one.
+    append: adds one; None if nothing may be written.
     """
 
     def __init__(
         self,
         read: Callable[[float], AsyncGenerator[Event]],
-        append: Callable[[Event], Awaitable[None]],
+        append: Callable[[Event], Awaitable[None]] | None,
     ) -> None:
         self._read = read
         self._append = append
         self._adopted: dict[str, str] = {}
         """The fingerprint of each legacy digest."""
-        self._warned: set[type] = set()
 
-    async def is_current(
+    async def has_same_inputs(
         self, snapshot: Mapping[str, Any], inputs: SnapshotInputs, deadline: float
     ) -> bool:
-        code = snapshot.get("code", "")
-        if is_comparable(code) and code != code_of(inputs.kind):
-            if inputs.kind.snapshot_on_edit == "rebuild":
-                return False
-            self._warn_of_edit(inputs.kind)
-        if "fingerprint" in snapshot:
-            return bool(snapshot["fingerprint"] == inputs.fingerprint)
-        if snapshot.get("made_from") != inputs.legacy_digest:
+        if not inputs.matches(snapshot):
             return False
-        if not inputs.has_upcasters:
+        if "fingerprint" in snapshot or not inputs.has_upcasters:
             return True
         if inputs.legacy_digest not in self._adopted:
             self._adopted[inputs.legacy_digest] = await self._adopt(inputs, deadline)
         return self._adopted[inputs.legacy_digest] == inputs.fingerprint
-
-    def _warn_of_edit(self, kind: type) -> None:
-        if kind not in self._warned:
-            self._warned.add(kind)
-            log.warning(
-                "%s is loaded from snapshots from before its methods were edited. If that"
-                ' changes its state, increase snapshot_revision. With snapshot_on_edit = "rebuild",'
-                " every edit ignores older snapshots.",
-                kind.__name__,
-            )
 
     async def _adopt(self, inputs: SnapshotInputs, deadline: float) -> str:
         """Return the first fingerprint that was recorded for a legacy digest, or record one."""
@@ -133,7 +126,8 @@ class SnapshotValidator:
         if recorded:
             return recorded[-1]
         try:
-            await self._append(Event(_ADOPTION_TYPE, inputs.fields()))
+            if self._append is not None:
+                await self._append(Event(_ADOPTION_TYPE, inputs.fields()))
         except AegisError as error:  # a reader needs no permission to write, and no free disk
             log.info("The fingerprint of the upcasters of older snapshots is not stored: %s", error)
         return inputs.fingerprint

@@ -1,15 +1,12 @@
 """The log of an event store: a topic whose records are events, read by stream or by partition.
 
 The murmur2 hash of a stream's name chooses its partition. The topic is created on first use.
-
-`link` sends the requests to the partitions' leaders. *Subject keys* encrypt the events about one
-person, so that destroying a key erases them.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -25,9 +22,11 @@ from aegis_cluster.event.codec import events_of, from_record
 from aegis_cluster.event.link import EventStoreClient
 from aegis_cluster.event.model import Event, StreamInfo, copy_event
 from aegis_cluster.event.names import check_stream, is_prefix
+from aegis_cluster.event.subjects import cached
 from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.descriptions import EVENT_STORE
+from aegis_cluster.wire.event_frames import SETTINGS_PREFIX
 from aegis_cluster.wire.messages.events import NAMES_MAX
 from aegis_cluster.wire.partitioner import partition_for
 
@@ -74,6 +73,8 @@ class EventLog:
         self._topic = topic
         self._partitions = partitions
         self._is_compared = partitions == PARTITIONS
+        if self.upcasters:
+            self._engine.session.upcasters[topic] = self.upcasters
 
     @property
     def topic(self) -> str:
@@ -136,7 +137,7 @@ class EventLog:
     ) -> AsyncIterator[Event]:
         start = optional_non_negative("from_version", from_version)
         left = optional_non_negative("limit", limit)
-        partition = await self._partition(stream, deadline())
+        partition = await self.partition_by(stream, deadline())
         asked = left
         while left is None or left > 0:
             page = await self.link.read(
@@ -165,7 +166,7 @@ class EventLog:
     async def _page(
         self, stream: str, start: int | None, deadline: float, limit: int | None = None
     ) -> StreamPage:
-        partition = await self._partition(stream, deadline)
+        partition = await self.partition_by(stream, deadline)
         return await self.link.read(partition, stream, start, limit, deadline)
 
     async def _head(self, stream: str, deadline: float) -> StreamRead:
@@ -173,11 +174,26 @@ class EventLog:
 
     async def partition_of(self, stream: str, *, timeout: Timeout = None) -> int:
         """The partition that holds a stream. Raises `Misuse`, `RequestTimeout`."""
-        return await self._partition(stream, self._engine.deadline(timeout))
+        return await self.partition_by(stream, self._engine.deadline(timeout))
 
-    async def _partition(self, stream: str, deadline: float) -> int:
+    async def partition_by(self, stream: str, deadline: float) -> int:
+        """`partition_of` with a deadline. It is for this package."""
         check_stream(stream)
         return partition_for(stream.encode(), len((await self._info(deadline)).partitions))
+
+    async def settings_events(
+        self, stream: str, limit: int | None, deadline: float
+    ) -> AsyncGenerator[Event]:
+        """Yield the settings and snapshots of a stream, newest first. It is for this package."""
+        partition = partition_for(stream.encode(), len((await self._info(deadline)).partitions))
+        name = SETTINGS_PREFIX + stream
+        start = None
+        while True:
+            page = await self.link.read(partition, name, start, limit, deadline, backwards=True)
+            for version, record in page.records:
+                yield from_record(name, version, partition, record, self.subject_keys)
+            if limit or (start := page.following) is None or start < 0:
+                return
 
     # ---- many streams
 
@@ -255,7 +271,7 @@ class EventLog:
         """Decode an event from a record, and run its upcasters. Raises `CorruptRecord`,
         `Misuse`."""
         event = from_record(stream, version, partition, record, self.subject_keys)
-        return self._upcast(event) if self.upcasters else event
+        return upcast(event, self.upcasters) if self.upcasters else event
 
     def decode_all(
         self, partition: int, batch: RecordColumns, wanted: Callable[[str], bool] | None = None
@@ -266,35 +282,9 @@ class EventLog:
 
         Raises the errors of `decode`.
         """
-        events = events_of(partition, batch, wanted, self.subject_keys)
-        return list(map(self._upcast, events)) if self.upcasters else events
-
-    def _upcast(self, event: Event) -> Event:
-        for _ in range(UPCASTS_MAX):
-            upcaster = self.upcasters.get(event.event_type)
-            if upcaster is None:
-                return event
-            before = event.event_type
-            stored = event
-            earlier = getattr(stored, "_upcast_from", ())
-            try:
-                event = call_sync(keep_result, upcaster, event)
-            except Exception as error:
-                place = f"version {stored.version} of stream {stored.aggregate_id!r}"
-                error.add_note(f"The upcaster of {before!r} failed at {place}.")
-                raise
-            if not isinstance(event, Event):
-                raise Misuse(f"The upcaster of {before!r} returned no event.")
-            is_new = event is not stored
-            event = copy_event(event)  # the upcaster may give one object to many events
-            event._upcast_from = (*earlier, before)
-            if is_new:
-                event.take_place_of(stored)
-            if event.event_type == before:
-                return event
-            # The declared field types were those of the old event type.
-            event._types = None
-        raise Misuse(f"The upcasters of {event.event_type!r} lead round in circles.")
+        with cached(self.subject_keys):
+            events = events_of(partition, batch, wanted, self.subject_keys)
+        return [upcast(event, self.upcasters) for event in events] if self.upcasters else events
 
     # ---- the topic
 
@@ -315,6 +305,13 @@ class EventLog:
     async def info(self) -> TopicInfo:
         """The topic, created if it does not exist. Raises `InvalidTopic`, `RequestTimeout`."""
         return await self._info(self._engine.deadline(None))
+
+    async def exists(self, *, timeout: Timeout = None) -> bool:
+        """Whether the store's topic exists. Other calls create it. Raises `RequestTimeout`."""
+        cluster = self._engine.cluster
+        if self._topic not in cluster.metadata.topics:
+            await cluster.refresh([self._topic], self._engine.deadline(timeout))
+        return self._topic in cluster.metadata.topics
 
     async def _create(self, deadline: float, *, writes: bool) -> None:
         cluster = self._engine.cluster
@@ -349,6 +346,37 @@ class EventLog:
             )
         self._is_compared = True
         return info
+
+
+def upcast(event: Event, upcasters: Mapping[str, Upcaster]) -> Event:
+    """Return the current form of a stored event. Raises `Misuse`, and what an upcaster raises."""
+    for _ in range(UPCASTS_MAX):
+        upcaster = upcasters.get(event.event_type)
+        if upcaster is None:
+            return event
+        before = event.event_type
+        stored = event
+        subject = stored.subject
+        earlier = getattr(stored, "_upcast_from", ())
+        try:
+            event = call_sync(keep_result, upcaster, event)
+        except Exception as error:
+            place = f"version {stored.version} of stream {stored.aggregate_id!r}"
+            error.add_note(f"The upcaster of {before!r} failed at {place}.")
+            raise
+        if not isinstance(event, Event):
+            raise Misuse(f"The upcaster of {before!r} returned no event.")
+        is_new = event is not stored
+        event = copy_event(event)  # the upcaster may give one object to many events
+        event._upcast_from = (*earlier, before)
+        if is_new:
+            event.take_place_of(stored)
+        event.subject = subject or event.subject
+        if event.event_type == before:
+            return event
+        # The declared field types were those of the old event type.
+        event._types = None
+    raise Misuse(f"The upcasters of {event.event_type!r} lead round in circles.")
 
 
 def optional_non_negative(name: str, value: Any) -> int | None:

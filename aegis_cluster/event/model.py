@@ -185,10 +185,12 @@ class Event:
         return self
 
     def take_place_of(self, stored: Event) -> None:
-        """Take over the id, time, stream, version and offset of a stored event. Upcasters use this
-        for the event that replaces a stored one."""
+        """Take over the id, time, stream, version, offset and subject of a stored event, and the
+        metadata that this one lacks. The result of an upcaster gets them in this way."""
         for name in ("_id", "_time_ms", "aggregate_id", "offset", "partition", "version"):
             setattr(self, name, getattr(stored, name))
+        self.subject = stored.subject or self.subject
+        self.metadata = stored.metadata | self.metadata
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Event):

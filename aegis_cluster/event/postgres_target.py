@@ -264,6 +264,15 @@ class PostgresTarget(BuiltinTarget):
             return True
         return False
 
+    def all_rows(self) -> dict[str, tuple[int, str]]:
+        found = self.query(
+            "SELECT to_regclass(quote_ident(current_schema()) || %s)::text", [f".{PROGRESS_TABLE}"]
+        )
+        if found[0][0] is None:
+            return {}
+        rows = self.query(f"SELECT name, revision, position FROM {found[0][0]}")
+        return {name: (revision, text) for name, revision, text in rows}
+
     def stamp(self) -> object:
         with self._session():
             # The stamp is a value that changes with each commit of any runner.

@@ -25,7 +25,7 @@ import asyncio
 import logging
 import math
 import re
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
@@ -35,8 +35,11 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF, retry_transient
 from aegis_cluster.client.health import Health
+from aegis_cluster.client.plans import Planner, checked_on_edit
+from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.session import BackgroundActivity
@@ -63,6 +66,8 @@ from aegis_cluster.event.projections.base import (
     UnknownRelease,
 )
 from aegis_cluster.event.projections.continuity import ProjectionContinuity
+from aegis_cluster.event.projections.edits import EditRules, renaming_refusal
+from aegis_cluster.event.projections.planner import ProjectionPlanner
 from aegis_cluster.event.projections.staged_rebuild import StagedRebuild
 from aegis_cluster.event.projections.target_calls import TargetCalls
 from aegis_cluster.event.projections.writer import (
@@ -80,7 +85,6 @@ from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
-    from aegis_cluster.client.read.checkpoint import Checkpoint
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.event.model import Event
     from aegis_cluster.event.projections.decoding import Decoding
@@ -126,8 +130,9 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         default `<name>.dead`.
     strict_upcasters: raise `Misuse`, instead of a warning, if the upcasters of events in the tables
         have changed without a new `revision`.
-    on_edit: what to do if the projection's own functions have changed without one: `"warn"` that
-        earlier events keep their results, `"rebuild"` the tables, or `"refuse"` with `Misuse`.
+    on_edit: what to do if the projection's functions or those upcasters have changed without one:
+        `"warn"` that earlier events keep their results, `"rebuild"` the tables, or `"refuse"` with
+        `Misuse`.
 
     Raises `ConfigError`, and `Misuse` for a projection without a name or with async methods.
     """
@@ -153,8 +158,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             raise invalid_option(
                 "dead_letter", dead_letter, "None, except with on_error='dead_letter'"
             )
-        if on_edit not in ("warn", "rebuild", "refuse"):
-            raise invalid_option("on_edit", on_edit, "'warn', 'rebuild' or 'refuse'")
+        checked_on_edit(on_edit)
         self._target = _target_of(target)
         if not projection.name:
             raise Misuse(f"{type(projection).__name__} needs a `name`, by which it is found again.")
@@ -163,8 +167,9 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         self._projection = projection
         self._builtin = self._target if isinstance(self._target, BuiltinTarget) else None
         self._on_error = on_error
-        self._may_rebuild = on_edit == "rebuild" and self._builtin is not None
-        """Only once, or two running versions would take turns."""
+        self._is_compared = self._builtin is None
+        """Whether the start has looked for edits. Only it may rebuild, or two running versions
+        would take turns."""
         self._dead_topic = dead_letter or re.sub(r"[^A-Za-z0-9._-]", "-", projection.name) + ".dead"
         self._stamp: tuple[float, object] = (-math.inf, None)
         """When `live` has last polled the target, and the result of `_last_commit` then."""
@@ -188,8 +193,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             self._target,
             self._warning,
             on_error=on_error,
-            on_edit=on_edit,
-            strict_upcasters=strict_upcasters,
+            rules=EditRules(projection.name, on_edit, strict_upcasters),
         )
         self._continuity = ProjectionContinuity(store, projection)
         self._staging = StagedRebuild.of(self._target, self._writer, self._calls, self._warning)
@@ -221,6 +225,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         self._writer.skipped = count
 
     async def __aenter__(self) -> Self:
+        end_dry_run_at(self)
         try:
             with self._store.engine.session.reporter.starting(self._subject, self._look):
                 await self._calls.once(self._target.open)
@@ -332,6 +337,10 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         """Return the object by which a `Background` runs this projection."""
         return ProjectionService(self)
 
+    def planners(self) -> Sequence[Planner]:
+        """Return the object by which `aegis plan` checks this projection."""
+        return [ProjectionPlanner(self._store, self._target, self._writer)]
+
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether the last `run` has not failed, and the target answers."""
         return Health.of(self._failure.reason or self._calls.outage)
@@ -345,6 +354,13 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
     async def rebuild(self, progress: Progress | None = None) -> int:
         """Create the tables again, and apply all events; see `catch_up`. In PostgreSQL, the old
         tables answer until the new ones are complete."""
+        stored = await self._calls.retrying(self._target.progress, self._projection.name)
+        if stored and await self._continuity.lacks_applied_events(Checkpoint.of(stored[1])):
+            log.warning(
+                "Projection %r is rebuilt without the events that the store %s has lost. Their"
+                " results cannot come back.",
+                self._projection.name, self._store.topic,
+            )  # fmt: skip
         await self._calls.retrying(partial(self._writer.begin, force=True))
         return await self.catch_up(progress)
 
@@ -388,8 +404,8 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         while True:
             try:
                 await self._require_revision()
-                if self._may_rebuild:
-                    await self._rebuild_if_edited()
+                if not self._is_compared:
+                    await self._follow_edits()
                 await (
                     retry_transient(self._send_dead_letters) if live else self._send_dead_letters()
                 )
@@ -406,15 +422,21 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
                 pass
             return
 
-    async def _rebuild_if_edited(self) -> None:
-        # The decoding records the code and upcasters with which the tables were built.
-        stored = await self._calls.retrying(self._writer.stored_decoding)
-        if stored is not None and stored.is_edited(self._writer.decoding):
+    async def _follow_edits(self) -> None:
+        """Act on the edits that were made without a new revision."""
+        writer = self._writer
+        stored = await self._calls.retrying(writer.stored_decoding) or writer.decoding
+        verdict = writer.rules.judge(stored, writer.decoding, frozenset(), may_rebuild=True)
+        if verdict.refusal:
+            raise Misuse(verdict.refusal)
+        for warning in verdict.warnings:
+            self._warning.warn(warning, warning)
+        if verdict.rebuilds:
             if (objection := await self._objection()) is not None:
                 raise objection
             log.warning("Projection %r was edited, and is rebuilt.", self._projection.name)
-            await self._calls.retrying(partial(self._writer.begin, force=True))
-        self._may_rebuild = False
+            await self._calls.retrying(partial(writer.begin, force=True))
+        self._is_compared = True
 
     async def _subscribe(
         self, progress: Progress | None, ends: dict[int, int], *, live: bool
@@ -565,7 +587,9 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         """The error, if this revision may not replace the stored one without a `rebuild`."""
         name = self._projection.name
         if (stored := await self._calls.retrying(self._target.progress, name)) is None:
-            return None
+            rows = await self._calls.retrying(self._builtin.all_rows) if self._builtin else {}
+            refusal = renaming_refusal(self._projection, self._writer.decoding, rows)
+            return Misuse(refusal) if refusal else None
         return await self._continuity.objection(stored)
 
     async def _warn_of_expired(self) -> None:

@@ -3,17 +3,15 @@
 The leader of a stream's partition assigns the versions. So all appends to a stream have one order,
 and streams do not wait for each other.
 
-Deletions and retention limits are stored as events (*decisions*, whose values are *marks*) in a
-stream's companion settings stream. An *adoption* records the hash of an aggregate's present code
-for the snapshots of an older release. A *subject* is the person whom an event is about.
+Deletions, retention limits and snapshots are events of a stream's companion *settings stream*.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
@@ -23,31 +21,32 @@ from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.errors import (
+    AegisError,
     MessageTooLarge,
     Misuse,
     WrongExpectedVersion,
 )
-from aegis_cluster.event.aggregate import AggregateRoot
+from aegis_cluster.event.aggregate import AggregateRoot, explaining_version, mark_saved, recorded_by
 from aegis_cluster.event.aggregate_history import (
     CONDITION_TYPE,
     DECISION_TYPE,
     AggregateHistory,
     AggregateSnapshot,
+    FrozenAggregate,
     aggregate_from,
-    empty_aggregate,
+    definition_of,
+    edit_refusal,
+    edit_warning,
+    hidden_events_warning,
     incomplete_history,
-    missing_versions,
-    newest_snapshot,
-    snapshot_event,
     warn_of_missing_subject,
 )
+from aegis_cluster.event.aggregate_loader import AggregateLoader
 from aegis_cluster.event.append_group import Write
-from aegis_cluster.event.codec import checked_size, from_record, ids_of, to_rows
+from aegis_cluster.event.codec import checked_size, ids_of, subjects_in, to_rows
 from aegis_cluster.event.consumer import EventConsumer
 from aegis_cluster.event.fingerprint import (
     ADOPTIONS_STREAM,
-    SnapshotInputs,
-    SnapshotValidator,
 )
 from aegis_cluster.event.fixed_events import frozen_by_stream, frozen_events, frozen_outgoing
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, optional_non_negative
@@ -61,6 +60,7 @@ from aegis_cluster.event.store_arguments import (
     checked_version,
 )
 from aegis_cluster.event.subscription import EventSubscription, Position
+from aegis_cluster.event.upcaster_notes import UPCASTERS_STREAM, upcast_types, upcasters_note
 from aegis_cluster.limits import STREAMS_PER_APPEND_MAX
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.event_frames import (
@@ -79,20 +79,22 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import PersistentConfig
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.event.log import Upcaster
-    from aegis_cluster.event.pages import StreamPage
     from aegis_cluster.event.subjects import SubjectKeys
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
 
     A = TypeVar("A", bound=AggregateRoot)
 
-DECISIONS_LOOKED_AT: Final = 10
-"""The number of settings events to search for a snapshot, newest first. If none of them is one,
-loading all events is not slower."""
-ADOPTION_TIMEOUT_S: Final = 2.0
-"""How long a load may wait for a write that it does not need."""
+NOTE_TIMEOUT_S: Final = 2.0
+"""How long a call may wait for a write that it does not need."""
+RECENT_EVENTS: Final = 100
+"""The number of a stream's events in which to look for a subject, before it gets a new key."""
 
 log = logging.getLogger(__name__)
+
+
+def _copy_mapping(given: Any) -> Any:
+    return dict(given) if isinstance(given, Mapping) else given
 
 
 class EventStore(EventLog):
@@ -126,9 +128,11 @@ class EventStore(EventLog):
         self._snapshot_every = snapshot_every
         self._unencrypted: set[type] = set()
         """The aggregates of whose snapshots it has warned."""
-        self._validator = SnapshotValidator(
-            partial(self._decisions, ADOPTIONS_STREAM, None), self._append_adoption
-        )
+        self.loader = AggregateLoader(self, partial(self._append_note, ADOPTIONS_STREAM))
+        """Finds the snapshots and events of aggregates. It is for this package."""
+        self._edited: set[type] = set()
+        self._has_noted_upcasters = not self.upcasters
+        self._key_checks = asyncio.Lock()
 
     def __repr__(self) -> str:
         return f"<EventStore in the topic {self._topic}>"
@@ -166,9 +170,15 @@ class EventStore(EventLog):
         deadline = self._engine.deadline(timeout)
         queue = self._queue
         info = await queue.enter(partial(self._info, writes=True), deadline)
-        write = self._write(stream, checked_events(stream, events), expected_version, info)
+        events = checked_events(stream, events)
+        if self.subject_keys is not None:
+            await self._check_keys({stream: events}, {stream: expected_version}, deadline)
+        write = self._write(stream, events, expected_version, info)
         messages = () if publish == () else encoded(publish)
-        return (await queue.append([write], messages, len(info.partitions), deadline))[0]
+        (appended,) = await queue.append([write], messages, len(info.partitions), deadline)
+        if not self._has_noted_upcasters:
+            await self._note_upcasters()
+        return appended
 
     @copies_args(events=frozen_by_stream, expected_versions=copy_value, publish=frozen_outgoing)
     async def append_many(
@@ -197,9 +207,12 @@ class EventStore(EventLog):
         check_mapping("events", events)
         check_mapping("expected_versions", expected_versions or {})
         expected = dict(expected_versions or {})
+        listed = {name: checked_events(name, given) for name, given in events.items()}
+        if self.subject_keys is not None:
+            await self._check_keys(listed, expected, deadline)
         writes = [
-            self._write(name, checked_events(name, given), expected.pop(name, ANY), info)
-            for name, given in events.items()
+            self._write(name, given, expected.pop(name, ANY), info)
+            for name, given in listed.items()
         ]
         if not writes:
             raise Misuse("An append needs at least one event.")
@@ -208,7 +221,38 @@ class EventStore(EventLog):
             writes += self._holding_conditions(writes, info)
         messages = () if publish == () else encoded(publish)
         done = await queue.append(writes, messages, len(info.partitions), deadline)
+        if not self._has_noted_upcasters:
+            await self._note_upcasters()
         return {appended.stream: appended for appended in done}
+
+    async def _check_keys(
+        self, events: Mapping[str, list[Event]], expected: Mapping[str, object], deadline: float
+    ) -> None:
+        """Raise `SubjectKeyMissing` instead of giving a subject of these streams a second key."""
+        keys = self.subject_keys
+        assert keys is not None
+        async with self._key_checks:  # keeps the appends in the order of their calls
+            for stream, listed in events.items():
+                subjects = {event.subject for event in listed if event.subject is not None}
+                if not subjects or expected.get(stream) == ExpectedVersion.NO_STREAM:
+                    continue
+                if new := {subject for subject in subjects if keys.status(subject) == "missing"}:
+                    partition = await self.partition_by(stream, deadline)
+                    page = await self.link.read(
+                        partition, stream, None, RECENT_EVENTS, deadline, backwards=True
+                    )
+                    for subject in sorted(new & subjects_in(page.records)):
+                        keys.require(subject)
+
+    async def _note_upcasters(self) -> None:
+        """Record which types have upcasters, so that readers without this store notice."""
+        self._has_noted_upcasters = True
+        try:
+            noted = await upcast_types(self, self._engine.deadline(NOTE_TIMEOUT_S))
+            if not noted >= self.upcasters.keys():
+                await self._append_note(UPCASTERS_STREAM, upcasters_note(self.upcasters))
+        except AegisError as error:  # the events are stored, and a writer need not be able to read
+            log.info("The types that have upcasters are not recorded: %s", error)
 
     def _write(
         self, stream: str, events: Sequence[Event], expected: object, info: TopicInfo
@@ -392,7 +436,7 @@ class EventStore(EventLog):
 
         Raises `OffsetOutOfRange` if `max_count`, `max_age` or retention hides events that no
         snapshot covers; with allow_missing, it applies the others. Also raises `Misuse`,
-        `RequestTimeout`.
+        `SubjectKeyMissing`, `RequestTimeout`.
         """
         if isinstance(kind, str) and isinstance(stream, type):
             kind, stream = stream, kind
@@ -400,60 +444,29 @@ class EventStore(EventLog):
         stream = cast("str", stream)
         arguments.subclass(kind, AggregateRoot, "kind")
         check_stream(stream)
-        history = await self._best_history(kind, stream, self._engine.deadline(timeout))
+        history = await self._history(kind, stream, self._engine.deadline(timeout))
         if history.missing and not allow_missing:
             raise incomplete_history(kind, stream, history.missing)
+        if history.snapshot is not None and history.snapshot.is_outdated:
+            self._judge_edit(kind, stream, history.snapshot)
         return aggregate_from(kind, history)
 
-    async def _best_history(
+    async def _history(
         self, kind: type[AggregateRoot], stream: str, deadline: float
     ) -> AggregateHistory:
-        if self._snapshot_every is None:  # then most streams have none, and one request is enough
-            partition = await self._partition(stream, deadline)
-            page = await self.link.read(partition, stream, 0, None, deadline, unless_settings=True)
-            if not page.head.has_settings:
-                return await self._history(stream, None, deadline, page)
-        snapshot = await self._snapshot_of(kind, stream, deadline, DECISIONS_LOOKED_AT)
-        current = snapshot if snapshot and snapshot.is_current else None
-        history = await self._history(stream, current, deadline)
-        if not history.missing:
-            return history
-        snapshot = await self._snapshot_of(kind, stream, deadline, None, history.missing[-1])
-        if snapshot is None:
-            return history
+        expects_snapshot = self._snapshot_every is not None
+        return await self.loader.history(kind, stream, deadline, expects_snapshot=expects_snapshot)
+
+    def _judge_edit(
+        self, kind: type[AggregateRoot], stream: str, snapshot: AggregateSnapshot
+    ) -> None:
+        if refusal := edit_refusal(kind, is_edited=snapshot.is_edited):
+            raise Misuse(refusal)
         if not snapshot.is_current:
-            log.warning(
-                "A snapshot of %r was taken with other attributes or upcasters. It is used all the"
-                " same because the first events of the stream are hidden.", stream,
-            )  # fmt: skip
-        return await self._history(stream, snapshot, deadline)
-
-    async def _history(
-        self,
-        stream: str,
-        snapshot: AggregateSnapshot | None,
-        deadline: float,
-        page: StreamPage | None = None,
-    ) -> AggregateHistory:
-        """The events after a snapshot, or those since the stream was last deleted.
-
-        page: the first of them, if they were read.
-        """
-        partition = await self._partition(stream, deadline)
-        first = snapshot.version + 1 if snapshot else 0
-        page = page or await self._page(stream, first, deadline)
-        records = page.records
-        while page.following is not None and page.following >= 0:
-            page = await self._page(stream, page.following, deadline)
-            records += page.records
-        head = page.head
-        if head.deleted:
-            return AggregateHistory(None, [], range(0))
-        if snapshot and not head.origin <= snapshot.version <= head.last:
-            return await self._history(stream, None, deadline)
-        first = max(first, head.origin)  # `origin` is the first version since the last deletion
-        events = [self.decode(stream, v, partition, record) for v, record in records if v >= first]
-        return AggregateHistory(snapshot, events, missing_versions(events, first, head.last))
+            log.warning("%s", hidden_events_warning(kind, stream))
+        elif kind not in self._edited:
+            self._edited.add(kind)
+            log.warning("%s", edit_warning(kind))
 
     @copies_args(publish=frozen_outgoing)
     async def save(
@@ -470,118 +483,138 @@ class EventStore(EventLog):
 
         publish: as in `append`; if the aggregate has recorded nothing, nothing is published.
         """
-        arguments.instance(aggregate, AggregateRoot, "aggregate", "give what `load_aggregate` gave")
-        stored = list(aggregate.recorded)
-        if not stored:
+        recorded = recorded_by(aggregate)
+        if recorded:
+            with explaining_version(aggregate):
+                done = await self.append(
+                    stream,
+                    recorded,
+                    expected_version=aggregate.version,
+                    publish=publish,
+                    timeout=timeout,
+                )
+            mark_saved(aggregate, recorded, done)
+            await self._snapshot_if_due(aggregate, recorded, done, timeout)
+
+    @copies_args(aggregates=_copy_mapping, publish=frozen_outgoing)
+    async def save_many(
+        self,
+        aggregates: Mapping[str, AggregateRoot],
+        *,
+        publish: Outgoing | Iterable[Outgoing] = (),
+        timeout: Timeout = None,
+    ) -> None:
+        """Save several aggregates, all of them or none, and take their snapshots as `save` does.
+
+        aggregates: by stream. One that has recorded nothing must not have changed either, since the
+            decision may depend on it.
+
+        Raises the errors of `append_many`. After `WrongExpectedVersion`, load all of them again.
+        """
+        check_mapping("aggregates", aggregates)
+        if len(set(map(id, aggregates.values()))) < len(aggregates):
+            raise Misuse("save_many got one aggregate for two streams. Load each stream's own.")
+        recorded = {stream: recorded_by(aggregate) for stream, aggregate in aggregates.items()}
+        changed = {stream: events for stream, events in recorded.items() if events}
+        if not changed:
             return
-        before = aggregate.version
-        done = await self.append(
-            stream, stored, expected_version=before, publish=publish, timeout=timeout
-        )
-        known = set(map(id, stored))
-        later = [event for event in aggregate.recorded if id(event) not in known]
-        aggregate.saved(done.version)
-        aggregate.recorded.extend(later)  # recorded meanwhile, for the next save
+        expected = {stream: aggregate.version for stream, aggregate in aggregates.items()}
+        with explaining_version(*aggregates.values()):
+            done = await self.append_many(changed, expected, publish=publish, timeout=timeout)
+        for stream, events in changed.items():
+            mark_saved(aggregates[stream], events, done[stream])
+        for stream, events in changed.items():
+            await self._snapshot_if_due(aggregates[stream], events, done[stream], timeout)
+
+    async def _snapshot_if_due(
+        self, aggregate: AggregateRoot, events: list[Event], done: Appended, timeout: Timeout
+    ) -> None:
         every = self._snapshot_every
         if every is None:
             return
         if self.subject_keys is not None:
-            warn_of_missing_subject(aggregate, stored, self._unencrypted)
-        if (done.version + 1) // every > (before + 1) // every:
+            warn_of_missing_subject(aggregate, events, self._unencrypted)
+        if (done.version + 1) // every > done.first_version // every:
             try:
-                loaded = await self._reloaded(stream, aggregate, timeout)
-                await self.snapshot(stream, loaded, timeout=timeout)
+                await self._snapshot_from_events(done.stream, aggregate, events, timeout)
             except Exception as error:  # noqa: BLE001 - the events are stored, and `apply` may fail
-                log.warning("There is no new snapshot of %r: %s", stream, error)
+                log.warning("There is no new snapshot of %r: %s", done.stream, error)
 
-    async def _reloaded(self, stream: str, aggregate: A, timeout: Timeout) -> A:
-        """Return the aggregate as a load computes it. `record` applies events before they have a
+    async def _snapshot_from_events(
+        self, stream: str, aggregate: AggregateRoot, saved: list[Event], timeout: Timeout
+    ) -> None:
+        """Store the aggregate as a load computes it. `record` applies events before they have a
         timestamp or a version, and an `apply` that fails may leave half a change."""
-        history = await self._best_history(type(aggregate), stream, self._engine.deadline(timeout))
-        if history.missing:
-            return aggregate  # only this object still has the effect of the hidden events
-        loaded = aggregate_from(type(aggregate), history)
+        kind = type(aggregate)
+        deadline = self._engine.deadline(timeout)
+        history = await self.loader.history_for_snapshot(kind, stream, deadline)
+        # With missing events, only the given object still has their effect. But it has applied
+        # its own events without their upcasters.
+        if history.missing and any(event.event_type in self.upcasters for event in saved):
+            raise incomplete_history(kind, stream, history.missing)
+        loaded = aggregate if history.missing else aggregate_from(kind, history)
         if loaded.subject is None and aggregate.subject is not None:
             loaded.subject = aggregate.subject  # assigned outside `apply`
-        return loaded
+        await self._store_snapshot(stream, FrozenAggregate.of(loaded), history, deadline)
 
     async def snapshot(
-        self, stream: str, aggregate: AggregateRoot, *, timeout: Timeout = None
+        self,
+        stream: str,
+        aggregate: AggregateRoot,
+        *,
+        accept_edit: bool = False,
+        timeout: Timeout = None,
     ) -> None:
         """Store the state of an aggregate at its version, so that `load_aggregate` can start there.
+
+        accept_edit: the state is right for the present code, although the stream's last snapshot
+            is from before an edit. Otherwise loads keep warning of that edit.
+
         Raises `UnsupportedPayload` for a state that would not be restored equal,
         `WrongExpectedVersion` if the stream was deleted meanwhile, and the errors of `append`."""
         arguments.instance(aggregate, AggregateRoot, "aggregate", "give what `load_aggregate` gave")
-        if aggregate.recorded or aggregate.version < 0:
-            raise Misuse("The aggregate has events that are not stored; save it first.")
         check_stream(stream)
-        version = aggregate.version
-        event, is_new = snapshot_event(aggregate, self._inputs_of(type(aggregate)))
-        # Encoded now: the aggregate may change while this waits.
-        records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
+        frozen = FrozenAggregate.of(aggregate)  # the aggregate may change while this waits
         deadline = self._engine.deadline(timeout)
+        history = await self._history(type(aggregate), stream, deadline)
+        if accept_edit:
+            history = history._replace(snapshot=None)
+        await self._store_snapshot(stream, frozen, history, deadline)
+
+    async def _store_snapshot(
+        self, stream: str, frozen: FrozenAggregate, history: AggregateHistory, deadline: float
+    ) -> None:
+        definition = definition_of(self.loader.inputs_of(frozen.kind), history.snapshot)
+        subjects = None if self.subject_keys is None else history.subjects
+        event = frozen.event(definition, subjects)
+        records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
         cluster = self._engine.cluster
-        if is_new and not await cluster.supports_feature(versions.STORED_TYPES, deadline):
+        if frozen.has_new_types and not await cluster.supports_feature(
+            versions.STORED_TYPES, deadline
+        ):
             raise versions.not_finalized(
                 "UUIDs and times of day in a snapshot", cluster.metadata.release
             )
         head = await self._head(stream, deadline)
-        if version < head.before:  # the first visible version
+        if frozen.version < head.before:
             raise WrongExpectedVersion(
-                f"Version {version} of {stream!r} is not shown any more, so no snapshot of it is"
-                " kept. Load the aggregate again.",
+                f"Version {frozen.version} of {stream!r} is not shown any more, so no snapshot of"
+                " it is kept. Load the aggregate again.",
                 stream=stream,
-                expected=version,
+                expected=frozen.version,
                 actual=head.last,
             )
         await self._append_own(stream, ExpectedVersion.EXISTS, event, {}, records, deadline)
 
-    def _inputs_of(self, kind: type[AggregateRoot]) -> SnapshotInputs:
-        """Return the inputs of an aggregate's snapshots. Raises `Misuse` if no empty aggregate can
-        be made."""
-        return SnapshotInputs(
-            sorted(AggregateRoot.snapshot(empty_aggregate(kind))), self.upcasters, kind
-        )
-
-    async def _append_adoption(self, event: Event) -> None:
-        deadline = self._engine.deadline(ADOPTION_TIMEOUT_S)
+    async def _append_note(self, stream: str, event: Event) -> None:
+        """Append to the settings of one of the store's own streams."""
+        deadline = self._engine.deadline(NOTE_TIMEOUT_S)
         info = await self._queue.enter(partial(self._info, writes=True), deadline)
-        partition = partition_for(ADOPTIONS_STREAM.encode(), len(info.partitions))
-        adoptions = Write(partition, StreamAppend(ADOPTIONS_STREAM, ANY, b""), [], 0)
-        records = to_rows(SETTINGS_PREFIX + ADOPTIONS_STREAM, [event], None)
-        write = _of_settings(adoptions, event, {}, records, info)
+        partition = partition_for(stream.encode(), len(info.partitions))
+        notes = Write(partition, StreamAppend(stream, ANY, b""), [], 0)
+        records = to_rows(SETTINGS_PREFIX + stream, [event], None)
+        write = _of_settings(notes, event, {}, records, info)
         await self._queue.append([write], (), len(info.partitions), deadline)
-
-    async def _decisions(
-        self, stream: str, limit: int | None, deadline: float
-    ) -> AsyncGenerator[Event]:
-        """The settings and snapshots of a stream, newest first."""
-        partition = partition_for(stream.encode(), len((await self._info(deadline)).partitions))
-        name = SETTINGS_PREFIX + stream
-        start = None
-        while True:
-            page = await self.link.read(partition, name, start, limit, deadline, backwards=True)
-            for version, record in page.records:
-                yield from_record(name, version, partition, record, self.subject_keys)
-            if limit or (start := page.following) is None or start < 0:
-                return
-
-    async def _snapshot_of(
-        self,
-        kind: type[AggregateRoot],
-        stream: str,
-        deadline: float,
-        limit: int | None,
-        least: int = 0,
-    ) -> AggregateSnapshot | None:
-        """Look for a snapshot among the last `limit` settings events; see `newest_snapshot`."""
-        inputs = self._inputs_of(kind)
-
-        async def is_current(data: Any) -> bool:
-            return await self._validator.is_current(data, inputs, deadline)
-
-        async with aclosing(self._decisions(stream, limit, deadline)) as decisions:
-            return await newest_snapshot(decisions, kind, least, is_current)
 
 
 _APPEND_MANY: Final = EventStore.append_many

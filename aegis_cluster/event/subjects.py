@@ -1,6 +1,6 @@
 """Erasing personal data from events by destroying keys, without a change to any log.
 
-The data of an event about a *subject* is encrypted with the subject's key, which is in a file
+The data of an event about a *subject* is encrypted with the subject's key, which is in a database
 outside the log (crypto-shredding). Once the key is destroyed, nobody can read the data in any
 replica, backup or snapshot of the log. Versions and positions stay. An erased subject never gets a
 new key.
@@ -8,16 +8,17 @@ new key.
 
 from __future__ import annotations
 
-import os
+import logging
 import secrets
-import sqlite3
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from aegis_cluster.basics.text.extras import install_command
-from aegis_cluster.errors import CorruptRecord, Misuse
+from aegis_cluster.errors import CorruptRecord, Misuse, SubjectKeyMissing
 from aegis_cluster.errors import SubjectErased as SubjectErased
-from aegis_cluster.host import owners
+from aegis_cluster.event.key_tables import open_key_table
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -25,6 +26,16 @@ if TYPE_CHECKING:
 
 NONCE_BYTES: Final = 12
 KEY_BITS: Final = 256
+_SHARE_KEYS: Final = (
+    "All machines need the same keys: give them SubjectKeys('postgresql://…'), and move existing"
+    " keys there with `copy_from`."
+)
+_INSERT: Final = "INSERT INTO {table} VALUES (?, ?) ON CONFLICT (subject) DO NOTHING"
+_DESTROY: Final = (
+    "INSERT INTO {table} VALUES (?, NULL) ON CONFLICT (subject) DO UPDATE SET secret = NULL"
+)
+
+log = logging.getLogger(__name__)
 
 
 class Erased:
@@ -46,14 +57,15 @@ ERASED: Final = Erased()
 
 
 class SubjectKeys:
-    """The encryption keys of subjects, in a SQLite file. Keep this file in as few backups as
-    possible.
+    """The encryption keys of subjects. Keep them in as few backups as possible.
+
+    path: a SQLite file, or a `postgresql://` address if several machines share the keys.
 
     It needs the extra `crypto` (`pip install 'aegis-cluster[crypto]'`). Any thread may use it.
     """
 
     def __init__(self, path: str | Path) -> None:
-        """Use the keys at this path. Raises `Misuse` if the package `cryptography` is not
+        """Use the keys at this place. Raises `Misuse` if the package `cryptography` is not
         installed."""
         try:
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -62,31 +74,60 @@ class SubjectKeys:
                 f"Keys of subjects need cryptography: {install_command('crypto')}."
             ) from None
         self._cipher = AESGCM
-        self._lock = threading.Lock()
-        # Under root, a new file is given to the owner of its directory.
-        with owners.creating(path):
-            os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))
-        self._db = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
-        self._db.execute("PRAGMA secure_delete = ON")
-        self._db.execute("PRAGMA synchronous = FULL")
-        self._db.execute("PRAGMA fullfsync = ON")  # on macOS, past the drive's cache
-        self._db.execute(
-            "CREATE TABLE IF NOT EXISTS subject_key (subject TEXT PRIMARY KEY, secret BLOB)"
-        )
+        self._lock = threading.RLock()
+        self._table = open_key_table(path)
+        self._cache: dict[str, list[tuple[Any, ...]]] | None = None
 
     def close(self) -> None:
-        """Close the file."""
-        self._db.close()
+        """Close the file or the connection."""
+        with self._lock:
+            self._table.close()
+
+    def status(self, subject: str) -> Literal["present", "destroyed", "missing"]:
+        """Whether there is a key for a subject, or has been one."""
+        if not (rows := self._rows(subject)):
+            return "missing"
+        return "destroyed" if rows[0][0] is None else "present"
 
     def destroy(self, subject: str) -> None:
         """Erase a subject: overwrite its key, and never create another one."""
         with self._lock:
-            self._db.execute("INSERT OR REPLACE INTO subject_key VALUES (?, NULL)", (subject,))
+            if self.status(subject) == "missing":
+                log.warning(
+                    "%s had no key of the subject %r. If its events were encrypted with keys in"
+                    " another place, they stay readable until the key is destroyed there.",
+                    self._table.name,
+                    subject,
+                )
+            self._table.execute(_DESTROY, subject)
+
+    def copy_from(self, other: SubjectKeys) -> None:
+        """Add the keys of another place. A subject that is erased in either place is erased here
+        afterwards. It is safe to repeat. Raises `Misuse`, after copying all others, if a subject
+        has two different keys."""
+        conflicts = []
+        for subject, secret in other.rows():
+            with self._lock:
+                if secret is None:
+                    self._table.execute(_DESTROY, subject)
+                    continue
+                self._table.execute(_INSERT, subject, bytes(secret))
+                if self._key(subject) not in (None, bytes(secret)):
+                    conflicts.append(subject)
+        if conflicts:
+            raise Misuse(
+                f"{self._table.name} already has other keys for {len(conflicts)} of the subjects,"
+                f" such as {conflicts[0]!r}. These were not copied, so keep the source.",
+                subjects=conflicts,
+            )
 
     def encrypt(self, subject: str, event_id: UUID, data: bytes) -> bytes:
         """Encrypt data with the subject's key, which is created if necessary. Raises
         `SubjectErased`."""
-        key = self._key(subject, make=True)
+        with self._lock, self.cached():
+            if self.status(subject) == "missing":
+                self._table.execute(_INSERT, subject, self._cipher.generate_key(KEY_BITS))
+            key = self._key(subject)
         if key is None:
             raise SubjectErased(
                 f"The key of subject {subject!r} was destroyed; nothing more is stored about it.",
@@ -97,8 +138,9 @@ class SubjectKeys:
         return nonce + sealed
 
     def decrypt(self, subject: str, event_id: UUID, data: bytes) -> bytes | None:
-        """The decrypted data; None if the key is destroyed. Raises `CorruptRecord`."""
-        key = self._key(subject, make=False)
+        """The decrypted data; None if the key is destroyed. Raises `SubjectKeyMissing`,
+        `CorruptRecord`."""
+        key = self._key(subject)
         if key is None:
             return None
         nonce = data[:NONCE_BYTES]
@@ -107,21 +149,52 @@ class SubjectKeys:
             plain: bytes = self._cipher(key).decrypt(nonce, sealed, _bound_to(subject, event_id))
         except Exception as error:
             raise CorruptRecord(
-                f"The data of event {event_id} does not fit the key of subject {subject!r}."
+                f"The data of event {event_id} does not fit the key of subject {subject!r} in"
+                f" {self._table.name}. {_SHARE_KEYS}"
             ) from error
         return plain
 
-    def _key(self, subject: str, *, make: bool) -> bytes | None:
+    def require(self, subject: str) -> bool:
+        """Whether a subject that has events still has its key. Raises `SubjectKeyMissing` unless
+        that is present or destroyed. It is for this package."""
+        return self._key(subject) is not None
+
+    def rows(self) -> list[tuple[Any, ...]]:
+        """Return each subject with its key. It is for this package."""
         with self._lock:
-            if make:
-                self._db.execute(
-                    "INSERT OR IGNORE INTO subject_key VALUES (?, ?)",
-                    (subject, self._cipher.generate_key(KEY_BITS)),
-                )
-            row = self._db.execute(
-                "SELECT secret FROM subject_key WHERE subject = ?", (subject,)
-            ).fetchone()
-            return None if row is None else row[0]
+            return self._table.execute("SELECT subject, secret FROM {table}")
+
+    @contextmanager
+    def cached(self) -> Iterator[None]:
+        """Read each key only once in a block that does not await. It is for this package."""
+        with self._lock:
+            outer = self._cache
+            self._cache = {} if outer is None else outer
+            try:
+                yield
+            finally:
+                self._cache = outer
+
+    def _key(self, subject: str) -> bytes | None:
+        if not (rows := self._rows(subject)):
+            raise SubjectKeyMissing(
+                f"{self._table.name} has no key of the subject {subject!r}, and none was destroyed"
+                f" there. Check that place. {_SHARE_KEYS}",
+                subject=subject,
+            )
+        return None if rows[0][0] is None else bytes(rows[0][0])
+
+    def _rows(self, subject: str) -> list[tuple[Any, ...]]:
+        with self._lock:
+            cache = {} if self._cache is None else self._cache
+            if not cache.get(subject):
+                select = "SELECT secret FROM {table} WHERE subject = ?"
+                cache[subject] = self._table.execute(select, subject)
+            return cache[subject]
+
+
+def cached(keys: SubjectKeys | None) -> AbstractContextManager[None]:
+    return nullcontext() if keys is None else keys.cached()
 
 
 def _bound_to(subject: str, event_id: UUID) -> bytes:

@@ -115,6 +115,11 @@ class BuiltinTarget(HasAddress):
         """Give a projection new tables in the open transaction. Raises `CannotPreserve`."""
         raise NotImplementedError
 
+    def all_rows(self) -> dict[str, tuple[int, str]]:
+        """Return the positions and notes of all projections. The target need not be open, and
+        nothing is created."""
+        raise NotImplementedError
+
     def stamp(self) -> object:
         """Return a value that changes with each commit of any runner."""
         raise NotImplementedError
@@ -299,6 +304,13 @@ class SQLiteTarget(BuiltinTarget):
     def relations(self) -> set[tuple[str, str]]:
         sql = "SELECT type, name FROM sqlite_master WHERE type IN ('table', 'view')"
         return set(self._opened().execute(sql))
+
+    def all_rows(self) -> dict[str, tuple[int, str]]:
+        path = self._address.place
+        if not os.path.isfile(path) or not self.query(f"PRAGMA table_info({PROGRESS_TABLE})"):
+            return {}
+        rows = self.query(f"SELECT name, revision, position FROM {PROGRESS_TABLE}")
+        return {name: (revision, text) for name, revision, text in rows}
 
     def stamp(self) -> object:
         """Each write gives its row a new rowid."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
+    from aegis_cluster.event.stream_source import EventDecoder
     from aegis_cluster.stream.aggregates import Aggregator
     from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.sinks.table_sink import TableSink
@@ -35,6 +36,7 @@ class SpecialTopic:
     read: converts a `MessageBatch` to records, in order, and may leave some out.
     parts: patterns of the tables or streams that it keeps.
     is_table: a live table reads it.
+    events: decodes the events of a store; it is prepared before a start.
     """
 
     topic: str
@@ -42,6 +44,7 @@ class SpecialTopic:
     parts: tuple[str, ...] = ("*",)
     is_feed: bool = False
     is_table: bool = False
+    events: EventDecoder | None = None
 
 
 @dataclass(frozen=True, slots=True)

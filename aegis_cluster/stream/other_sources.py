@@ -23,6 +23,7 @@ from aegis_cluster.stream.node_specs import Read, SpecialTopic
 from aegis_cluster.wire.event_frames import ID_HEADER
 
 if TYPE_CHECKING:
+    from aegis_cluster.client.portal import Blocking
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.event import EventStore
     from aegis_cluster.schemas.catalog import Catalog
@@ -142,26 +143,28 @@ def _no_change(topic: str, offset: int, reason: object) -> CorruptRecord:
     return CorruptRecord(text, offset=offset)
 
 
-def events(pattern: str = "*", *, store: EventStore | None = None) -> SpecialTopic:
+def events(
+    pattern: str = "*", *, store: EventStore | Blocking[EventStore] | None = None
+) -> SpecialTopic:
     """Return a source for the events of an event store's streams.
 
     pattern: a stream's name, or the beginning of names and a `*`.
-    store: the event store; needed if its topic is not `events`, or if its data is encrypted.
+    store: the application's event store, with its topic, upcasters and keys. Without it, the source
+        reads the topic `events`, with the upcasters of the store that the processor's engine has.
 
     The key is the stream. A value is a dict with `stream`, `version`, `event_type`, `event_id`,
     `data` and `metadata`. Event time is the event's time.
 
     Raises `Misuse`.
     """
-    from aegis_cluster.event.codec import events_of
-    from aegis_cluster.event.log import TOPIC
     from aegis_cluster.event.names import Filter
+    from aegis_cluster.event.stream_source import EventDecoder
 
     wanted = Filter.of(pattern, None).wants_stream
-    decode_all = events_of if store is None else store.decode_all
+    decoder = EventDecoder(store)
 
     def read(batch: MessageBatch) -> Iterator[Read]:
-        for event in decode_all(batch.partition, batch.columns, wanted):
+        for event in decoder.decode(batch.partition, batch.columns, wanted):
             value = {
                 "stream": event.aggregate_id,
                 "version": event.version,
@@ -174,7 +177,7 @@ def events(pattern: str = "*", *, store: EventStore | None = None) -> SpecialTop
             assert event.timestamp is not None
             yield Read(event.offset, event.aggregate_id, value, to_ms(event.timestamp))
 
-    return SpecialTopic(TOPIC if store is None else store.topic, read, (pattern,))
+    return SpecialTopic(decoder.topic, read, (pattern,), events=decoder)
 
 
 class StoredMessage(NamedTuple):

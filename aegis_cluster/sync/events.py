@@ -122,6 +122,8 @@ class EventStore(Blocking[event.EventStore]):
     configure = blocking(event.EventStore.configure)
     load_aggregate = blocking(event.EventStore.load_aggregate)
     save = blocking(event.EventStore.save)
+    save_many = blocking(event.EventStore.save_many)
+    exists = blocking(event.EventStore.exists)
     snapshot = blocking(event.EventStore.snapshot)
     partition_of = blocking(event.EventStore.partition_of)
     subscribe = blocking_fork_safe(EventSubscription, event.EventStore.subscribe)

@@ -62,7 +62,9 @@ def test_a_new_snapshot_has_the_digest_that_release_0_5_compares(store_run):
     async def work(plain):
         store = with_rate(plain, 10)
         await store_snapshot(store, "a")
-        (event,) = [each async for each in store._decisions("a", None, store.engine.deadline(None))]
+        (event,) = [
+            each async for each in store.settings_events("a", None, store.engine.deadline(None))
+        ]
         assert event.data["made_from"] == legacy.snapshot_digest([["cents"], store.upcasters])
 
     store_run(work)
@@ -86,13 +88,13 @@ def test_a_reader_that_may_not_write_uses_old_snapshots(
 ):
     attempts = []
 
-    async def refuse(_store, event):
+    async def refuse(_store, _stream, event):
         attempts.append(event)
         raise Forbidden("The user may not write.")
 
     async def work(store):
         await store_old_snapshots(store)
-        monkeypatch.setattr(EventStore, "_append_adoption", refuse)
+        monkeypatch.setattr(EventStore, "_append_note", refuse)
         reader = with_rate(store, 10)
         return [await cents(reader, stream) for stream in ("a", "b")]
 

@@ -56,7 +56,7 @@ AROUND_A_FRAGMENT = """import contextlib
 import aegis_cluster.event
 from aegis_cluster import Background, Postpone, Producer, Schedule, StreamingEngine, Worker
 from aegis_cluster.cdc import CDCEngine
-from aegis_cluster.event import EventStore, ProjectionRunner
+from aegis_cluster.event import EventStore, ProjectionRunner, SubjectKeys
 from aegis_cluster.stream import DatabaseSink, Stream, StreamProcessor, TableSink
 from aegis_cluster.testing.topology import TopologyTestDriver
 

@@ -23,7 +23,9 @@ async def go_on(folder):
         async with dialect.running(engine, folder):
             shop.run("INSERT INTO users VALUES (4, 'Mali')", "INSERT INTO orders VALUES (5, 4, 9)")
     for name, query in dialect.VIEWS.items():
-        stored = Database(folder / "report.db").run(f"SELECT {COLUMNS[name]} FROM {name} ORDER BY 1")
+        stored = Database(folder / "report.db").run(
+            f"SELECT {COLUMNS[name]} FROM {name} ORDER BY 1"
+        )
         assert stored == shop.run(f"{query} ORDER BY 1")
         assert len(stored) == 4
 

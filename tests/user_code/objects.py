@@ -208,6 +208,15 @@ def save_and_publish(form, value, then):
     return form.payloads(topic)[0]
 
 
+@row("value", "EventStore.save_many")
+def save_many_and_publish(form, value, then):
+    cart = Cart()
+    cart.record(Event("Created"))
+    outgoing = [Outgoing(topic := form.topic(), value)]
+    form.call(form.store().save_many, {"cart": cart}, publish=outgoing, then=then)
+    return form.payloads(topic)[0]
+
+
 @row("value", "AggregateRoot.restore EventStore.snapshot")
 def restore(form, value, then):
     form.call((store := form.store()).append, "cart", Event("Created"))

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 NEVER_SENT = {
     errors.ProcessingFailed, errors.StateDamaged, errors.SubjectErased, errors.TopologyChanged,
+    errors.SubjectKeyMissing,
     errors.WindowTooLarge, errors.BackupDamaged, errors.IncompatibleSchema, errors.QueryFailed,
     errors.ResultTimeout, errors.TaskCancelled, errors.TaskExpired, errors.TaskFailed,
     errors.TaskNotFound,

@@ -22,6 +22,7 @@ from aegis_cluster.cli.runner.program import SIGNALLED, Program
 from aegis_cluster.errors import Misuse
 from aegis_cluster.event import EventStore, PostgresTarget, Projection, ProjectionRunner
 from aegis_cluster.event.projection import ProjectionService, log
+from aegis_cluster.event.upcaster_notes import upcast_types
 from aegis_cluster.monitoring.explain.findings import pluralize
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ class ProjectionsProgram(Program):
         topic = self._options.topic
         if self._options.store is None:
             return EventStore(engine) if topic is None else EventStore(engine, topic)
-        store = await _store_of(self._given_store, engine)
+        store = await store_of(self._given_store, engine)
         if topic not in (None, store.topic):
             raise click.UsageError(f"--store reads the topic {store.topic}; leave --topic out.")
         return store
@@ -168,7 +169,7 @@ class _CatchingUp(ProjectionService):
             await super().wait()
 
 
-async def _store_of(given: Any, engine: StreamingEngine) -> EventStore:
+async def store_of(given: Any, engine: StreamingEngine) -> EventStore:
     """Return a store like the application's, on the command's client (engine)."""
     with users_code("--store"):
         store = given(engine) if callable(given) else given
@@ -189,6 +190,12 @@ async def _require_plain_store(
 ) -> None:
     """Refuse to read events in another way than the application that has built the tables."""
     stored = await runner._how_built()
+    upcast = await upcast_types(store, store.engine.deadline(None))
+    if upcast and not (stored and stored.options):
+        raise Misuse(
+            f"The application has upcasters for {', '.join(sorted(upcast))}, which projection"
+            f" {name!r} would bypass. Name the application's store with --store MODULE:FUNCTION."
+        )
     if stored is None:
         note(
             f"An earlier release has built {name}. If its application has upcasters or"

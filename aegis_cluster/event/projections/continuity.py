@@ -12,8 +12,9 @@ from aegis_cluster.errors import (
     OffsetOutOfRange,
 )
 from aegis_cluster.event.names import Filter
-from aegis_cluster.event.projections.writer import (
+from aegis_cluster.event.projections.edits import (
     HOW_TO_REBUILD,
+    lower_revision,
 )
 
 if TYPE_CHECKING:
@@ -36,21 +37,18 @@ class ProjectionContinuity:
         name = self._projection.name
         revision = self._projection.revision
         if stored[0] > revision:
-            return Misuse(
-                f"Projection {name!r} is no longer of revision {revision}: another program has"
-                f" rebuilt it with revision {stored[0]}. Run that one. To go back,"
-                f" {HOW_TO_REBUILD}."
-            )
-        checkpoint = Checkpoint.of(stored[1])
-        read = [number for number, offset in checkpoint.offsets.items() if offset]
-        # A status has a `reason` if the log has a gap after the checkpoint, or has diverged.
-        if (await self.status(checkpoint)).reason or await self.has_lost(read):
+            return Misuse(lower_revision(name, revision, stored[0]))
+        if await self.lacks_applied_events(Checkpoint.of(stored[1])):
             return OffsetOutOfRange(
                 f"Revision {revision} of projection {name!r} would empty its tables, but the store"
                 f" {self._store.topic} no longer has all events that they were built from. Run"
                 f" revision {stored[0]}. Or copy what you need, and {HOW_TO_REBUILD}."
             )
         return None
+
+    async def lacks_applied_events(self, checkpoint: Checkpoint) -> bool:
+        read = [number for number, offset in checkpoint.offsets.items() if offset]
+        return bool((await self.status(checkpoint)).reason) or await self.has_lost(read)
 
     def loss_error(self, status: CheckpointStatus) -> OffsetOutOfRange:
         text = (

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.user_functions import call_sync, discard_result
@@ -40,10 +40,9 @@ from aegis_cluster.event.target import ENDS_TRANSACTION, BuiltinTarget, Target, 
 if TYPE_CHECKING:
     from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
     from aegis_cluster.event.model import Event
+    from aegis_cluster.event.projections.edits import EditRules
     from aegis_cluster.event.store import EventStore
 
-
-HOW_TO_REBUILD: Final = "call `rebuild()`, or run `aegis event project` with --rebuild"
 
 log = logging.getLogger("aegis_cluster.event.projection")
 
@@ -67,8 +66,7 @@ class ProjectionWriter:
         warning: RepeatedWarning,
         *,
         on_error: str,
-        on_edit: str,
-        strict_upcasters: bool,
+        rules: EditRules,
     ) -> None:
         self.projection = projection
         self._target = target
@@ -76,8 +74,7 @@ class ProjectionWriter:
         self._warning = warning
         self.decoding = Decoding.of(store, projection) if self._builtin else Decoding("", {})
         self._on_error = on_error
-        self._is_strict = strict_upcasters
-        self._on_edit = on_edit
+        self.rules = rules
         self.skips: Collection[str] = ()
         """The events that `aegis event skip` has named, as far as they were read."""
         self.stopped_at = ""
@@ -225,23 +222,17 @@ class ProjectionWriter:
         text = self._builtin.note("decoding", name, revision)
         coming = types_in(events, current)
         stored = current if text is None else Decoding.read(text)
-        # `lack` names an upcaster or keys that the tables need, and that this store does not have.
-        lack = stored.lack(current, coming)
-        certain = lack or stored.difference(current, coming)
-        if difference := certain or stored.possible_difference(current):
-            built = f"The tables of projection {name!r} were built {difference}."
-            advice = f"increase `revision`, or {HOW_TO_REBUILD}."
-            if lack or (certain and self._is_strict):
-                raise Misuse(f"{built} Use the application's store. If that has changed, {advice}")
-            self._warning.warn("decoding", f"{built} If that changes their rows, {advice}")
-        if stored.is_edited(current):
-            edited = (
-                f"The tables of projection {name!r} were built by other code under the same"
-                f" revision. To apply all events again, increase `revision`, or {HOW_TO_REBUILD}."
+        verdict = self.rules.judge(stored, current, coming, may_rebuild=False)
+        if verdict.refusal:
+            raise Misuse(verdict.refusal)
+        for warning in verdict.warnings:
+            self._warning.warn(warning, warning)
+        if current.lacks_keys(coming):
+            self._warning.warn(
+                "keys",
+                f"Projection {name!r} reads encrypted events without their keys, so their data is"
+                " ERASED. To read it, give the EventStore its subject_keys.",
             )
-            if self._on_edit != "warn":
-                raise Misuse(edited)
-            self._warning.warn("edit", f"{edited} With on_edit='rebuild', every edit does that.")
         if (joined := stored.joined(current, coming)) != stored or text is None:
             self._builtin.write_note("decoding", name, revision, str(joined))
 

@@ -44,6 +44,7 @@ from aegis_cluster.stream.deployments.layout import (
 from aegis_cluster.stream.deployments.plan import DeploymentComparison, Plan, StepPlan
 from aegis_cluster.stream.deployments.sink_checks import checked_sinks, require_usable_sinks
 from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
+from aegis_cluster.stream.node_specs import Source
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.state_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
@@ -67,6 +68,7 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
     app = Application(engine, topology.application_id)
     plan = Plan(app.id, (), ())
     try:
+        await _prepare_event_sources(engine, topology)
         inspection = _Inspection(app, topology, settings, await app.deployment())
         comparison = await inspection.compare(is_preview=True)
         plan = comparison.plan
@@ -83,6 +85,12 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
         refusals = [str(error)]
     return replace(plan, refusals=(*plan.refusals, *refusals))
+
+
+async def _prepare_event_sources(engine: StreamingEngine, topology: Topology) -> None:
+    for node in topology.nodes:
+        if isinstance(node.spec, Source) and node.spec.reader and node.spec.reader.events:
+            await node.spec.reader.events.prepare(engine)
 
 
 async def _require_views(engine: StreamingEngine, topology: Topology, *, is_preview: bool) -> None:
@@ -127,6 +135,7 @@ async def _deployed(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
 ) -> TopicLayout:
     app = Application(engine, topology.application_id)
+    await _prepare_event_sources(engine, topology)
     await _require_views(engine, topology, is_preview=False)
     catalogs = await check_catalogs(engine, topology)
     for warning in catalogs.warnings:

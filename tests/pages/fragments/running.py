@@ -17,7 +17,7 @@ from tests.pages.blocks import ROOT, blocks
 
 IMPORTED = {
     aegis_cluster: ("Background", "Postpone", "Schedule", "Worker"),
-    event: ("ProjectionRunner",),
+    event: ("ProjectionRunner", "SubjectKeys"),
     stream: ("DatabaseSink", "StreamProcessor", "TableSink"),
 }
 """The names that fragments use without importing them."""

@@ -12,7 +12,7 @@ from opentelemetry import baggage, context
 
 from aegis_cluster import Background, StreamingEngine, Worker, remove_job_hook
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
-from aegis_cluster.event import Event, EventStore, Projection
+from aegis_cluster.event import Event, EventStore, Projection, SubjectKeyMissing, SubjectKeys
 from aegis_cluster.integrations.opentelemetry import uninstrument
 from aegis_cluster.stream import Count, StreamProcessor, Sum, changes
 from aegis_cluster.testing import simulated
@@ -169,6 +169,24 @@ async def until_filled(url, *tables):
         return exists and answer_of(url, f"SELECT 1 FROM {table}")[0]
 
     await asyncio.to_thread(wait_until, lambda: all(map(is_filled, tables)), f"rows in {tables}")
+
+
+@needs_postgres()
+def test_machines_share_their_keys_through_postgres(server, tmp_path):
+    event_id = Event("Registered").event_id
+    with contextlib.closing(SubjectKeys(tmp_path / "subjects.sqlite")) as old:
+        sealed = old.encrypt("ann", event_id, b"secret")
+    places = {"postgresql://app@localhost/keys": server.dsn, "subjects.sqlite": tmp_path / "subjects.sqlite"}
+    here = execute(fragment("reference/events", "copy_from", places))["keys"]
+    with contextlib.closing(here), contextlib.closing(SubjectKeys(server.dsn)) as there:
+        assert there.decrypt("ann", event_id, sealed) == b"secret"
+        assert here.decrypt("bob", event_id, there.encrypt("bob", event_id, b"new")) == b"new"
+        others = "pg_stat_activity WHERE application_name = 'aegis subject keys'"
+        run(server.dsn, f"SELECT pg_terminate_backend(pid, 5000) FROM {others}")
+        here.destroy("ann")
+        assert there.decrypt("ann", event_id, sealed) is None
+        with pytest.raises(SubjectKeyMissing):
+            there.decrypt("cyd", event_id, sealed)
 
 
 @needs_postgres()
