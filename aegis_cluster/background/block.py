@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Self
 from aegis_cluster.background.group import ServiceGroup
 from aegis_cluster.background.parts import Runnables, checked_runnables
 from aegis_cluster.basics import arguments
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.health import Health
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import process_end
@@ -57,6 +58,7 @@ class Background:
     async def __aenter__(self) -> Self:
         if self._group.is_open:
             raise Misuse(f"This {type(self).__name__} runs already.")
+        end_dry_run_at(*self._given)
         await self._group.__aenter__()
         try:
             for given in self._given:

@@ -90,11 +90,11 @@ def checked_runnables(parts: Iterable[object]) -> list[Runnable]:
 
 async def parts_after(setup: Setup, engine: StreamingEngine) -> list[Runnable]:
     """Run the function, and return its parts. Raises `Misuse` for other results."""
-    result = await _run(setup.function, engine)
+    result = await run_function(setup.function, engine)
     return [] if result is None else checked_runnables([result])
 
 
-async def _run(work: Any, engine: StreamingEngine) -> Any:
+async def run_function(work: Any, engine: StreamingEngine) -> Any:
     """Run a coroutine, or an async function that takes the engine or nothing."""
     if inspect.iscoroutine(work):
         return await call(keep_finished_result, lambda: work)
@@ -128,7 +128,7 @@ class Function(Service):
     async def wait(self) -> None:
         CURRENT_FUNCTION_NAME.set(self.name)
         IN_FLIGHT.set(self._requests)
-        result = await _run(self._work, self._engine)
+        result = await run_function(self._work, self._engine)
         if any(isinstance(given, BackgroundPart | Setup) for given in flatten_runnables([result])):
             await self._adopt(checked_runnables([result]))
 

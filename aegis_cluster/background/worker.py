@@ -16,6 +16,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import check_names
 from aegis_cluster.basics.payload_types import NO_TYPE, ModelT
 from aegis_cluster.basics.quantities import Seconds  # noqa: TC001 - editors resolve the keys
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.subscriptions.descriptions import PersistentConfig, PersistentOptions
 from aegis_cluster.client.subscriptions.handlers import check_handler
@@ -75,6 +76,7 @@ class Worker(BackgroundPart, Generic[ModelT]):
 
     async def run(self, engine: StreamingEngine) -> None:
         """Open the queue, and handle its messages; see `PersistentSubscription.run`."""
+        end_dry_run_at(self)
         async with AsyncExitStack() as block:
             handler = await self._prepare(arguments.engine(engine, "Worker"), block)
             jobs = await block.enter_async_context(self._queue(engine))

@@ -42,6 +42,7 @@ from aegis_cluster.cdc.verify.config import VerifyConfig
 from aegis_cluster.cdc.verify.requests import ConnectorLink, Responder, digest_of
 from aegis_cluster.cdc.verify.schedule import verify_regularly
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import now_ms
@@ -178,6 +179,7 @@ class CDCEngine(ScopedTask):
         self._failure.clear()
         if not self._captures:
             return self
+        end_dry_run_at(self)
         if not self._engine.settings.cdc.enabled:
             raise ConfigError(
                 "streaming.cdc.enabled = false; set it to true, or use connector=False to read.",

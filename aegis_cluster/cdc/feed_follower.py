@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Self
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.service import ScopedTask
@@ -53,6 +54,7 @@ class FeedFollower(ScopedTask):
 
     async def __aenter__(self) -> Self:
         """Start to follow the feed. Raises the errors of `_open`."""
+        end_dry_run_at(self)
         if self._running is not None:
             raise Misuse(f"This {type(self).__name__} is in use already.")
         try:

@@ -59,7 +59,10 @@ class Planner(ABC):
     """Compares one part with its earlier version. No method changes anything.
 
     kind, name: together they identify the part's state from one version to the next.
+    creates: the topics that its start creates, and that other parts may read.
     """
+
+    creates: tuple[str, ...] = ()
 
     def __init__(self, kind: str, name: str) -> None:
         self.kind = kind

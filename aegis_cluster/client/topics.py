@@ -23,6 +23,7 @@ from aegis_cluster.basics.options import (
 from aegis_cluster.basics.options import UNLIMITED as UNLIMITED  # other packages import it here
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.topic_roles import USER, Role
+from aegis_cluster.client.connection import dry_run
 from aegis_cluster.errors import AegisError, ConfigError, InvalidTopic, OutcomeUnknown, TopicExists
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import TOMBSTONE_RETENTION_MS_DEFAULT
@@ -166,6 +167,9 @@ async def create_named_topic(
                 f"{name[:300]!r} is not a valid topic name: those that begin with '__' are reserved"
                 " for the cluster itself and for Kafka clients."
             )
+    if dry_run.ACTIVE:
+        dry_run.ACTIVE[-1].add(name)
+        return False
     is_new = await create_topic(session, name, config, deadline, exist_ok=exist_ok)
     if not is_new and chosen is not None and chosen != TopicConfig():
         with suppress(AegisError):  # it may have no right to describe the topic

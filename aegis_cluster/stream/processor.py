@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import invalid_option
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.errors import ConfigError, Misuse
@@ -286,6 +287,7 @@ class StreamProcessor(BackgroundPart):
         steps do not fit the state (see `plan`), `ConfigError`, `RequestTimeout`, `Misuse` without
         an engine.
         """
+        end_dry_run_at(self)
         return await start(self.topology, self.settings, self._chosen(engine), on_restore)
 
     def as_service(self) -> Service:
@@ -294,6 +296,7 @@ class StreamProcessor(BackgroundPart):
 
     async def _start_on(self, engine: StreamingEngine) -> Running:
         """Not `start`, which blocks in a subclass."""
+        end_dry_run_at(self)
         return await start(self.topology, self.settings, engine)
 
     async def plan(self, engine: StreamingEngine | None = None) -> Plan:

@@ -13,6 +13,7 @@ from aegis_cluster.background import worker
 from aegis_cluster.background.parts import Setup as Setup
 from aegis_cluster.background.parts import flatten_runnables
 from aegis_cluster.basics.payload_types import ModelT
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.portal import (
     Blocking,
     BlockingJob,
@@ -57,6 +58,7 @@ class Worker(worker.Worker[ModelT]):
 
     def run(self, engine: StreamingEngine) -> Any:  # type: ignore[override]
         """Open the queue, and block while it handles messages; see `PersistentSubscription.run`."""
+        end_dry_run_at(self)
         given: Any = engine
         if not isinstance(given, StreamingEngine):  # as in `aegis worker`
             return super().run(given)

@@ -89,6 +89,7 @@ nav:
       - docs/reference/views.md
       - docs/reference/tables.md
       - docs/reference/events.md
+      - docs/reference/plan.md
       - docs/reference/connectors.md
       - docs/reference/serialization.md
       - docs/reference/background.md

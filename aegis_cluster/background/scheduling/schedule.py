@@ -44,6 +44,7 @@ from aegis_cluster.basics.options import (
 )
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.health import Health
@@ -150,6 +151,7 @@ class Schedule(BackgroundPart):
     async def run(self, engine: StreamingEngine) -> None:
         """Publish the ticks until cancelled, and wait out failures of the cluster. Raises lasting
         errors, such as `TopicNotFound` and `Forbidden`."""
+        end_dry_run_at(self)
         ticker = Ticker(self, arguments.engine(engine, "Scheduler"))
         async with with_acl_hint(engine.cluster, "scheduler", topic=[self.topic]):
             await ticker.run()

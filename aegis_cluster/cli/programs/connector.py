@@ -14,6 +14,8 @@ from functools import partial
 from signal import SIGINT
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.background.discovery import FoundParts
+from aegis_cluster.cdc import planners_of
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc.bad_changes import skip_command
@@ -76,6 +78,9 @@ class ConnectorProgram(Program):
                     error.add_note(command)
                 raise
         say(f"feed {capture.feed}: stopped")
+
+    async def find_parts(self, engine: StreamingEngine) -> FoundParts:
+        return FoundParts([*planners_of(self._config, engine)])
 
     def exit_code(self, signal: int, *, was_ready: bool) -> int:
         return SIGNALLED + signal if signal == SIGINT or not was_ready else 0

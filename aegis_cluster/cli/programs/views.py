@@ -15,6 +15,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from aegis_cluster.background.discovery import FoundParts
+from aegis_cluster.cdc import planners_of
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc import engine as capturing
@@ -133,6 +135,9 @@ class ViewsProgram(Program):
             if advice := self._advice_for(str(error)):
                 error.add_note(advice)
             raise
+
+    async def find_parts(self, engine: StreamingEngine) -> FoundParts:
+        return FoundParts([*planners_of(self._config, engine), *self._processor.planners()])
 
     def _advice_for(self, error: str) -> str:
         """Errors name the settings of connectors and processors; say what this command has."""

@@ -20,6 +20,7 @@ from aegis_cluster.client.portal import portal_of
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, sync
+    from aegis_cluster.background.discovery import FoundParts
     from aegis_cluster.background.parts import Runnable
     from aegis_cluster.cli.runner.program import Host, Main
 
@@ -70,6 +71,21 @@ class WorkerProgram(Program):
                 return
         await host.serve(engine, self._parts_in(loaded))
 
+    async def find_parts(self, engine: StreamingEngine) -> FoundParts:
+        from aegis_cluster.background.discovery import FoundParts
+
+        async def declared() -> object:
+            loaded = await self._call(self._loaded, engine)
+            return None if loaded is None else self._listed(loaded)
+
+        found = FoundParts()
+        with users_code(self.name):
+            if callable(self._loaded):
+                await found.add_results(self.name, declared(), engine)
+            else:
+                await found.add(self._listed(self._loaded), engine)
+        return found
+
     def exit_code(self, signal: int, *, was_ready: bool) -> int:
         return 0
 
@@ -90,6 +106,9 @@ class WorkerProgram(Program):
         return loaded
 
     def _parts_in(self, loaded: object) -> list[Runnable]:
+        return [_with_own_run(part) for part in self._listed(loaded)]
+
+    def _listed(self, loaded: object) -> list[Runnable]:
         """Return the parts in a user's value. Raises `BadParameter`, `Misuse`."""
         from aegis_cluster.background.parts import checked_runnables, flatten_runnables, is_runnable
         from aegis_cluster.sync.background import asyncio_form
@@ -99,7 +118,7 @@ class WorkerProgram(Program):
             raise click.BadParameter(f"{self.name} gives {loaded!r:.60}, not {_WANTED}")
         if any(map(inspect.iscoroutine, listed)):
             raise click.BadParameter("a coroutine cannot restart; list `work`, not `work()`")
-        return [_with_own_run(part) for part in checked_runnables(listed)]
+        return checked_runnables(listed)
 
 
 def _with_own_run(part: Runnable) -> Runnable:

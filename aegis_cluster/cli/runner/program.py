@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster import StreamingEngine
+    from aegis_cluster.background.discovery import FoundParts
     from aegis_cluster.background.parts import Runnable
     from aegis_cluster.cli.runner.reporter import Reporter
 
@@ -66,6 +67,10 @@ class Program(ABC):
     @abstractmethod
     async def run(self, engine: StreamingEngine, host: Host) -> None:
         """Make the parts, and have the host serve them."""
+
+    async def find_parts(self, engine: StreamingEngine) -> FoundParts:
+        """Return the parts for `aegis plan`, without starting them."""
+        raise NotImplementedError
 
     def run_loop(self, engine: StreamingEngine, main: Main) -> None:
         """In a child, open the engine and run `main` on its event loop."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics.concurrency.tasks import DeadlineTimer
 from aegis_cluster.basics.concurrency.waiting import is_set_within
+from aegis_cluster.client.connection import dry_run
 from aegis_cluster.client.connection.delays import QuotaDelays
 from aegis_cluster.client.connection.plain_socket import PlainSocket
 from aegis_cluster.errors import (
@@ -361,6 +362,8 @@ class Link:
         """
         if not self.is_ready:
             raise Unavailable(f"There is no connection to {self.endpoint} now.")
+        if dry_run.ACTIVE:
+            dry_run.check_request(api, fields)
         number = next(self._numbers)
         ms_left = max(0, int((deadline - self._loop.time()) * 1000))
         message = encode_request(api, fields, parts, correlation=number, ms_left=ms_left)

@@ -22,6 +22,7 @@ from aegis_cluster.basics.options import check_names, invalid_option, parse_opti
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.coordinators import deletion
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.delivery import AsyncItemIterator, DeliveryTracker
 from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.fixed_messages import frozen_payload
@@ -416,6 +417,7 @@ class PersistentSubscription(Generic[ModelT]):
             return self._consumer
 
     async def _begin(self, deadline: float) -> SubscriptionSession:
+        end_dry_run_at(self)
         dead = [(self._config or self.default_config).dead_letter]
         async with with_acl_hint(
             self._session.cluster,

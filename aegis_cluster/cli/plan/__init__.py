@@ -1,0 +1,1 @@
+"""`aegis plan`: previews the deployment of a whole application."""

@@ -1,0 +1,143 @@
+"""Loads the programs of a deployment in a dry run, and plans the start of each of their parts."""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import redirect_stdout
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.cli.connection import connect
+from aegis_cluster.cli.loading import users_code
+from aegis_cluster.cli.plan.definitions import PYTHON, SavedDefinitions, SavedPart
+from aegis_cluster.client.connection.dry_run import StartInDryRun, dry_run
+from aegis_cluster.client.connection.metadata import no_topic
+from aegis_cluster.client.plans import PartPlan, Planner
+from aegis_cluster.errors import ConfigError, Misuse, TopicNotFound
+
+if TYPE_CHECKING:
+    from aegis_cluster.cli.runner.program import Program
+
+
+@dataclass
+class Preview:
+    """The plan of a whole deployment.
+
+    warnings: those that are about no single part.
+    notes: what is worth knowing, and no reason to fail.
+    """
+
+    plans: list[PartPlan] = field(default_factory=list)
+    definitions: list[SavedPart] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def passes(self, *, is_strict: bool) -> bool:
+        if any(plan.refusals for plan in self.plans):
+            return False
+        is_doubtful = self.warnings or any(plan.warnings or plan.losses for plan in self.plans)
+        return not (is_strict and is_doubtful)
+
+
+def preview_on_cluster(
+    programs: Sequence[Program], bootstrap: str | None, timeout: float
+) -> Preview:
+    preview = Preview()
+
+    async def plan(planner: Planner, engine: StreamingEngine) -> None:
+        try:
+            preview.plans.append(await planner.plan(engine))
+        except (ConfigError, Misuse, TopicNotFound) as error:  # a start would raise it too
+            preview.plans.append(PartPlan(planner.kind, planner.name, refusals=(str(error),)))
+
+    created = _visit_parts(programs, partial(connect, bootstrap, timeout), plan, preview)
+    preview.plans = [_after_creating(created, plan) for plan in preview.plans]
+    return preview
+
+
+def preview_offline(programs: Sequence[Program], saved: SavedDefinitions | None) -> Preview:
+    """Gather the parts' definitions, and compare them with the saved ones, if there are any."""
+    preview = Preview()
+    unmatched = list(saved.parts) if saved else []
+
+    async def compare(planner: Planner, _engine: StreamingEngine) -> None:
+        identity = planner.kind, planner.name
+        definition = json.loads(json.dumps(planner.definition()))
+        preview.definitions.append(SavedPart(*identity, definition))
+        earlier = next((part for part in unmatched if (part.kind, part.name) == identity), None)
+        if earlier is None:
+            preview.plans.append(PartPlan(*identity, is_new=True))
+        else:
+            unmatched.remove(earlier)
+            preview.plans.append(_compared(planner, earlier))
+
+    # The application's functions need an engine. An empty one does for declaring parts.
+    with tempfile.TemporaryDirectory() as directory:
+        _visit_parts(programs, partial(StreamingEngine.open, directory), compare, preview)
+    preview.warnings += (
+        f"The {part.kind} {part.name} is no longer in the deployment. Its state stays until it is"
+        " removed, and a part with another name does not take it over."
+        for part in unmatched
+    )
+    if saved is not None and saved.python != PYTHON:
+        preview.warnings.append(
+            f"The file was saved with {saved.python}, and this is {PYTHON}, so edits of functions"
+            " are not noticed. Save the deployed version with this Python."
+        )
+    return preview
+
+
+def _compared(planner: Planner, saved: SavedPart) -> PartPlan:
+    try:
+        return planner.compare(saved.definition)
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
+        raise ConfigError(
+            f"The saved definition of the {saved.kind} {saved.name} is damaged ({error!r}). Save"
+            " the deployed version again."
+        ) from error
+
+
+def _visit_parts(
+    programs: Sequence[Program],
+    new_engine: Callable[[], StreamingEngine],
+    visit: Callable[[Planner, StreamingEngine], Awaitable[None]],
+    preview: Preview,
+) -> set[str]:
+    """Visit the planners of all programs. Return the topics that their starts would create."""
+
+    async def visit_program(program: Program, engine: StreamingEngine) -> None:
+        found = await program.find_parts(engine)
+        preview.warnings += found.warnings
+        preview.notes += found.notes
+        for planner in found.planners:
+            created.update(planner.creates)
+            with users_code(f"The {planner.kind} {planner.name}"):
+                await visit(planner, engine)
+
+    # What the application prints must not get into the JSON.
+    with dry_run() as created, redirect_stdout(sys.stderr):
+        for program in programs:
+            try:
+                program.load()
+            except StartInDryRun:
+                raise Misuse(
+                    f"{program.name} starts its work when it is imported. Move that under"
+                    ' `if __name__ == "__main__":`.'
+                ) from None
+            program.run_loop(new_engine(), partial(visit_program, program))
+    return created
+
+
+def _after_creating(topics: Collection[str], plan: PartPlan) -> PartPlan:
+    """A part is not rejected for lack of a topic that the deployment itself creates."""
+    missing = [t for t in sorted(topics) if any(str(no_topic(t)) in r for r in plan.refusals)]
+    if not missing:
+        return plan
+    refusals = (r for r in plan.refusals if not any(str(no_topic(t)) in r for t in missing))
+    action = f"It starts once the deployment has created {', '.join(missing)}."
+    return replace(plan, outcome="kept", actions=(*plan.actions, action), refusals=tuple(refusals))
