@@ -22,7 +22,7 @@ from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.event.postgres_target import PostgresTarget
 from aegis_cluster.event.projection import ProjectionRunner
 from aegis_cluster.event.projections.base import Projection, StateProjection
-from aegis_cluster.event.snapshot_plan import Snapshots
+from aegis_cluster.event.snapshot_plan import AggregateSnapshots
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subjects import ERASED, SubjectErased, SubjectKeys
 from aegis_cluster.event.subscription import EventSubscription, Position
@@ -32,6 +32,7 @@ __all__ = [
     "ERASED",
     "TOPIC",
     "AggregateRoot",
+    "AggregateSnapshots",
     "Appended",
     "Event",
     "EventConsumer",
@@ -45,7 +46,6 @@ __all__ = [
     "Projection",
     "ProjectionRunner",
     "SQLiteTarget",
-    "Snapshots",
     "StateProjection",
     "StreamDeleted",
     "StreamInfo",

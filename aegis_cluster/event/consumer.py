@@ -222,7 +222,7 @@ class EventConsumer:
                 else:
                     others.append(message)
             unreadable = None
-            await self._given_up.check(events)
+            await self._given_up.check(events, _messages(events))
             if others:
                 with contextlib.suppress(AegisError):  # the next consumer that gets them retries
                     await self.subscription.ack(others)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.errors import AegisError
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
-    from aegis_cluster.event.consumer import LeasedEvent
+    from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
+    from aegis_cluster.event.model import Event
 
 CHECK_INTERVAL_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 1.0
@@ -31,11 +31,11 @@ class GivenUpEvents:
         self._parked = 0
         self._next_check = -math.inf
 
-    async def check(self, events: Sequence[LeasedEvent]) -> None:
+    async def check(self, events: Sequence[Event], messages: Sequence[LeasedMessage]) -> None:
         """Warn before the program gets these events."""
         name = self._subscription.name
-        for event in events:
-            if event.delivery_count > 1 and event.message.is_last_attempt:
+        for event, message in zip(events, messages, strict=True):
+            if message.delivery_count > 1 and message.is_last_attempt:
                 log.warning(
                     "Subscription %s delivers version %s of %r for the last time. If that fails"
                     " too, the stream goes on without it. With max_deliveries=None it would wait.",

@@ -32,9 +32,9 @@ STREAMS_PER_PAGE: Final = 100
 STREAMS_NAMED: Final = 3
 
 
-class Snapshots(BackgroundPart):
+class AggregateSnapshots(BackgroundPart):
     """Declares where the snapshots of an aggregate are, so that `aegis plan` checks them:
-    `Snapshots(store, Cart, "cart-*")`. Among the parts of a worker it does nothing.
+    `AggregateSnapshots(store, Cart, "cart-*")`. Among a worker's parts it does nothing.
 
     store: an `EventStore`, also a blocking one.
     streams: the name of a stream, or a prefix and `*`.

@@ -10,11 +10,11 @@ import pytest
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event import (
     AggregateRoot,
+    AggregateSnapshots,
     Event,
     EventStore,
     Projection,
     ProjectionRunner,
-    Snapshots,
     SubjectKeyMissing,
     SubjectKeys,
     aggregate_loader,
@@ -81,14 +81,14 @@ SNAPSHOT_OPTIONS = STORE_OPTIONS | {
     "AggregateRoot.snapshot_revision": "revision",
     "AggregateRoot.snapshot_on_edit": "on_edit",
     "EventStore.snapshot_every": "snapshot_every",
-    "Snapshots.kind": "name",
+    "AggregateSnapshots.kind": "name",
 }
 WITHOUT_EFFECT = {
     "Its own options and members are drawn.": """
-        ProjectionRunner.store ProjectionRunner.projection Snapshots.store
+        ProjectionRunner.store ProjectionRunner.projection AggregateSnapshots.store
     """,
     "It says where the state is. Another place has its own state, and its own definition.": """
-        ProjectionRunner.target EventStore.engine EventStore.topic Snapshots.streams
+        ProjectionRunner.target EventStore.engine EventStore.topic AggregateSnapshots.streams
     """,
     "It applies only to a store that does not exist yet.": "EventStore.partitions",
     "It applies to later failures only.": "ProjectionRunner.on_error ProjectionRunner.dead_letter",
@@ -108,7 +108,7 @@ def test_every_option_is_drawn_or_has_no_effect():
         if not name.startswith("_")
     }
     check_options(
-        options_of(ProjectionRunner, EventStore, Snapshots) | members,
+        options_of(ProjectionRunner, EventStore, AggregateSnapshots) | members,
         drawn={*PROJECTION_OPTIONS, *SNAPSHOT_OPTIONS},
         without_effect={
             name: why for why, names in WITHOUT_EFFECT.items() for name in names.split()
@@ -341,7 +341,7 @@ async def deploy_aggregate(bank, version, caplog):
     kind = aggregate_of(version)
     store = bank.store(version)
     ends = await store.ends()
-    plan = await Snapshots(store, kind, "account-*").planners()[0].plan(bank.engine)
+    plan = await AggregateSnapshots(store, kind, "account-*").planners()[0].plan(bank.engine)
     assert await store.ends() == ends
     caplog.clear()
     totals, errors = {}, set()

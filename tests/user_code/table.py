@@ -71,7 +71,7 @@ EXEMPT = {
     "Its argument is a class, a coroutine, a service, or a message that stands for a position.": """
         ChangeSubscription.ack Sandbox.advance_async Sandbox.run_until_idle_async
         StreamingEngine.register_schema Subscriber.ack Subscriber.nack World.run World.start
-        instrument Snapshots events TaskFunction.handle TaskFunction.using TaskQueue
+        instrument AggregateSnapshots events TaskFunction.handle TaskFunction.using TaskQueue
     """,
 }
 """The calls that need no row, by the reason. `*` stands for any class."""

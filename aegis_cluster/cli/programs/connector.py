@@ -15,9 +15,9 @@ from signal import SIGINT
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.background.discovery import FoundParts
-from aegis_cluster.cdc import planners_of
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.basics.concurrency.tasks import background_tasks
+from aegis_cluster.cdc import planners_of
 from aegis_cluster.cdc.bad_changes import skip_command
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.engine import CDCEngine, log

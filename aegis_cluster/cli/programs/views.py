@@ -16,10 +16,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from aegis_cluster.background.discovery import FoundParts
-from aegis_cluster.cdc import planners_of
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc import engine as capturing
+from aegis_cluster.cdc import planners_of
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
 from aegis_cluster.cdc.source import NEW_FEED_ADVICE
 from aegis_cluster.cli.output.bars import ProgressLine

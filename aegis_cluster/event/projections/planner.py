@@ -30,7 +30,7 @@ class ProjectionPlanner(Planner):
         self._target = target
         self._projection = writer.projection
         self._rules = writer.rules
-        self._decoding = Decoding.of(store, writer.projection)
+        self._decoding = writer.decoding
         self._continuity = ProjectionContinuity(store, writer.projection)
         self._plan = partial(PartPlan, self.kind, self.name)
 
@@ -81,6 +81,8 @@ class ProjectionPlanner(Planner):
 
     def _decide(self, revision: int, stored: Decoding, coming: frozenset[str]) -> PartPlan:
         projection = self._projection
+        if revision != projection.revision:  # which may be part of the code's fingerprint
+            stored = msgspec.structs.replace(stored, code="")
         verdict = self._rules.judge(stored, self._decoding, coming, may_rebuild=True)
         changes = changed_settings({"revision": revision}, {"revision": projection.revision})
         plan = self._plan(changes=(*changes, *verdict.changes))

@@ -176,7 +176,10 @@ def test_machines_share_their_keys_through_postgres(server, tmp_path):
     event_id = Event("Registered").event_id
     with contextlib.closing(SubjectKeys(tmp_path / "subjects.sqlite")) as old:
         sealed = old.encrypt("ann", event_id, b"secret")
-    places = {"postgresql://app@localhost/keys": server.dsn, "subjects.sqlite": tmp_path / "subjects.sqlite"}
+    places = {
+        "postgresql://app@localhost/keys": server.dsn,
+        "subjects.sqlite": tmp_path / "subjects.sqlite",
+    }
     here = execute(fragment("reference/events", "copy_from", places))["keys"]
     with contextlib.closing(here), contextlib.closing(SubjectKeys(server.dsn)) as there:
         assert there.decrypt("ann", event_id, sealed) == b"secret"
