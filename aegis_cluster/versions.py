@@ -617,6 +617,12 @@ SNAPSHOT_SUBJECTS: Final = FormatFeature(
     7,
     True,
 )
+STEP_DEFINITIONS: Final = FormatFeature(
+    "a processor's topology",
+    "fingerprints and versions of the steps of streams; the rows that tables keep",
+    7,
+    True,
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

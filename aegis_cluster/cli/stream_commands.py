@@ -123,6 +123,13 @@ async def plan(engine: StreamingEngine, make: Any, as_json: bool) -> None:
         show(("step", "state", "detail"), [(s.name, s.action, s.detail) for s in planned.steps])
         verdict = "be rejected" if planned.refusals else "start"
         say(f"{planned.application_id} would {verdict}.", *planned.refusals)
+        for change in planned.changes:
+            say(f"Changed: {change}")
+        if planned.reread:
+            say(f"It would read up to {planned.reread:,} records again.")
+        for loss in planned.losses:
+            if not any(loss in text for text in (*planned.refusals, *planned.warnings)):
+                say(f"Loss: {loss}")
         for warning in planned.warnings:
             say(f"Warning: {warning}")
     if planned.refusals:
@@ -174,16 +181,28 @@ def _asks_first(command: Callable[..., None]) -> Callable[..., None]:
     is_flag=True,
     help="Keep the state, and only skip the records before POSITION. No offset moves back.",
 )
+@click.option(
+    "--replace-rows",
+    is_flag=True,
+    help="Let the next start replace rows of tables that it cannot compute again.",
+)
 @_asks_first
 @cluster_command()
 async def reset(
-    engine: StreamingEngine, app: str, to: Offset, keep_state: bool, dry_run: bool
+    engine: StreamingEngine,
+    app: str,
+    to: Offset,
+    keep_state: bool,
+    replace_rows: bool,
+    dry_run: bool,
 ) -> Output:
     """Delete the state of the stopped application APP, and let it read its sources again.
 
-    APP is its application_id. Its sinks keep their results, and get the new ones too. Sources that
-    only feed the tables of joins are read from their start. If the command is interrupted, run it
-    again. On a terminal, it asks first.
+    APP is its application_id. State that came from expired records cannot come back; --dry-run
+    shows that. Sink topics get the results again. The next start replaces the rows of a TableSink,
+    but keeps those that it cannot compute again, or is rejected. Sources that only feed the tables
+    of joins are read from their start. If the command is interrupted, run it again. On a terminal,
+    it asks first.
 
     \b
     Examples:
@@ -193,13 +212,16 @@ async def reset(
     from aegis_cluster.stream import reset_application
 
     with hint_if_timestamp(to):
-        done = await reset_application(engine, app, to, keep_state=keep_state, dry_run=dry_run)
+        done = await reset_application(
+            engine, app, to, keep_state=keep_state, dry_run=dry_run, replace_rows=replace_rows
+        )
     cleared, resumes = ("would clear", "would resume") if dry_run else ("cleared", "resumes")
     lines = [f"{cleared} {topic}" for topic in done.topics]
     lines += [f"{app} {resumes} at offset {at} of {p}" for p, at in done.positions.items()]
+    lines += [f"Warning: {loss}" for loss in done.losses]
     positions = [{**p._asdict(), "offset": at} for p, at in done.positions.items()]
     value = {"application_id": app, "dry_run": dry_run, "topics": done.topics}
-    return value | {"positions": positions}, lines
+    return value | {"positions": positions, "losses": done.losses}, lines
 
 
 @stream.command()

@@ -5,11 +5,12 @@ A step is a node of the topology.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import invalid_option
+from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream import node_specs as spec
@@ -30,7 +31,12 @@ class TopologyBuilder:
         self.nodes: list[Node] = []
 
     def add(
-        self, kind: str, what: Any, inputs: tuple[NodeOutput, ...], name: str | None
+        self,
+        kind: str,
+        what: Any,
+        inputs: tuple[NodeOutput, ...],
+        name: str | None,
+        convert: object = None,
     ) -> NodeOutput:
         """Add a step, and return its first output. Raises `ConfigError` for a wrong name."""
         number = len(self.nodes)
@@ -38,7 +44,7 @@ class TopologyBuilder:
         check_name("name", chosen)
         if any(node.name == chosen for node in self.nodes):
             raise ConfigError(f"Two steps are named {chosen!r}; choose another name.", key="name")
-        self.nodes.append(Node(number, chosen, what, inputs, is_named=bool(name)))
+        self.nodes.append(Node(number, chosen, what, inputs, bool(name), _converters(convert)))
         return NodeOutput(number)
 
     # A `SpecialTopic` reads records that need conversion, such as CDC changes.
@@ -71,6 +77,17 @@ class TopologyBuilder:
                         f" ({node.spec.timestamp!r:.80}). Use the same one for both.",
                         key="timestamp",
                     )
+
+
+def _converters(convert: object) -> dict[int, Callable[..., Any]]:
+    if convert is None:
+        return {}
+    functions: dict[Any, Any] = dict(convert) if isinstance(convert, Mapping) else {1: convert}
+    for version, function in functions.items():
+        if type(version) is not int or version < 1 or not callable(function) or is_async(function):
+            allowed = "a function that is not async, or a dict of them by version: {1: …, 2: …}"
+            raise invalid_option("convert", convert, allowed)
+    return functions
 
 
 def escaped(name: str) -> str:

@@ -30,6 +30,7 @@ from aegis_cluster.query.calls import check_types, require
 from aegis_cluster.stream import describe
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.admin.deploy import planned
+from aegis_cluster.stream.admin.planner import ProcessorPlanner
 from aegis_cluster.stream.aggregates import Aggregator, Reduce, aggregator_of
 from aegis_cluster.stream.builder import TopologyBuilder, check_name, escaped
 from aegis_cluster.stream.common.columns import Columns, check_form
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     import os
 
     from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.deployments.plan import Plan
     from aegis_cluster.stream.event_time import ProcessingTime
@@ -64,6 +66,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.windows import WindowKind
 
     Timestamp = str | Callable[[Any], Any] | ProcessingTime | None
+    Convert = Callable[..., Any] | Mapping[int, Callable[..., Any]] | None
 
 
 class _Default(timedelta):
@@ -163,11 +166,12 @@ class StreamProcessor(BackgroundPart):
         ttl: Seconds | None = None,
         name: str | None = None,
         missing_ok: bool = False,
+        convert: Convert = None,
     ) -> Table:
         """Read a topic as a table, with the latest value of each key; None deletes a key.
 
         type: see `source`.
-        ttl: see `to_table`.
+        ttl, convert: see `to_table`.
 
         `table(changes("shop", "orders"))` has the rows of a captured table, as dicts. The key is
         the value of the primary key, or a tuple. Its default name is `shop.orders`. `start` refuses
@@ -180,8 +184,10 @@ class StreamProcessor(BackgroundPart):
                 raise invalid_option(
                     "missing_ok", missing_ok, "False, except for changes(feed, table)"
                 )
-            return self.source(topic, timestamp, type=type).to_table(ttl=ttl, name=name)
-        for option, value in {"timestamp": timestamp, "type": type, "ttl": ttl}.items():
+            source = self.source(topic, timestamp, type=type)
+            return source.to_table(ttl=ttl, name=name, convert=convert)
+        options = {"timestamp": timestamp, "type": type, "ttl": ttl, "convert": convert}
+        for option, value in options.items():
             if value is not None:
                 raise invalid_option(
                     option, value, "None, since a captured table equals the database's"
@@ -294,6 +300,10 @@ class StreamProcessor(BackgroundPart):
         """Return the object by which a `Background` runs this processor."""
         return ProcessorService(self.application_id, self._start_on)
 
+    def planners(self) -> Sequence[Planner]:
+        """Return the object by which `aegis plan` checks this processor."""
+        return [ProcessorPlanner(self.topology, self.settings)]
+
     async def _start_on(self, engine: StreamingEngine) -> Running:
         """Not `start`, which blocks in a subclass."""
         end_dry_run_at(self)
@@ -323,6 +333,8 @@ class Stream:
         without a name is identified by its place in the topology.
     with_record: the function gets a `Record` instead, which also has the key, event time, headers
         and window.
+    convert: a function that converts each stored value of the step, once, when it is first
+        deployed. For later conversions, a dict of functions by version: `{1: first, 2: second}`.
     """
 
     processor: StreamProcessor
@@ -469,6 +481,7 @@ class Stream:
         *,
         on_timer: Callable[[Timer, State], Any] | None = None,
         name: str | None = None,
+        convert: Convert = None,
     ) -> Stream:
         """Call `function(record, state)` for each record, with the `State` of its key, and
         `on_timer(timer, state)` when the watermark reaches a timer.
@@ -478,7 +491,7 @@ class Stream:
         """
         on_timer = None if on_timer is None else _callable("on_timer", on_timer)
         step_spec = spec.Process(_callable("process", function), on_timer)
-        return _step(_together(self), "process", step_spec, name)
+        return _step(_together(self), "process", step_spec, name, convert)
 
     def window(
         self,
@@ -511,6 +524,7 @@ class Stream:
         *,
         ttl: Seconds | None = None,
         name: str | None = None,
+        convert: Convert = None,
     ) -> Stream:
         """Return, for each record, the aggregate of all values of its key so far, without windows.
 
@@ -522,15 +536,17 @@ class Stream:
                 "aggregate", aggregate, "an aggregate such as Count(), without a window()"
             )
         step_spec = spec.RunningAggregate(aggregator, _ttl_ms(ttl))
-        return _step(_together(self), "aggregate", step_spec, name)
+        return _step(_together(self), "aggregate", step_spec, name, convert)
 
-    def to_table(self, *, ttl: Seconds | None = None, name: str | None = None) -> Table:
+    def to_table(
+        self, *, ttl: Seconds | None = None, name: str | None = None, convert: Convert = None
+    ) -> Table:
         """Return a table with the latest value of each key; None deletes a key.
 
         ttl: delete a key that had no record for this time, in event time.
         """
         self.processor.builder.accept_deletions(self.port)
-        stream = _step(_together(self), "table", spec.TableOf(_ttl_ms(ttl)), name)
+        stream = _step(_together(self), "table", spec.TableOf(_ttl_ms(ttl)), name, convert)
         return Table(stream)
 
     def join(
@@ -545,6 +561,7 @@ class Stream:
         wait: Seconds | None = None,
         name: str | None = None,
         limit: int = STREAM_WINDOW_VALUES_MAX,
+        convert: Convert = None,
     ) -> Stream:
         """Join records of the same key by `function(value, other_value)`.
 
@@ -558,6 +575,7 @@ class Stream:
         wait: for a table: how long after its storing a record without a row waits for one. By
             default it does not, except for 5 s within one feed that has several partitions.
         limit: the most records of one key that may wait for partners in each stream.
+        convert: gets each stored value and its side, `"left"` or `"right"`.
         """
         _callable("join", function)
         wait_ms = None if wait is None else span_ms(wait, "wait", least=0)
@@ -566,7 +584,7 @@ class Stream:
                 raise ConfigError("A join with a table takes no within=.", key="within")
             _check_how(how, "inner", "left")
             _same_processor(self, (other.changes,))
-            return self._looked_up(other.changes, function, how, load_first, wait_ms, name)
+            return self._looked_up(other.changes, function, how, load_first, wait_ms, name, convert)
         _same_processor(self, (other,))
         if load_first or wait is not None:
             raise ConfigError("load_first= and wait= are for a join with a table.", key="wait")
@@ -577,7 +595,7 @@ class Stream:
         has_grace = grace is not NO_GRACE
         grace_ms = span_ms(grace, "grace", least=0)
         step_spec = spec.StreamJoin(within_ms, grace_ms, function, how, limit, has_grace)
-        return _joined("join", step_spec, self, other, name)
+        return _joined("join", step_spec, self, other, name, convert)
 
     # ---- ends
 
@@ -631,6 +649,7 @@ class Stream:
         load_first: bool,
         wait_ms: int | None,
         name: str | None,
+        convert: Convert,
     ) -> Stream:
         topology = self.processor.topology
         if load_first and topics_before(topology, rows.port) <= topics_before(topology, self.port):
@@ -643,7 +662,7 @@ class Stream:
         # is based.
         records = replace(self, is_rekeyed=True) if wait_ms else self
         lookup = spec.TableLookup(function, how, bool(load_first), wait_ms)
-        return _joined("lookup", lookup, records, rows, name)
+        return _joined("lookup", lookup, records, rows, name, convert)
 
     def _sink_table(self, target: TableSink, name: str | None) -> StreamProcessor:
         nodes = self.processor.builder.nodes
@@ -689,6 +708,7 @@ class WindowedStream:
         early: Callable[[Stream], object] | None = None,
         every: Seconds | None = None,
         name: str | None = None,
+        convert: Convert = None,
     ) -> Stream:
         """Return one result for each window of each key: from a function of the window's values (a
         `Window`, in event-time order), or from an incremental aggregate: `Count()`,
@@ -699,6 +719,8 @@ class WindowedStream:
             dropped.
         early: gets the stream of preliminary results, sent for each changed window whenever event
             time has advanced by `every`.
+        convert: see `Stream`. It gets the state of each open window; of sessions, sliding windows
+            and those with a function, each stored value.
 
         The event time of a result is the last millisecond of its window.
 
@@ -711,7 +733,7 @@ class WindowedStream:
         step_spec = spec.WindowAggregate(
             self.kind, self.grace_ms, aggregator, self.limit, early_ms, self.has_grace
         )
-        results = _step(_together(self.stream), "window", step_spec, name)
+        results = _step(_together(self.stream), "window", step_spec, name, convert)
         if late is not None:
             call_sync(discard_result, late, _at(results, NodeOutput(results.port.node, 1)))
         if early is not None:
@@ -724,11 +746,12 @@ class WindowedStream:
         *,
         late: Callable[[Stream], object] | None = None,
         name: str | None = None,
+        convert: Convert = None,
     ) -> Stream:
         """Return one result for each window of each key: `combine(result, value)` for each value
         after the first."""
         _callable("reduce", combine)
-        return self.aggregate(Reduce(combine), late=late, name=name)
+        return self.aggregate(Reduce(combine), late=late, name=name, convert=convert)
 
 
 @dataclass(frozen=True)
@@ -934,8 +957,11 @@ class GroupedTable:
         return _LiveTable(table.processor, port, names if names == by else ())
 
 
-def _step(stream: Stream, kind: str, step_spec: Any, name: str | None) -> Stream:
-    return _at(stream, stream.processor.builder.add(kind, step_spec, (stream.port,), name))
+def _step(
+    stream: Stream, kind: str, step_spec: Any, name: str | None, convert: Convert = None
+) -> Stream:
+    builder = stream.processor.builder
+    return _at(stream, builder.add(kind, step_spec, (stream.port,), name, convert))
 
 
 def _at(stream: Stream, port: NodeOutput) -> Stream:
@@ -986,12 +1012,20 @@ def _repartitioned(*streams: Stream) -> list[Stream]:
     ]
 
 
-def _joined(kind: str, step_spec: Any, left: Stream, right: Stream, name: str | None) -> Stream:
+def _joined(
+    kind: str,
+    step_spec: Any,
+    left: Stream,
+    right: Stream,
+    name: str | None,
+    convert: Convert = None,
+) -> Stream:
     """Add a step that joins two streams. The same tasks have to read both, and a task reads one
     partition, so two topics have to become one."""
     if len(left.sources | right.sources) != 1 or left.is_rekeyed or right.is_rekeyed:
         left, right = _repartitioned(left, right)
-    return _at(left, left.processor.builder.add(kind, step_spec, (left.port, right.port), name))
+    ports = left.port, right.port
+    return _at(left, left.processor.builder.add(kind, step_spec, ports, name, convert))
 
 
 def _has_windows(nodes: Sequence[Node], port: NodeOutput) -> bool:

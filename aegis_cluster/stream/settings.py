@@ -73,6 +73,8 @@ class ProcessorOptions(TypedDict, total=False):
     drop: str | Sequence[str]
     partial: str | Sequence[str]
     view_memory: int | str | None
+    keep: str | Sequence[str]
+    replace_rows: str | Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,9 +101,11 @@ class ProcessorSettings(Options):
         fast clock does not make the records of all others late. None: event time follows every
         record, for data that lies in the future by nature, such as appointments.
     revision: a number that rises with each version of the application. Once one has started, lower
-        ones are rejected.
-    on_edit: what a start does if a function of a live table has changed, and `revision` has not:
-        `"warn"` that earlier rows keep their results, `"rebuild"` the tables, or `"refuse"`.
+        ones are rejected. A higher one computes live tables and edited steps again.
+    on_edit: what a start does if a function on which state depends has changed, and `revision` has
+        not: `"warn"` that earlier records keep their results, `"rebuild"` the state, or `"refuse"`.
+    keep: steps of streams whose state is still right, although their functions have changed.
+    replace_rows: table sinks that may lose rows which cannot be computed again.
     drop: steps that were removed, and whose state may be deleted.
     partial: steps that may lack earlier records, if their state cannot be filled with all of them.
     view_memory: the memory that DuckDB may use for all views of a worker, such as `"200MiB"`. The
@@ -124,11 +128,13 @@ class ProcessorSettings(Options):
     close_after_idle: Seconds | None = option(span(1))
     stall_timeout: Seconds | None = option(span(1_000))
     on_edit: str = option(one_of("warn", "rebuild", "refuse"), "warn")
+    keep: tuple[str, ...] = option(STEPS, ())
+    replace_rows: tuple[str, ...] = option(STEPS, ())
 
     def __post_init__(self) -> None:
         Options.__post_init__(self)
         required = "on_error", "commit_interval", "idle_timeout", "standby_replicas"
-        for name in (*required, "revision", "drop", "partial", "on_edit"):
+        for name in (*required, "revision", "drop", "partial", "on_edit", "keep", "replace_rows"):
             if getattr(self, name) is None:
                 raise invalid_option(name, None, "a value, or leave it out")
         if self.dead_letter is not None and self.on_error != "dead_letter":

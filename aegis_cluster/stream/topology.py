@@ -16,7 +16,7 @@ rows. Nodes "behind" another one are downstream of it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -50,6 +50,7 @@ from aegis_cluster.stream.tables.specs import (
     is_derived,
     is_live,
 )
+from aegis_cluster.stream.windows import Session, Sliding
 from aegis_cluster.wire.view_topics import view_topic
 
 if TYPE_CHECKING:
@@ -75,6 +76,7 @@ class Node:
     number: its index in the topology.
     inputs: the outputs that feed it.
     is_named: whether the user named it; otherwise its name contains its number.
+    converters: the functions of `convert=`, by the version of the state that each returns.
     """
 
     number: int
@@ -83,6 +85,7 @@ class Node:
     spec: Any
     inputs: tuple[NodeOutput, ...]
     is_named: bool = False
+    converters: Mapping[int, Callable[..., Any]] = field(default_factory=dict, hash=False)
 
     @property
     def is_stateful(self) -> bool:
@@ -101,6 +104,17 @@ class Node:
         """The operator's incremental aggregate, if it has one."""
         aggregate = getattr(self.spec, "aggregate", None)
         return aggregate if isinstance(aggregate, Aggregator) else None
+
+    @property
+    def always_stores_values(self) -> bool:
+        """Whether it has windows that aggregate their values only when they close."""
+        return isinstance(getattr(self.spec, "window", None), Session | Sliding)
+
+    @property
+    def stores_values(self) -> bool:
+        """Whether it has windows that store their values one by one."""
+        has_function = isinstance(self.spec, WindowAggregate) and self.aggregator is None
+        return has_function or self.always_stores_values
 
     @property
     def shape(self) -> str:

@@ -29,11 +29,13 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
 )
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.reading import read_some
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
+from aegis_cluster.stream.deployments.gaps import gap_of
 from aegis_cluster.stream.deployments.layout import (
     check_topics,
     compacted_sinks,
@@ -41,10 +43,20 @@ from aegis_cluster.stream.deployments.layout import (
     may_store,
     sources_of,
 )
-from aegis_cluster.stream.deployments.plan import DeploymentComparison, Plan, StepPlan
-from aegis_cluster.stream.deployments.sink_checks import checked_sinks, require_usable_sinks
+from aegis_cluster.stream.deployments.plan import (
+    DeploymentComparison,
+    Plan,
+    StepPlan,
+    require_revision,
+)
+from aegis_cluster.stream.deployments.sink_checks import (
+    checked_sinks,
+    require_usable_sinks,
+    table_contents,
+)
+from aegis_cluster.stream.deployments.table_losses import Gap
 from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
-from aegis_cluster.stream.node_specs import Source
+from aegis_cluster.stream.node_specs import Source, WriteTable
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.state_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
@@ -71,7 +83,7 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         await _prepare_event_sources(engine, topology)
         inspection = _Inspection(app, topology, settings, await app.deployment())
         comparison = await inspection.compare(is_preview=True)
-        plan = comparison.plan
+        plan = replace(comparison.plan, is_new=inspection.is_new)
         await check_topics(engine, comparison.topology)
         await _require_views(engine, topology, is_preview=True)
         catalogs = await check_catalogs(engine, topology, is_preview=True)
@@ -79,7 +91,8 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         steps = (_with_way(step, ways.get(step.name)) for step in plan.steps)
         warnings = [*plan.warnings, *catalogs.warnings]
         warnings += topology_warnings(topology, compacted_sinks(engine, topology))
-        plan = replace(plan, steps=tuple(steps), warnings=tuple(warnings))
+        reread = await inspection.reread(comparison)
+        plan = replace(plan, steps=tuple(steps), warnings=tuple(warnings), reread=reread)
         # A loss is a partition that no longer continues at its task's offset.
         refusals = await losses(app, comparison.topology, comparison.deployment)
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
@@ -172,6 +185,7 @@ async def _deploy(
             text += (
                 ", like another application_id, processes what the sources still have once more."
             )
+            text += "" if RESET_CAVEAT in text else f" {RESET_CAVEAT}"
         raise TopologyChanged(f"The topology of {app.id} does not fit its state. {text}")
     # Only to validate the memory limit of the views.
     memory_of_each(comparison.topology, settings)
@@ -207,6 +221,9 @@ class _Inspection:
         self._stored = stored
         self._given = topology
         self._positions: dict[TopicPartition, GroupPosition] = {}
+        self._recreated: set[str] = set()
+        self.is_new = not stored.number
+        """Whether the application has never run, as far as `compare` has found."""
 
     async def compare(self, *, is_preview: bool = False) -> DeploymentComparison:
         """Compare the topologies, and check the table sinks. Raises `TopologyChanged` for what no
@@ -223,7 +240,36 @@ class _Inspection:
             if report.blank:
                 comparison = await self._compare(frozenset(report.blank), is_preview=is_preview)
             comparison.judge_sinks(report)
+        for name, topics in comparison.incomplete_sinks.items():
+            (node,) = (node for node in comparison.topology.nodes if node.name == name)
+            contents = await table_contents(comparison.topology, node)
+            if contents.rows != 0:
+                gaps = {topic: await self._gap(comparison, name, topic) for topic in topics}
+                comparison.judge_table(name, contents, gaps)
         return comparison
+
+    async def _gap(self, comparison: DeploymentComparison, sink: str, topic: str) -> Gap:
+        is_filled = sink in comparison.fill.steps and topic in comparison.fill.topics
+        starts = {} if is_filled else {p: at.offset for p, at in self._positions.items()}
+        source = comparison.topology.roots(topic)[0].spec
+        is_recreated = topic in self._recreated
+        return await gap_of(self._app, topic, starts, source, is_recreated=is_recreated) or Gap()
+
+    async def reread(self, comparison: DeploymentComparison) -> int | None:
+        """Return how many records a start would read again; None for the rows of live tables."""
+        if self.is_new:
+            return 0
+        starts = {partition: at.offset for partition, at in self._positions.items()}
+        if not self._stored.is_deployed and self._stored.floors:  # after a reset
+            offsets = await self._offsets(self._topology.source_topics)
+            return sum(
+                len(range(max(kept.start, starts.get(p, 0)), kept.stop))
+                for p, kept in offsets.items()
+            )
+        if not comparison.fill.topics:
+            return comparison.plan.reread
+        offsets = await self._offsets(comparison.fill.topics)
+        return sum(len(range(kept.start, starts.get(p, 0))) for p, kept in offsets.items())
 
     async def _compare(
         self, blank: frozenset[str] = frozenset(), *, is_preview: bool
@@ -252,7 +298,8 @@ class _Inspection:
             )
             await self._require_topics(comparison)
             new = comparison.deployment
-            if (new.steps, new.generation) == (stored.steps, stored.generation):
+            is_same = (new.steps, new.generation) == (stored.steps, stored.generation)
+            if is_same and not comparison.has_edits:
                 return comparison
         await self._engine.list_topics()
         self._positions = await self._app.positions()
@@ -265,6 +312,7 @@ class _Inspection:
             # Infer the steps from the changelogs, since releases up to 0.3 store no deployment.
             stored = await adopted(self._app, self._topology, stored, self._positions, sinks)
             if stored.steps:
+                self.is_new = False
                 read = {at.topic for at in self._positions} | {step.topic for step in stored.steps}
             elif stored is self._stored:  # its offsets only say where it is to begin
                 read = set()
@@ -272,14 +320,20 @@ class _Inspection:
             read |= {*stored.sources}
         else:
             sinks = stored.sinks if read and not stored.steps else await self._used_sinks()
-            stored = structs.replace(stored, steps=(), sinks=sinks)
+            written = stored.table_functions
+            stored = structs.replace(stored, steps=(), sinks=sinks, written=written)
         read &= {*self._topology.source_topics}
         sink_offsets = (
             await self._sink_offsets() if any(step.is_output for step in stored.steps) else {}
         )
+        sources = self._topology.source_topics
+        has_tables = any(isinstance(node.spec, WriteTable) for node in self._topology.nodes)
+        expired = await self._expired(sources if has_tables else read)
+        logs = {p.topic: log for p, log in self._app.logs(sources).items() if not p.partition}
+        self._recreated = {t for t, log in logs.items() if stored.logs.get(t, log) != log}
         status = DeploymentStatus(
             frozenset(read),
-            await self._expired(read),
+            expired & read,
             await self._busy(stored, has_workers=has_workers),
             await self._is_filling(stored),
             has_workers,
@@ -292,20 +346,18 @@ class _Inspection:
                 if any(kept) and not any(k.start for k in kept)
             ),
             frozenset(topic for topic, kept in sink_offsets.items() if not any(kept)),
+            frozenset() if has_workers else self._unread(stored),
+            expired | self._recreated,
+            await self._begun(sources if has_tables else ()),
+            logs,
         )
         return DeploymentComparison(self._topology, self._settings, stored, status)
 
     def _require_deployable(self) -> None:
         stored = self._stored
-        revision = self._settings.revision
         if stored.unfinished:  # a reset or a deletion has begun
             raise TopologyChanged(self._app.unfinished(stored))
-        if revision < stored.revision:
-            raise TopologyChanged(
-                f"This is revision {revision} of {self._app.id}, but revision {stored.revision} is"
-                " deployed. Run that one. To go back on purpose, give this version"
-                f" revision={stored.revision + 1}."
-            )
+        require_revision(self._app.id, self._settings, stored)
 
     async def _require_topics(self, comparison: DeploymentComparison) -> None:
         """A topic that was deleted would be created again, without its state or records."""
@@ -321,7 +373,7 @@ class _Inspection:
             raise TopologyChanged(
                 f"Topic {missing[0]} was deleted, and with it state of {self._app.id}. `aegis"
                 f" stream reset {self._app.id}` computes all state again, from what the sources"
-                " still have."
+                f" still have. {RESET_CAVEAT}"
             )
 
     # ---- the status of the stored deployment
@@ -359,6 +411,18 @@ class _Inspection:
                 if await self._app.continuity(p, Point(0)) is Continuity.HOLE
             ]
         )
+
+    async def _begun(self, topics: Iterable[str]) -> frozenset[str]:
+        offsets = await self._offsets(topics)
+        return frozenset(
+            partition.topic
+            for partition, at in self._positions.items()
+            if partition in offsets and at.offset > offsets[partition].start
+        )
+
+    def _unread(self, stored: Deployment) -> frozenset[str]:
+        read = {p.topic for p, at in self._positions.items() if at.offset and not at.is_reset}
+        return frozenset(stored.repartitions) - read
 
     async def _busy(self, stored: Deployment, *, has_workers: bool) -> frozenset[str]:
         """Return the repartition topics that may have unprocessed records."""

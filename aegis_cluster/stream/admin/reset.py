@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -37,7 +37,9 @@ from aegis_cluster.stream.builder import check_name
 from aegis_cluster.stream.common.failure_ids import topic_in
 from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.deployments.deployment import Deployment
+from aegis_cluster.stream.deployments.decisions import listed
+from aegis_cluster.stream.deployments.deployment import Deployment, topic_of
+from aegis_cluster.stream.deployments.gaps import gap_of
 from aegis_cluster.stream.running import state_directory
 from aegis_cluster.stream.runtime.state_offsets import read_entries
 from aegis_cluster.stream.topology import SINGLE
@@ -54,10 +56,12 @@ class Reset:
 
     positions: the offsets at which the application continues.
     topics: the internal topics whose contents it gives up.
+    losses: what cannot be computed again, since the sources lack earlier records.
     """
 
     positions: dict[TopicPartition, int]
     topics: tuple[str, ...]
+    losses: tuple[str, ...] = ()
 
 
 async def reset_application(
@@ -67,19 +71,26 @@ async def reset_application(
     *,
     keep_state: bool = False,
     dry_run: bool = False,
+    replace_rows: bool = False,
 ) -> Reset:
     """Delete the state of a stopped application, and let it read its sources from `to` on. Sources
-    that only feed the tables of joins are read from their start. Sinks keep their results; those
-    of live tables get the difference once the tables are rebuilt.
+    that only feed the tables of joins are read from their start. Sink topics keep their results;
+    those of live tables get the difference once the tables are rebuilt.
+
+    The next start replaces the rows of each `TableSink`. If the sources lack earlier records, it
+    keeps the rows where that is right, and is rejected otherwise.
 
     keep_state: only skip the records before `to`, by default those that are deleted already. No
         offset moves back then, and captured tables that would miss changes are read again.
+    replace_rows: let the next start replace rows that it cannot compute again.
     dry_run: change nothing.
 
     Raises `GroupNotFound`, `GroupNotEmpty`, `OffsetOutOfRange`. After any other error, call it
     again.
     """
     start = Offset.of(to)
+    if keep_state and replace_rows:
+        raise Misuse("A reset that keeps the state replaces no rows; give only one of the two.")
     app = await _Stopped.of(engine, application_id)
     # `number` counts the stored deployments, so 0 means that there is none.
     if not (app.stored.number or app.committed or app.state_topics):
@@ -90,6 +101,7 @@ async def reset_application(
     positions |= await app.offsets(tables, Offset.EARLIEST)
     if keep_state:
         return await _skip(app, positions, dry_run=dry_run)
+    losses = await app.losses(positions, replaces_rows=replace_rows)
     if not dry_run:
         await app.begin("reset")
         ends: dict[TopicPartition, int] = {}
@@ -122,9 +134,13 @@ async def reset_application(
                 reset=generation if outputs else 0,
                 is_guarded=bool(outputs),
                 skips=tuple(skip for skip in stored.skips if topic_in(skip) in ("", *app.sources)),
+                written=stored.table_functions,
+                may_replace_rows=replace_rows,
+                logs=stored.logs,
+                read_again=dict.fromkeys(app.sources, generation),
             )
         )
-    return Reset(dict(sorted(positions.items())), tuple(app.state_topics))
+    return Reset(dict(sorted(positions.items())), tuple(app.state_topics), losses)
 
 
 async def _skip(app: _Stopped, least: dict[TopicPartition, int], *, dry_run: bool) -> Reset:
@@ -190,6 +206,12 @@ async def delete_application(
     return topics
 
 
+def _is_behind_output(step: StoredStep, stored: Deployment) -> bool:
+    return step.is_table_sink and any(
+        other.is_output and step.name in other.behind for other in stored.steps
+    )
+
+
 class _Stopped(Application):
     """An application without workers."""
 
@@ -229,6 +251,43 @@ class _Stopped(Application):
             == counts.get(step.topic, most)
             > 0
         )
+
+    async def losses(
+        self, starts: Mapping[TopicPartition, int], *, replaces_rows: bool
+    ) -> tuple[str, ...]:
+        """Describe what cannot be computed again from these offsets."""
+        stored = self.stored
+        captured = {step.topic for step in stored.steps if step.shape.startswith("CapturedTable")}
+        losses = []
+        for topic in self.sources:
+            logs = self.logs([topic]).values()
+            is_recreated = topic in stored.logs and stored.logs[topic] not in logs
+            fed = [
+                step
+                for step in stored.steps
+                if any(topic_of(origin) == topic for side in step.inputs for origin in side)
+            ]
+            if topic in captured:  # a snapshot brings the rows of captured tables back
+                fed = [
+                    step for step in fed if not step.is_live and not _is_behind_output(step, stored)
+                ]
+            names = [step.name for step in fed if not step.is_automatic]
+            is_unknown = not stored.is_deployed
+            if (names or is_unknown) and (
+                gap := await gap_of(self, topic, starts, is_recreated=is_recreated)
+            ):
+                losses.append(
+                    f"{self.id} will not get {gap.described(topic)} again, so what they gave to"
+                    f" {listed(names) or 'its state'} cannot be computed again."
+                )
+        if losses and stored.table_functions:
+            losses.append(
+                "The next start replaces the rows of its tables by incomplete results."
+                if replaces_rows
+                else "Its tables keep their rows. If the next start would have to replace some by"
+                " incomplete results, it is rejected; --replace-rows accepts that loss."
+            )
+        return tuple(losses)
 
     async def _require_no_workers(self) -> None:
         if workers := await self.workers():

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from aegis_cluster.errors import TopologyChanged
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.deployments.deployment import StoredStep, stored_steps
 from aegis_cluster.stream.stores.state import CHECKPOINT_KEY
 from aegis_cluster.stream.tables.rebuild import DOWNGRADE_GUARDS
@@ -117,6 +118,6 @@ def _require_unmoved(
             keep = f" If it is right, `aegis stream reset {app.id} --keep-state` accepts it."
             raise TopologyChanged(
                 f"The committed offset of {app.id} in {partition} was reset or deleted, but its"
-                f" state was not. `aegis stream reset {app.id}` resets both."
+                f" state was not. `aegis stream reset {app.id}` resets both. {RESET_CAVEAT}"
                 + (keep if is_moved else "")
             )

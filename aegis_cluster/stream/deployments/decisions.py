@@ -11,11 +11,13 @@ steps; one of them is the output, which sends a table's changes. "Behind" means 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.deployments import fill_paths
+from aegis_cluster.stream.deployments.conversion import form_in
 from aegis_cluster.stream.deployments.deployment import (
     Backfill,
     sink_name,
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import StoredStep
     from aegis_cluster.stream.topology import Node
 
-Action = Literal["kept", "filled", "partial", "dropped", "rejected"]
+Action = Literal["kept", "migrated", "filled", "partial", "dropped", "rejected"]
 
 
 class DeploymentStatus(NamedTuple):
@@ -54,6 +56,14 @@ class DeploymentStatus(NamedTuple):
     """The sink topics that have all records that they have got, and at least one."""
     empty: frozenset[str] = frozenset()
     """The sink topics that have no records."""
+    unread: frozenset[str] = frozenset()
+    """The repartition topics of which nothing has been processed."""
+    truncated: frozenset[str] = frozenset()
+    """The sources, read or not, that have lost their first records or were created again."""
+    begun: frozenset[str] = frozenset()
+    """The sources in which it would not continue at the first record."""
+    logs: Mapping[str, int] = {}
+    """The id of the first log of each source."""
 
 
 class StepDecision(NamedTuple):
@@ -149,15 +159,23 @@ def _obstacle_of_output(diff: Diff, status: DeploymentStatus, output: Node) -> s
 def _keep(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     old = diff.old[name]
     new = diff.new[name]
-    if misfit := mismatch(old, new):
+    if misfit := mismatch(diff.adapted(name), new):
         refusal = (
             f"Step {name!r} cannot use its state: {misfit}. To compute it again, give the step"
             f" another name, and add drop=[{name!r}] to the StreamProcessor."
         )
+        if name not in (*diff.converted, *diff.settings.keep):
+            refusal += f" So does revision={diff.stored.revision + 1}."
+        if diff.nodes[name].aggregator and form_in(old.shape) != form_in(new.shape):
+            refusal += " To go on with the state in another aggregate, give the step convert=."
         return StepDecision("rejected", misfit, refusal)
     if missed := _missed_by(diff, status, old, new):
         why = f"it now also reads {listed(missed)}, which was read before"
         return _partial(name, diff, status, why, Backfill())
+    if name in diff.converted:
+        return StepDecision("migrated", f"converted to version {new.version}")
+    if name in diff.reshaped:
+        return StepDecision("migrated", f"becomes {new.shape}")
     return StepDecision("kept", "" if old.shape == new.shape else f"becomes {new.shape}")
 
 
@@ -263,7 +281,7 @@ def _partial(
     if (fill.steps or step.is_table_sink) and _is_behind_live_table(diff, status, name):
         refusal = (
             f"Step {name!r} needs all rows of its table, but {why}. Stop the workers, and run"
-            f" `aegis stream reset {diff.topology.application_id}`."
+            f" `aegis stream reset {diff.topology.application_id}`. {RESET_CAVEAT}"
         )
         return StepDecision("rejected", why, refusal, fill)
     if is_accepted:
@@ -272,6 +290,11 @@ def _partial(
         f"Step {name!r} would lack earlier records: {why}. To do without them, add"
         f" partial=[{name!r}] to the StreamProcessor."
     )
+    if name in diff.recomputed:
+        refusal += (
+            " That gives up its present state. If the edit leaves this state right, add"
+            f" keep=[{name!r}] instead; otherwise the step can convert it with convert=."
+        )
     return StepDecision("partial", why, refusal, fill)
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from aegis_cluster.errors import TopologyChanged
-from aegis_cluster.stream.deployments.functions import digest_of
+from aegis_cluster.stream.deployments.functions import StreamFingerprints, digest, digest_of
 from aegis_cluster.stream.node_specs import (
     Call,
     Merge,
@@ -51,6 +51,9 @@ class StoredStep(Struct, frozen=True):
     fields: what its keys and aggregates read, in words, unless a function does that.
     is_automatic: whether Aegis has added the step, and not the user.
     digest: of a live table's functions, or of the address of a table sink; empty if not known.
+    functions: for a step of a stream, the fingerprints on which its state depends, by their role.
+    version: of its state, which `convert=` raises.
+    converter: the fingerprint of the function for that version.
     """
 
     name: str
@@ -61,6 +64,9 @@ class StoredStep(Struct, frozen=True):
     fields: dict[str, str] = field(default_factory=dict)
     is_automatic: bool = False
     digest: str = ""
+    functions: dict[str, str] = field(default_factory=dict)
+    version: int = 0
+    converter: str = ""
 
     @property
     def is_live(self) -> bool:
@@ -107,6 +113,14 @@ class Deployment(Struct, frozen=True):
     resent: the generation in which each output sends all rows.
     is_guarded: some task may have yet to rebuild its tables, which release 0.4 would not do.
     skips: the ids of the failures that `aegis stream skip` has named, the oldest first.
+    repartitioned: by repartition topic, the fingerprint of the steps that write to it.
+    conversions: by step and version of its state, the generation that converts it.
+    kept_rows: the table sinks that did not empty their tables, each with the time before which
+        it leaves the rows of windows alone.
+    written: by the shape of an earlier table sink, the fingerprint of its rows.
+    may_replace_rows: the last reset has accepted that tables lose rows.
+    logs: for each source, the id of its first log when the steps last changed.
+    read_again: for each source, the generation in which steps last got its old records.
     """
 
     number: int
@@ -128,10 +142,23 @@ class Deployment(Struct, frozen=True):
     resent: dict[str, int] = field(default_factory=dict)
     is_guarded: bool = False
     skips: tuple[str, ...] = ()
+    repartitioned: dict[str, str] = field(default_factory=dict)
+    conversions: dict[str, dict[int, int]] = field(default_factory=dict)
+    kept_rows: dict[str, int] = field(default_factory=dict)
+    written: dict[str, str] = field(default_factory=dict)
+    may_replace_rows: bool = False
+    logs: dict[str, int] = field(default_factory=dict)
+    read_again: dict[str, int] = field(default_factory=dict)
 
     def next_generation(self, now_ms: int) -> int:
         """A generation follows the clock, so that none repeats if stored deployments are lost."""
         return max(self.generation + 1, now_ms)
+
+    @property
+    def table_functions(self) -> dict[str, str]:
+        """As `written`, with the present table sinks."""
+        sinks = (step for step in self.steps if step.is_table_sink)
+        return self.written | {sink.shape: sink.functions.get("input", "") for sink in sinks}
 
     @property
     def places(self) -> set[tuple[str, str, str]]:
@@ -154,6 +181,7 @@ def is_live_shape(shape: str) -> bool:
 def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
     """Describe the steps with state. Those of each topic are in the order in which they run."""
     origins = origins_of(topology)
+    fingerprints = StreamFingerprints(topology)
     # A port is the output of an earlier node that feeds an input.
     return tuple(
         StoredStep(
@@ -165,6 +193,9 @@ def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
             _fields(topology, node),
             isinstance(node.spec, TableSpec) and node.spec.is_automatic,
             _digest(node),
+            fingerprints.of_state(node),
+            max(node.converters, default=0),
+            digest(node.converters[max(node.converters)]) if node.converters else "",
         )
         for topic in topology.task_topics
         for node in topology.stateful(topic)

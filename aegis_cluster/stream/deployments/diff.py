@@ -9,9 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
+from aegis_cluster.stream.aggregates import Together
 from aegis_cluster.stream.deployments import functions
+from aegis_cluster.stream.deployments.conversion import form_in, kept_fields, with_form_of
 from aegis_cluster.stream.deployments.deployment import (
     sink_names,
     stored_steps,
@@ -26,7 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Diff:
     """Two versions of an application, and which of their steps with state are the same."""
 
@@ -49,6 +54,8 @@ class Diff:
     """Whether the application has asked to compute its live tables again."""
     is_rebuilt: bool
     """Whether the live tables are computed again from their current rows."""
+    recomputed: frozenset[str] = frozenset()
+    """The steps of streams that give up their state because of an edit."""
 
     @property
     def new_outputs(self) -> tuple[str, ...]:
@@ -63,14 +70,95 @@ class Diff:
             return []
         return [name for name in self.kept if _is_edited(self.old[name], self.nodes[name])]
 
+    @cached_property
+    def converted(self) -> dict[str, range]:
+        """The kept steps whose state gets new versions, with these."""
+        found = {n: range(self.old[n].version + 1, self.new[n].version + 1) for n in self.kept}
+        return {name: versions for name, versions in found.items() if versions}
+
+    @cached_property
+    def added_fields(self) -> dict[str, list[str]]:
+        """The kept aggregates of streams that get more fields, with these."""
+        found = {}
+        for name in self.kept:
+            aggregator = self.nodes[name].aggregator
+            kept = kept_fields(form_in(self.old[name].shape), aggregator)
+            if kept and isinstance(aggregator, Together) and len(kept) < len(aggregator.parts):
+                found[name] = [field for field in aggregator.parts if field not in kept]
+        return found
+
+    def edited_roles(self, name: str) -> list[str]:
+        """Return the roles of the fingerprints in which the versions of a step differ."""
+        now = self.new[name].functions
+        stored = self.old[name].functions.items()
+        return [role for role, before in stored if functions.differ(before, now.get(role, ""))]
+
+    @cached_property
+    def accepted_edits(self) -> set[str]:
+        """The edited steps of streams whose state the application has accounted for."""
+        named = {*self.converted, *self.settings.keep}.intersection(self.kept)
+        behind = {later for name in named for later in self.new[name].behind}
+        tables = {name for name in behind if name in self.new and self.new[name].is_table_sink}
+        extended = {later for name in self.reshaped for later in self.new[name].behind}
+        accepted = named | tables | extended
+        return {name for name in self.kept if name in accepted and self.edited_roles(name)}
+
+    @cached_property
+    def reshaped(self) -> set[str]:
+        """The kept aggregates of streams whose state gets another form."""
+        return {name for name in self.kept if self.adapted(name).shape != self.old[name].shape}
+
+    @cached_property
+    def edited_streams(self) -> list[str]:
+        """The other steps of streams that keep a state which other functions have computed."""
+        return [n for n in self.kept if self.edited_roles(n) and n not in self.accepted_edits]
+
+    @cached_property
+    def repartitioned(self) -> dict[str, str]:
+        return functions.StreamFingerprints(self.topology).of_repartitions()
+
+    @property
+    def edited_repartitions(self) -> set[str]:
+        """The repartition topics whose records other functions have made."""
+        stored = self.stored.repartitioned
+        now = self.repartitioned.items()
+        return {topic for topic, digest in now if functions.differ(stored.get(topic, ""), digest)}
+
+    def is_moved(self, name: str) -> bool:
+        """Whether a table sink has another database."""
+        old = self.old[name]
+        return old.is_table_sink and old.digest not in ("", self.new[name].digest)
+
+    def has_other_converter(self, name: str) -> bool:
+        old = self.old[name]
+        new = self.new[name]
+        return old.version == new.version and functions.differ(old.converter, new.converter)
+
+    def adapted(self, name: str) -> StoredStep:
+        """Return a kept step as it is once its state has been converted, or got the new fields."""
+        old = self.old[name]
+        is_converted = name in self.converted
+        shape = with_form_of(self.nodes[name], old.shape, is_converted=is_converted)
+        fields = {
+            role: field
+            for role, field in old.fields.items()
+            if not (is_converted and role.startswith("value"))
+        }
+        return old if old.is_live else structs.replace(old, shape=shape, fields=fields)
+
 
 def diff(
-    stored: Deployment, topology: Topology, settings: ProcessorSettings, blank: Collection[str] = ()
+    stored: Deployment,
+    topology: Topology,
+    settings: ProcessorSettings,
+    blank: Collection[str] = (),
+    recomputed: frozenset[str] = frozenset(),
 ) -> Diff:
     """Compare two versions.
 
     topology: as `with_stored_names` returns it, with the step names of the stored deployment.
     blank: the table sinks whose databases lack their rows.
+    recomputed: the result of `to_recompute`.
     """
     old = {step.name: step for step in stored.steps}
     new = {step.name: step for step in stored_steps(topology)}
@@ -85,14 +173,23 @@ def diff(
         )
     )
     has_changed_tables = is_revised or _live_table_steps(old) != _live_table_steps(new)
+    has_changed_tables |= any(
+        name in recomputed or step.version > old[name].version
+        for name, step in new.items()
+        if name in old and nodes[name].number in topology.before_tables
+    )
 
     # Each of these three reasons to give up state follows from those before it.
-    removed = [name for name in old if _is_removed(old[name], new.get(name), is_revised=is_revised)]
+    removed = [
+        name
+        for name in old
+        if name in recomputed or _is_removed(old[name], new.get(name), is_revised=is_revised)
+    ]
     replaced = _fed_by_results([old[name] for name in removed])
     remaining = old.keys() - removed
     stale_tables = []
     for name in old:
-        if name in new and old[name].is_table_sink:
+        if name in remaining and old[name].is_table_sink:
             writer = topology.nodes[nodes[name].inputs[0].node]
             if isinstance(writer.spec, TableOutput):  # one that stays sends the difference
                 is_stale = writer.name not in remaining or (name in blank and has_changed_tables)
@@ -126,6 +223,7 @@ def diff(
         new_sinks=frozenset(sink_names(topology) - ({*stored.sinks} - replaced)),
         is_revised=is_revised,
         is_rebuilt=has_tables and (has_changed_tables or has_lost_table),
+        recomputed=recomputed,
     )
 
 

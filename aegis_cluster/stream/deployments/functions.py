@@ -1,20 +1,33 @@
-"""Detects edits of the user's functions in a materialized table's step, by a hash of their code."""
+"""Detects edits of the functions on which the state of a step depends, by their fingerprints.
+
+The fingerprint of a live table's step covers its own functions, since any edit rebuilds all live
+tables. That of a stream's step also covers the steps before it, back to the sources.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.fingerprints import legacy
 from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
-from aegis_cluster.stream.aggregates import Aggregator
+from aegis_cluster.stream import node_specs
+from aegis_cluster.stream.aggregates import Aggregator, Together
+from aegis_cluster.stream.common.columns import Columns
+from aegis_cluster.stream.event_time import PROCESSING_TIME
+from aegis_cluster.stream.tables.specs import TableSpec, is_live
+from aegis_cluster.wire.models.hints import all_parts
+from aegis_cluster.wire.models.kinds import name_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.tables.specs import TableSpec
+    from aegis_cluster.stream.topology import Node, NodeOutput, Topology
 
 
 def digest_of(spec: TableSpec) -> str:
-    # The hash also covers closures, and the application's code that the functions name.
-    return fingerprint(_functions(spec), FingerprintScope.APPLICATION, holders=(Aggregator,))
+    return digest(*_functions(spec))
+
+
+def digest(*values: object) -> str:
+    return fingerprint(values, FingerprintScope.APPLICATION, holders=(Aggregator,))
 
 
 def is_edited(spec: TableSpec, stored: str) -> bool:
@@ -23,10 +36,109 @@ def is_edited(spec: TableSpec, stored: str) -> bool:
     # `legacy` is the hash that earlier releases have stored.
     if stored.startswith(legacy.TABLE_VERSION):
         return stored != legacy.table_digest(_functions(spec), Aggregator)
-    return is_comparable(stored) and stored != digest_of(spec)
+    return differ(stored, digest_of(spec))
+
+
+def differ(stored: str, now: str) -> bool:
+    """Whether two fingerprints are known to be of different functions."""
+    return is_comparable(stored) and is_comparable(now) and stored != now
 
 
 def _functions(spec: TableSpec) -> tuple[object, ...]:
     # `route` computes a row's foreign key or group key, and `transforms` are its filters and maps.
     inputs = ((given.route, given.transforms) for given in spec.inputs)
     return (*inputs, getattr(spec, "function", None), getattr(spec, "aggregate", None))
+
+
+class StreamFingerprints:
+    """The fingerprints of a topology's streams. They do not depend on names or repartitions."""
+
+    def __init__(self, topology: Topology) -> None:
+        self._topology = topology
+        self._records: dict[NodeOutput, str] = {}
+        # In order, so that a long chain of steps needs no deep recursion.
+        for port in sorted(_ports_before_state(topology)):
+            self._records[port] = self._of_output(topology.nodes[port.node], port.output)
+
+    def of_state(self, step: Node) -> dict[str, str]:
+        """Return the fingerprints of a step's input and functions, by their role. Each field of an
+        aggregate has its own, so that fields can be added."""
+        spec = step.spec
+        if isinstance(spec, TableSpec):
+            return {}
+        # A lookup stores only its table.
+        ports = step.inputs[1:] if isinstance(spec, node_specs.TableLookup) else step.inputs
+        found = {"input": digest(*(self._records[port] for port in ports))}
+        if isinstance(aggregate := step.aggregator, Together):
+            return found | {f"field {name!r}": digest(by) for name, by in aggregate.parts.items()}
+        return found | {"function": digest(*_own_functions(spec))}
+
+    def of_repartitions(self) -> dict[str, str]:
+        """Return the fingerprint of the records in each repartition topic."""
+        return {
+            topic: digest(*(self._records.get(port) for port in node.inputs))
+            for topic, node in self._topology.repartitions.items()
+            if not self._topology.carries_rows(node)
+        }
+
+    def _of_output(self, node: Node, output: int) -> str:
+        spec = node.spec
+        if is_live(spec):  # an edit of it reaches later steps as changes of rows
+            return ""
+        if isinstance(spec, node_specs.Repartition):
+            return self._records[node.inputs[output]]
+        inputs = [self._records[port] for port in node.inputs]
+        if isinstance(spec, node_specs.Merge):
+            distinct = sorted({*inputs})
+            return distinct[0] if len(distinct) == 1 else digest(*distinct)
+        settings = _settings(node, output)
+        return inputs[0] if settings is None else digest(*inputs, *settings)
+
+
+def _ports_before_state(topology: Topology) -> set[NodeOutput]:
+    ports: set[NodeOutput] = set()
+    feeding: set[int] = set()
+    for node in reversed(topology.nodes):
+        if (node.is_stateful or node.number in feeding) and not is_live(node.spec):
+            ports.update(node.inputs)
+            feeding.update(port.node for port in node.inputs)
+    return ports
+
+
+def _own_functions(spec: object) -> tuple[object, ...]:
+    return tuple(getattr(spec, name, None) for name in ("function", "on_timer", "aggregate"))
+
+
+def _settings(node: Node, output: int) -> tuple[object, ...] | None:
+    """Return what decides on the records at an output of a node; None if it passes its input on."""
+    match spec := node.spec:
+        case node_specs.Source():
+            time = "clock" if spec.timestamp is PROCESSING_TIME else spec.timestamp
+            return time, spec.model and _type_of(spec.model.kind)
+        case node_specs.Call():
+            effects = (
+                Columns.with_values, Columns.chosen, Columns.with_keys, Columns.with_whole_keys
+            )  # fmt: skip
+            if spec.apply in effects:
+                return effects.index(spec.apply), spec.key_field or spec.function
+            return ("peek", spec.function) if spec.with_record else None  # it may set headers
+        case node_specs.PooledMap():
+            return 0, spec.function
+        case node_specs.Branch():
+            return "branch", output, spec.conditions[: output + 1]
+        case TableSpec() | node_specs.TableOf():
+            return None
+    return (
+        type(spec).__name__,
+        str(getattr(spec, "window", "")),
+        getattr(spec, "within_ms", None),
+        getattr(spec, "how", None),
+        node.aggregator and node.aggregator.form,
+        output,
+        *_own_functions(spec),
+    )
+
+
+def _type_of(kind: Any) -> tuple[object, ...]:
+    """The fingerprint of a class lacks the types of its fields."""
+    return kind, *map(name_of, all_parts(kind))

@@ -20,6 +20,7 @@ from aegis_cluster.client.topics import TopicConfig, create_topic
 from aegis_cluster.errors import ConfigError, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.node_specs import TableLookup
 from aegis_cluster.stream.tables.planner import with_feed_waits
@@ -260,6 +261,7 @@ def keys_have_moved(topology: Topology, topic: str, kept: int, count: int) -> Co
         f" and has {count} now: keys have moved to other partitions, and their state has not. To"
         f" start without state, run `aegis stream reset {topology.application_id}` as a user who"
         " may delete its topics, or give it another application_id. Add a key_by() before"
-        " its steps with state, too, or a key whose records are in two partitions has two states.",
+        " its steps with state, too, or a key whose records are in two partitions has two states."
+        f" {RESET_CAVEAT}",
         key="application_id",
     )

@@ -17,6 +17,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.stream.deployments.conversion import convert
 from aegis_cluster.stream.deployments.deployment import is_live_shape
 from aegis_cluster.stream.node_specs import StreamJoin
 from aegis_cluster.stream.stores.state import (
@@ -109,6 +110,10 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
             delete_steps(state, range(int(number), int(number) + 1))
         if is_gone:
             del labels[number]
+        elif node is not None and not is_live(node.spec):
+            conversions = deployment.conversions.get(node.name, {})
+            versions = sorted(n for n, since in conversions.items() if since > generation)
+            labels[number] = convert(state, node, int(number), label, versions)
     if is_rebuilt:
         kept = {*map(name_in, labels.values())}
         progress = _begun(progress, topology, topic, deployment, kept)

@@ -11,12 +11,15 @@ each table sink began, and `is_guarded` keeps release 0.4 away during a rebuild.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
 from msgspec import structs
 
+from aegis_cluster.errors import TopologyChanged
+from aegis_cluster.stream.common.advice import DRAIN_ADVICE, RESET_CAVEAT
+from aegis_cluster.stream.deployments import edits, functions, table_losses
 from aegis_cluster.stream.deployments.decisions import (
     DeploymentStatus,
     StepDecision,
@@ -34,7 +37,7 @@ from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.specs import is_live
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.deployments.deployment import Deployment
+    from aegis_cluster.stream.deployments.deployment import Deployment, StoredStep
     from aegis_cluster.stream.deployments.sink_checks import SinkReport
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
@@ -44,14 +47,14 @@ if TYPE_CHECKING:
 class StepPlan:
     """The action that a start takes on the state of one step.
 
-    action: `"kept"`; `"filled"` from the start of its sources, or a live table from its current
-        rows; `"partial"` if it lacks some of their records; `"dropped"`; or `"rejected"` if it does
-        not fit the step.
+    action: `"kept"`; `"migrated"` by `convert=`, or for new fields; `"filled"` from the start of
+        its sources, or a live table from its current rows; `"partial"` if it lacks some of their
+        records; `"dropped"`; or `"rejected"` if it does not fit the step.
     detail: the reason, for people.
     """
 
     name: str
-    action: Literal["kept", "filled", "partial", "dropped", "rejected"]
+    action: Literal["kept", "migrated", "filled", "partial", "dropped", "rejected"]
     detail: str = ""
 
 
@@ -62,12 +65,30 @@ class Plan:
     refusals: the reasons for which it would be rejected, each with its remedy; empty if it would
         start.
     warnings: what may be a mistake.
+    changes: how the steps differ from the stored ones.
+    losses: the state and rows that would be given up, or be incomplete.
+    reread: how many records it would read again, at most; None if that is not known.
+    is_new: nothing is stored yet.
     """
 
     application_id: str
     steps: tuple[StepPlan, ...]
     refusals: tuple[str, ...]
     warnings: tuple[str, ...] = ()
+    changes: tuple[str, ...] = ()
+    losses: tuple[str, ...] = ()
+    reread: int | None = 0
+    is_new: bool = False
+
+
+def require_revision(application_id: str, settings: ProcessorSettings, stored: Deployment) -> None:
+    """Raise `TopologyChanged` for a version that is older than the stored one."""
+    if settings.revision < stored.revision:
+        raise TopologyChanged(
+            f"This is revision {settings.revision} of {application_id}, but revision"
+            f" {stored.revision} is deployed. Run that one. To go back on purpose, give this"
+            f" version revision={stored.revision + 1}."
+        )
 
 
 class DeploymentComparison:
@@ -80,15 +101,16 @@ class DeploymentComparison:
         stored: Deployment,
         status: DeploymentStatus,
     ) -> None:
-        self.topology = with_stored_names(topology, stored, is_finalized=status.is_finalized)
+        self._diff = changes = _compared(topology, settings, stored, status)
+        self.topology = changes.topology
         """The one to run."""
-        self._diff = changes = diff(stored, self.topology, settings, status.blank)
         names = [*(name for name in changes.gone if name not in changes.new), *changes.new]
         decisions = {name: decide(name, changes, status) for name in names}
         fill = _fill(changes, decisions.values())
         self.deployment = _deployment(changes, status, fill)
         """The one to store, if the plan has no refusals."""
         refusals = [decision.refusal for decision in decisions.values() if decision.refusal]
+        refusals += edits.conversion_refusals(changes, status)
         if not refusals:
             refusals = list(_unfinished_work(changes, status, fill, self.deployment))
         self.is_about_state = bool(refusals)
@@ -98,11 +120,50 @@ class DeploymentComparison:
             for name, decision in decisions.items()
             if _is_shown(changes, name, decision)
         )
-        warnings = _warnings(changes)
-        if settings.on_edit == "refuse":
-            refusals += warnings
-            warnings = ()
-        self.plan = Plan(topology.application_id, steps, tuple(refusals), warnings)
+        warnings = [*edits.warnings(changes, status), *table_losses.shared_table_warnings(changes)]
+        (refusals if settings.on_edit == "refuse" else warnings).extend(edits.unjudged(changes))
+        self.fill = fill
+        self.incomplete_sinks = table_losses.incomplete_sinks(changes, status, fill)
+        self.plan = Plan(
+            topology.application_id,
+            steps,
+            tuple(refusals),
+            tuple(warnings),
+            tuple(_changes(changes)),
+            tuple(_losses(changes, steps)),
+            reread=None if fill.topics or changes.is_rebuilt else 0,
+        )
+
+    @property
+    def has_edits(self) -> bool:
+        """Whether the functions of streams have changed."""
+        return bool(self._diff.edited_streams or self._diff.edited_repartitions)
+
+    def warn(self, warning: str) -> None:
+        self.plan = replace(self.plan, warnings=(*self.plan.warnings, warning))
+
+    def judge_table(
+        self, name: str, contents: table_losses.TableContents, gaps: Mapping[str, table_losses.Gap]
+    ) -> None:
+        """Decide on the rows of one of the `incomplete_sinks`."""
+        decision = table_losses.decide_table(self._diff, name, contents, gaps)
+        if decision.kept_before is not None:
+            kept_rows = self.deployment.kept_rows | {name: decision.kept_before}
+            self.deployment = structs.replace(self.deployment, kept_rows=kept_rows)
+        if decision.warning:
+            self.warn(decision.warning)
+        if decision.loss:
+            self.plan = replace(self.plan, losses=(*self.plan.losses, decision.loss))
+        if decision.refusal:
+            self.plan = replace(self.plan, refusals=(*self.plan.refusals, decision.refusal))
+
+    def warn_of_moved_tables(self) -> None:
+        """For a plan that cannot look at the databases."""
+        for name in filter(self._diff.is_moved, self._diff.kept):
+            self.warn(
+                f"{name} has another database. The start is rejected unless that has the table's"
+                " rows and position."
+            )
 
     def judge_sinks(self, report: SinkReport) -> None:
         """Add to the plan what the databases of the table sinks have shown."""
@@ -111,6 +172,23 @@ class DeploymentComparison:
             refusals=(*self.plan.refusals, *report.refusals, *_blank_sinks(self._diff, report)),
             warnings=(*self.plan.warnings, *report.warnings),
         )
+
+
+def _compared(
+    topology: Topology, settings: ProcessorSettings, stored: Deployment, status: DeploymentStatus
+) -> Diff:
+    named = with_stored_names(topology, stored, is_finalized=status.is_finalized)
+    changes = diff(stored, named, settings, status.blank)
+    if recomputed := edits.to_recompute(changes, status):
+        changes = diff(stored, named, settings, status.blank, recomputed)
+    # A fill makes the waiting records again, so it gets a topic without them.
+    needed = {step.topic for step in stored.steps if step.is_live or step.name in changes.kept}
+    if abandoned := (status.busy - needed) & named.repartitions.keys():
+        named = with_stored_names(
+            topology, stored, is_finalized=status.is_finalized, abandoned=abandoned
+        )
+        changes = diff(stored, named, settings, status.blank, recomputed)
+    return changes
 
 
 def _fill(diff: Diff, decisions: Collection[StepDecision]) -> Backfill:
@@ -129,15 +207,41 @@ def _is_shown(diff: Diff, name: str, decision: StepDecision) -> bool:
     return not step.is_automatic or decision.action in ("partial", "rejected")
 
 
-def _warnings(diff: Diff) -> tuple[str, ...]:
-    edited = [name.partition("/")[0] for name in diff.edited]
-    if not edited:
-        return ()
-    return (
-        f"A function of {listed(edited)} has changed, but the revision has not, so earlier"
-        " rows keep their results. To compute them again, give the StreamProcessor"
-        f" revision={diff.stored.revision + 1}. With on_edit='rebuild', every edit does that.",
-    )
+def _changes(diff: Diff) -> Iterator[str]:
+    stored = diff.stored
+    if not stored.is_deployed:
+        return
+    if diff.settings.revision != stored.revision:
+        yield f"revision was {stored.revision} and is {diff.settings.revision}"
+    if (sources := tuple(diff.topology.source_topics)) != stored.sources:
+        yield f"the sources were {listed(stored.sources)} and are {listed(sources)}"
+    for name, step in {**diff.old, **diff.new}.items():
+        if name not in diff.old or name not in diff.new:
+            if not step.is_automatic:
+                yield f"{name} is {'new' if name in diff.new else 'removed'}"
+            continue
+        old = diff.old[name]
+        if old.shape != step.shape and not step.is_automatic:
+            yield f"{name} was {old.shape} and is {step.shape}"
+        for role in diff.edited_roles(name):
+            what = "a step before" if role == "input" else f"the {role} of"
+            yield f"{what} {name} is edited"
+        if step.is_live and functions.differ(old.digest, step.digest):
+            yield f"a function of {name.partition('/')[0]} is edited"
+        if diff.is_moved(name):
+            yield f"{name} has another database"
+        if name in diff.converted:
+            yield f"the state of {name} had version {old.version} and has {step.version}"
+
+
+def _losses(diff: Diff, steps: Iterable[StepPlan]) -> Iterator[str]:
+    for step in steps:
+        if step.action == "partial":
+            yield f"{step.name} lacks earlier records: {step.detail}."
+        elif step.action == "dropped":
+            old = diff.old[step.name]
+            if not (old.is_live or old.is_table_sink):
+                yield f"The state of {step.name} is deleted."
 
 
 def _blank_sinks(diff: Diff, report: SinkReport) -> Iterator[str]:
@@ -146,15 +250,28 @@ def _blank_sinks(diff: Diff, report: SinkReport) -> Iterator[str]:
     for name, why in report.blank.items():
         if name not in diff.kept or view_before(diff.topology, diff.nodes[name]):
             continue  # the sink of a view writes all its rows again
-        # A sink's digest is a hash of its database's address.
-        is_moved = diff.old[name].digest not in ("", diff.new[name].digest)
-        if is_moved or name in report.lost:
+        if diff.is_moved(name) or name in report.lost:
             writer = diff.topology.nodes[diff.nodes[name].inputs[0].node]
             if is_live(writer.spec):
-                remedy = f"give the StreamProcessor revision={diff.stored.revision + 1}"
+                remedy = f"give the StreamProcessor revision={diff.stored.revision + 1}."
             else:
-                remedy = f"run `aegis stream reset {diff.topology.application_id}`"
-            yield f"{why} To write all its rows again, {remedy}."
+                remedy = f"run `aegis stream reset {diff.topology.application_id}`. {RESET_CAVEAT}"
+            yield f"{why} To write all its rows again, {remedy}"
+
+
+def _stored_step(diff: Diff, name: str) -> StoredStep:
+    """Describe the state that a step has after the start."""
+    new = diff.new[name]
+    if name not in diff.kept:
+        return new
+    old = diff.old[name]
+    # The state is still that of the earlier functions, so the next start warns again.
+    if name in diff.edited_streams:
+        earlier = {role: old.functions[role] for role in diff.edited_roles(name)}
+        new = structs.replace(new, functions=new.functions | earlier)
+    if new.version < old.version and name not in diff.accepted_edits:
+        new = structs.replace(new, version=old.version, converter=old.converter)
+    return new
 
 
 def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deployment:
@@ -164,19 +281,33 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
     edited = {
         name: structs.replace(diff.new[name], digest=diff.old[name].digest) for name in diff.edited
     }
+    steps = {name: edited.get(name) or _stored_step(diff, name) for name in diff.new}
+    conversions = {
+        name: {n: since for n, since in versions.items() if n <= steps[name].version}
+        for name, versions in stored.conversions.items()
+        if name in diff.kept
+    }
     deployment = structs.replace(
         stored,
         revision=diff.settings.revision,
         is_deployed=True,
-        steps=tuple({**diff.new, **edited}.values()),
+        steps=tuple(steps.values()),
         sources=tuple(topology.source_topics),
         tables=table_sources(topology),
         sinks=_joined(stored.sinks, sink_names(topology)),
         repartitions=_joined(stored.repartitions, topology.repartitions),
+        repartitioned=diff.repartitioned,
+        conversions=conversions,
+        kept_rows={name: time for name, time in stored.kept_rows.items() if name in diff.kept},
+        may_replace_rows=False,
     )
-    if deployment.places == stored.places and not diff.is_rebuilt:
+    is_changed = diff.is_rebuilt or diff.recomputed or diff.converted
+    if deployment.places == stored.places and not is_changed:
         return deployment
     generation = stored.next_generation(status.now_ms)
+    for name, versions in diff.converted.items():
+        conversions[name] = conversions.get(name, {}) | dict.fromkeys(versions, generation)
+    shapes = {step.shape for step in steps.values()}
     dropped = stored.dropped | dict.fromkeys(diff.gone, generation)
     histories = {name: generation for name, step in diff.new.items() if step.is_table_sink}
     histories |= {name: old for name, old in stored.histories.items() if name in diff.kept}
@@ -186,6 +317,12 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         fill=fill,
         dropped=dropped,
         histories=histories,
+        conversions=conversions,
+        written={
+            shape: rows for shape, rows in stored.table_functions.items() if shape not in shapes
+        },
+        logs={**status.logs},
+        read_again=stored.read_again | dict.fromkeys(fill.topics, generation),
         rebuilt=generation if diff.is_rebuilt else stored.rebuilt,
         resent=stored.resent | dict.fromkeys(_resent(diff, status), generation),
         is_guarded=stored.is_guarded or diff.is_rebuilt,
@@ -207,10 +344,7 @@ def _unfinished_work(
     stored = diff.stored
     # `busy` repartition topics may have unprocessed records.
     if stranded := [topic for topic in sorted(status.busy) if _is_rerouted(diff, fill, topic)]:
-        yield (
-            f"Records in {listed(stranded)} would miss their steps. Run the previous version"
-            " until it has processed all records, and stop it."
-        )
+        yield f"Records in {listed(stranded)} would miss their steps. {DRAIN_ADVICE}"
     if deployment.generation == stored.generation:
         return
     if status.is_filling and (filling := {*stored.fill.steps} - {*diff.gone}):

@@ -9,13 +9,17 @@ from __future__ import annotations
 import os
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.client.message import to_ms
 from aegis_cluster.errors import ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.aggregates import Together
+from aegis_cluster.stream.deployments.table_losses import TableContents
 from aegis_cluster.stream.node_specs import WriteTable
+from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS
 from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
 
@@ -56,6 +60,45 @@ async def require_usable_sinks(topology: Topology) -> None:
     for node in (node for node in topology.nodes if isinstance(node.spec, WriteTable)):
         with suppress(SourceUnavailable):  # its worker waits
             await in_thread_to_end(partial(_require_usable, node, topology.application_id))
+
+
+async def table_contents(topology: Topology, node: Node) -> TableContents:
+    """Return what a sink's table has, if the application has written to it."""
+    try:
+        return await in_thread_to_end(partial(_contents, node, topology.application_id))
+    except SourceUnavailable:
+        return TableContents(None)
+    except SourceError:  # its writer fails at the same, before it changes a row
+        return TableContents(0)
+
+
+def _contents(node: Node, app: str) -> TableContents:
+    from aegis_cluster.stream.sinks import table_writer  # it imports all of CDC
+
+    sink = node.spec.target
+    if not sink.address.is_postgres and _is_new_file(sink.address.place):
+        return TableContents(0)
+    with closing(table_writer.target_of(sink.address)) as target:
+        target.open_to_read()
+        with target.reading():
+            is_written = table_writer.HISTORY in table_writer.offsets_of(target, sink, app)
+            if not (is_written and table_writer.has_rows(target, sink.table)):
+                return TableContents(0)
+            table = target.named(sink.table)
+            ((rows,),) = target.ask(f"SELECT count(*) FROM {table}")
+            start = WINDOW_COLUMNS[0]
+            if not target.present(sink.table, [start]):
+                return TableContents(rows)
+            ((first, last),) = target.ask(f"SELECT min({start}), max({start}) FROM {table}")
+    try:
+        return TableContents(rows, (_time_ms(first), _time_ms(last)))
+    except ValueError:  # the column of the user's own table has another type
+        return TableContents(rows)
+
+
+def _time_ms(stored: object) -> int:
+    moment = datetime.fromisoformat(str(stored))
+    return to_ms(moment if moment.tzinfo else moment.replace(tzinfo=UTC))
 
 
 def _require_usable(node: Node, app: str) -> None:

@@ -6,10 +6,12 @@ input's `lineage` names the steps that it comes from, and `behind` names those d
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import TopologyChanged
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.deployments.deployment import (
     names_behind,
 )
@@ -22,18 +24,25 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node
 
 
-def with_stored_names(topology: Topology, stored: Deployment, *, is_finalized: bool) -> Topology:
-    """Return the topology to run in place of a stored one."""
+def with_stored_names(
+    topology: Topology, stored: Deployment, *, is_finalized: bool, abandoned: Collection[str] = ()
+) -> Topology:
+    """Return the topology to run in place of a stored one.
+
+    abandoned: repartition topics that it must not use.
+    """
     names = {step.name for step in stored.steps}
     # Add the steps that shield streams from CDC snapshots. New ones need a finalized upgrade.
     topology = with_snapshot_steps(topology, names, may_add=is_finalized)
-    return with_stored_topics(_with_stored_outputs(topology, stored), stored)
+    return with_stored_topics(_with_stored_outputs(topology, stored), stored, abandoned)
 
 
-def with_stored_topics(topology: Topology, stored: Deployment) -> Topology:
+def with_stored_topics(
+    topology: Topology, stored: Deployment, abandoned: Collection[str] = ()
+) -> Topology:
     """Give each repartition the topic behind which its steps have their state, or an unused one.
     The builder numbers repartitions in order, so a new one would rename those after it."""
-    stored_topics = {step.name: step.topic for step in stored.steps}
+    stored_topics = {step.name: step.topic for step in stored.steps if step.topic not in abandoned}
     nodes = list(topology.nodes)
     free = topology.possible_repartitions
 
@@ -63,6 +72,7 @@ def with_stored_topics(topology: Topology, stored: Deployment) -> Topology:
             raise TopologyChanged(
                 f"{topology.application_id} has used up the names for repartition topics. `aegis"
                 f" stream reset {topology.application_id}` frees them, and deletes its state."
+                f" {RESET_CAVEAT}"
             )
         nodes[node.number] = replace(node, name=free.pop(found[0]))
     return Topology(topology.application_id, tuple(nodes))

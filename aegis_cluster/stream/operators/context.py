@@ -200,7 +200,7 @@ class Context:
                 failure_id = record_id(self.source, origin)
             if failure_id not in self.skips:
                 raise ProcessingFailed(
-                    f"{text} Correct the step. {how_to_skip(application_id, failure_id)}",
+                    f"{text} {self._advice(node)} {how_to_skip(application_id, failure_id)}",
                     step=node.name,
                     **self.source._asdict(),
                     offset=origin,
@@ -218,6 +218,16 @@ class Context:
                 or (last.step, last.offset, last.window) != (node.name, origin, window)
             ):
                 self.output.dead.append(FailedRecord(node.name, origin, error, window, row))
+
+    def _advice(self, node: Node) -> str:
+        topology = self.topology
+        if self.source.topic not in topology.repartitions or node.number in topology.behind_tables:
+            return "Correct the step."
+        return (
+            "Correct the step. The record has passed the earlier steps, up to the last one before"
+            " this repartition topic. If you correct one of those, raise the processor's revision,"
+            " so that the records are processed again."
+        )
 
     def failed_at(self, node: Node, batch: Columns, index: int, error: Exception) -> None:
         """Call `failed` for a record of a batch."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.errors import Misuse
 from aegis_cluster.stream import node_specs as spec
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.runtime.join_key_checks import JoinKeyCheck, JoinKeyTypes
@@ -160,7 +161,7 @@ class _KeyCheck(Step):
         return ProcessingFailed(
             f"{self.node.name} has got {what}, whose results would overwrite each other in"
             f" {self._sink}. {remedy}, and run"
-            f" `aegis stream reset {self.context.topology.application_id}`.",
+            f" `aegis stream reset {self.context.topology.application_id}`. {RESET_CAVEAT}",
             step=self.node.name,
             **self.context.source._asdict(),
         )

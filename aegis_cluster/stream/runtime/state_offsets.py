@@ -26,6 +26,7 @@ from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.continuity import Continuity
 from aegis_cluster.errors import AegisError, OffsetOutOfRange, TransactionAborted
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.deployments.deployment import table_feeds
 from aegis_cluster.stream.runtime.fill import BackfillTask
@@ -78,8 +79,8 @@ async def read_entries(
     for name in sorted({partition.topic for partition in renewed}):
         LOG.warning(
             "Topic %s was created again. The state of %s keeps the records of the old one; `aegis"
-            " stream reset %s` begins without them.",
-            *(name, app.id, app.id),
+            " stream reset %s` begins without them. %s",
+            *(name, app.id, app.id, RESET_CAVEAT),
         )
     entries |= {p: SourceProgress(logs[p], generation=entries[p].generation) for p in renewed}
     return entries
@@ -111,7 +112,7 @@ def loss(
     remedies = [f"`aegis stream reset {app} --keep-state` {keep}"] if keep else []
     remedies += [f"`aegis stream reset {app}` begins without state, at what the sources still have"]
     bounds = {"have": offset, "log_start": kept.start, "high_watermark": kept.stop}
-    text = f"{what} Stop its workers. Then {', or '.join(remedies)}."
+    text = f"{what} Stop its workers. Then {', or '.join(remedies)}. {RESET_CAVEAT}"
     return OffsetOutOfRange(text, **bounds, **partition._asdict())
 
 
@@ -241,8 +242,8 @@ class OwnOffsets:
             )
             LOG.warning(
                 "The committed offset of %s in %s was %d, which does not fit its state, so it"
-                " resumes at %d. `aegis stream reset %s` moves offsets and state together.",
-                *(self._app.id, partition, group.offset, offset, self._app.id),
+                " resumes at %d. `aegis stream reset %s` moves offsets and state together. %s",
+                *(self._app.id, partition, group.offset, offset, self._app.id, RESET_CAVEAT),
             )
         if entry is not None:
             self._entries[partition] = msgspec.structs.replace(entry, offset=offset)

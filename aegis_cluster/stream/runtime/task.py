@@ -125,6 +125,7 @@ class Task:
         self._ordered = ordered or {}
         self._wanted = 0
         self._generation = deployment.generation if deployment else 0
+        self._kept_rows = deployment.kept_rows if deployment else {}
         self._readers: dict[int, SpecialTopic | None] = {}
         """The readers of the sources, once they follow a catalog."""
         if deployment is not None:
@@ -537,6 +538,8 @@ class Task:
         ends = [s for s in steps.values() if s.shifts and isinstance(s.node.spec, spec.Repartition)]
         self.ends = Repartitions(self.context, ends, self._ordered)
         self.table_sinks = [step for step in steps.values() if isinstance(step, WriteTableStep)]
+        for sink in self.table_sinks:
+            sink.kept_before = self._kept_rows.get(sink.node.name)
         views = {view.node.number: view for view in self.views}
         for sink in () if self.rebuild.is_suspended else self.table_sinks:
             if node := logged.view_before(self.context.topology, sink.node):

@@ -28,6 +28,7 @@ from aegis_cluster.databases.drivers import Connector
 from aegis_cluster.databases.errors import error_line, is_unavailable
 from aegis_cluster.errors import AegisError, ProcessingFailed, TransactionAborted
 from aegis_cluster.host.loop_thread import in_thread_to_end
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.database import BatchWriter, DatabaseSink
 from aegis_cluster.stream.sinks.outage import Outage
 
@@ -152,7 +153,7 @@ class _Fenced(BatchWriter):
         if count:
             LOG.warning(
                 "%s writes to another database, which does not get its %d earlier rows. `aegis"
-                " stream reset` writes all rows again.", self._task, count,
+                " stream reset` writes all rows again. %s", self._task, count, RESET_CAVEAT,
             )  # fmt: skip
 
     def _failure_of(self, *statements: str) -> Exception | None:
@@ -254,7 +255,7 @@ class DatabaseSinks:
         return ProcessingFailed(
             f"The database of a DatabaseSink lacks the last {rows:,} rows of {app}: it was restored"
             f" or emptied, or has failed over. Stop the workers, and run `aegis stream reset {app}`"
-            f" to write all rows again. To go on without them, run there: {sql}",
+            f" to write all rows again. {RESET_CAVEAT} To go on without them, run there: {sql}",
             rows=rows,
             sql=sql,
         )

@@ -43,7 +43,7 @@ class TableSink:
     is one transaction of the database. A missing table is created.
 
     database: the path of a SQLite file, a PostgreSQL URL, or a target of a mirror or projection.
-    table: its name. The sink owns it, and replaces its rows after a reset.
+    table: its name. The sink owns it, and replaces its rows when they are computed again.
     key: the key's column, or those of a tuple; by default the fields of `group_by`, the target
         table's primary key, or `key`. Results of windows also get `window_start` and `window_end`.
     value: the column for values without fields.
@@ -51,7 +51,7 @@ class TableSink:
     columns: SQL types for the columns that the sink creates, such as `{"total": "numeric(12, 2)"}`.
         Other columns get the types of the captured columns that they come from, or of their values.
     keep_rows: begin in a table that has other rows, instead of refusing it. They stay until their
-        keys come, or until a reset.
+        keys come, and the table is never emptied.
     migrate: for a view over captured tables. If the sink has created the table, that gets the
         view's new key after an edit, and loses the columns that the view no longer has.
 

@@ -1,7 +1,8 @@
 """Applies the changes of table sinks, in numbered batches ("pages"), to one target database.
 
 The database's table of offsets has the number of pages from each task, and the *history* that these
-belong to. A new history, as after a reset, begins with an empty table.
+belong to. A new history, as after a reset, begins with an empty table, except for the rows that
+cannot be computed again.
 A step is a sink's operator in one task, and its log is its stored pages. The table of a view is
 written again from the view's stored rows whenever it cannot be continued.
 """
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
+from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.targets.postgres import PostgresTarget
 from aegis_cluster.cdc.targets.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
@@ -26,12 +28,14 @@ from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUn
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.failure_ids import how_to_skip, result_id
+from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.sinks import managed_tables, sql_types
 from aegis_cluster.stream.sinks.rejections import Change, OnRejected, Rejection
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, key_columns
 from aegis_cluster.stream.sinks.write_table_step import NeedsAllTasks
-from aegis_cluster.stream.stores.state import key_bytes
+from aegis_cluster.stream.stores.state import NO_TIME, key_bytes
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.targets.target import Target
@@ -334,7 +338,7 @@ class TableWriter:
             LOG.warning(text, table)
             raise _Rewrite(step, not is_new)
         old_key = managed_tables.other_key(target, step.sink) if step.may_migrate else None
-        if self._rewrites[step] or old_key is not None:
+        if (self._rewrites[step] and not step.sink.keep_rows) or old_key is not None:
             target.empty([table])
         if old_key is not None:
             managed_tables.change_key(target, step.sink, step.expected(step.sink.key))
@@ -369,8 +373,8 @@ class TableWriter:
             raise _Lost(
                 f"Table {table} is not where the application has left it: it was dropped, or the"
                 " database or the cluster was replaced or restored. Stop the workers, and run"
-                f" `aegis stream reset {self._application}`, which empties the table and computes"
-                " it again.",
+                f" `aegis stream reset {self._application}`, which computes the table again."
+                f" {RESET_CAVEAT}",
                 **({"key": self._key(step.sink), "history": history} if before is None else {}),
             )
         if is_foreign and not step.sink.keep_rows:
@@ -380,11 +384,36 @@ class TableWriter:
             raise NeedsAllTasks(step)
         self._create_if_known(step)
         if before is not None:
-            LOG.info("%s empties table %s, to compute it again.", self._application, table)
-            target.empty([table])
+            self._delete_results(step)
             delete = f"DELETE FROM {target.named(OFFSETS)} WHERE feed = {PLACEHOLDER}"
             target.execute(delete, [self._key(step.sink)])
         target.move_offset(self._key(step.sink), HISTORY, history)
+
+    def _delete_results(self, step: WriteTableStep) -> None:
+        """Delete the rows of the earlier history that will be computed again."""
+        target = self._target
+        table = step.sink.table
+        if step.sink.keep_rows or step.kept_before == NO_TIME:
+            return
+        if step.kept_before is None:
+            LOG.info("%s empties table %s, to compute it again.", self._application, table)
+            target.empty([table])
+        elif has_rows(target, table):
+            start = WINDOW_COLUMNS[0]
+            first = {start: moment_of(step.kept_before)}
+            convert = sql_types.converter(target, step.sink, [first], ())
+            (placeholder,), values = target.bound(table, convert(first))
+            delete = f"DELETE FROM {target.named(table)} WHERE {start} >= {placeholder}"
+            target.execute(delete, values)
+
+    def _has_row(self, table: str, key: Mapping[str, Any]) -> bool:
+        target = self._target
+        known = {name: value for name, value in key.items() if value is not None}
+        placeholders, values = target.bound(table, known)
+        equal = (f"{quoted(name)} = {it}" for name, it in zip(known, placeholders, strict=True))
+        nulls = (f"{quoted(name)} IS NULL" for name in key if name not in known)
+        where = " AND ".join([*equal, *nulls])
+        return bool(target.ask(f"SELECT 1 FROM {target.named(table)} WHERE {where}", *values))
 
     def _create_if_known(self, step: WriteTableStep) -> None:
         """Create the table before its first row, which may never come."""
@@ -436,7 +465,10 @@ class TableWriter:
         self._allow_long_keys(step, (key for key, row in page if row is not None))
 
         def write(row: dict[str, Any], *, is_delete: bool) -> None:
+            may_be_incomplete = step.may_be_incomplete(row)
             row = convert(row)
+            if may_be_incomplete and self._has_row(table, {name: row[name] for name in names}):
+                return
             if self._at is not None:
                 self._at = self._at[0], row
             if is_delete:
@@ -575,7 +607,7 @@ def require_windows(target: PostgresTarget | SQLiteTarget, table: str, applicati
             f"Table {table} has one row for each ({', '.join(key)}), but each window has its own"
             f" result. Drop it and run `aegis stream reset {application_id}`, or add"
             f" {' and '.join(WINDOW_COLUMNS)} to its key. To keep only the last window of each key,"
-            " call to_table() before the sink."
+            f" call to_table() before the sink. {RESET_CAVEAT}"
         )
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.errors import SourceError
 from aegis_cluster.limits import KIB, STREAM_PAGE_ROWS
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, check_name, key_columns, row_of
@@ -76,6 +77,8 @@ class WriteTableStep(Step):
         """The known columns and keys of the step's rows."""
         self.may_empty = True
         """Whether the next transaction may replace all rows of its table."""
+        self.kept_before: int | None = None
+        """If its table was not emptied, the time before which the rows of windows stay."""
         self.view: StoredResult | None = None
         self.rows_to_count: int | None = None
         """How many rows its table should have, if the next transaction is to check that."""
@@ -99,6 +102,13 @@ class WriteTableStep(Step):
     def columns(self) -> list[str]:
         """The names of all columns that its rows have had."""
         return [*self._nulls]
+
+    def may_be_incomplete(self, row: dict[str, Any]) -> bool:
+        """Whether a row is of a window that has begun before the input does."""
+        if self.kept_before is None or not self.is_windowed:
+            return False
+        start = row.get(WINDOW_COLUMNS[0])
+        return start is not None and start < moment_of(self.kept_before)
 
     def expected(self, key_names: Sequence[str]) -> dict[str, Field]:
         """Return the fields that its columns are expected to have."""
@@ -207,7 +217,7 @@ class WriteTableStep(Step):
             raise SourceError(
                 "Release 0.4 has left results without their windows. Stop the workers, and run"
                 f" `aegis stream reset {self.context.topology.application_id}`, which computes"
-                " them again."
+                f" them again. {RESET_CAVEAT}"
             )
         if self.may_migrate:
             names = self.shape.fields

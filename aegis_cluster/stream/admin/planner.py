@@ -1,0 +1,91 @@
+"""Plans the start of a processor for `aegis plan`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from aegis_cluster.basics.fingerprints.walker import is_comparable
+from aegis_cluster.client.plans import Definition, Outcome, PartPlan, Planner
+from aegis_cluster.errors import ConfigError, TopologyChanged
+from aegis_cluster.stream.admin.deploy import planned
+from aegis_cluster.stream.deployments.decisions import DeploymentStatus
+from aegis_cluster.stream.deployments.deployment import Deployment
+from aegis_cluster.stream.deployments.plan import DeploymentComparison, Plan, require_revision
+from aegis_cluster.stream.tables.planner import with_repartitions
+
+if TYPE_CHECKING:
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.stream.settings import ProcessorSettings
+    from aegis_cluster.stream.topology import Topology
+
+
+class ProcessorPlanner(Planner):
+    """Its definition is the deployment that a first start would store."""
+
+    def __init__(self, topology: Topology, settings: ProcessorSettings) -> None:
+        super().__init__("processor", topology.application_id)
+        self._topology = topology
+        self._settings = settings
+
+    def definition(self) -> Definition:
+        first = self._compared(Deployment(0)).deployment
+        definition: Definition = msgspec.json.decode(msgspec.json.encode(first))
+        return definition
+
+    def compare(self, saved: Definition) -> PartPlan:
+        try:
+            stored = msgspec.json.decode(msgspec.json.encode(saved), type=Deployment)
+        except msgspec.ValidationError as error:
+            text = f"The saved definition of {self.name} cannot be read: {error}. Save it again."
+            raise ConfigError(text, key="against") from error
+        try:
+            require_revision(self.name, self._settings, stored)
+            comparison = self._compared(stored)
+        except TopologyChanged as error:
+            return PartPlan(self.kind, self.name, refusals=(str(error),))
+        comparison.warn_of_moved_tables()
+        digests = [digest for step in stored.steps for digest in step.functions.values()]
+        digests += [step.digest for step in stored.steps if step.is_live and step.digest]
+        if not all(map(is_comparable, digests)):
+            comparison.warn(
+                "The definition was saved with another version of Python, so functions were not"
+                " compared."
+            )
+        return self._summary(comparison.plan)
+
+    async def plan(self, engine: StreamingEngine) -> PartPlan:
+        return self._summary(await planned(engine, self._topology, self._settings))
+
+    def _compared(self, stored: Deployment) -> DeploymentComparison:
+        read = frozenset(stored.sources).intersection(self._topology.source_topics)
+        status = DeploymentStatus(read, is_finalized=True, begun=read)
+        topology = with_repartitions(self._topology, {})
+        return DeploymentComparison(topology, self._settings, stored, status)
+
+    def _summary(self, plan: Plan) -> PartPlan:
+        actions = {step.action for step in plan.steps}
+        outcome: Outcome = "kept"
+        if actions & {"filled", "partial"} and not plan.is_new:
+            outcome = "recomputed"
+        elif actions & {"migrated", "dropped"} or any(
+            step.detail.startswith("becomes") for step in plan.steps
+        ):
+            outcome = "migrated"
+        return PartPlan(
+            self.kind,
+            self.name,
+            outcome,
+            plan.is_new,
+            plan.changes,
+            tuple(
+                f"{step.name}: {step.action}" + (f" ({step.detail})" if step.detail else "")
+                for step in plan.steps
+                if step.action != "kept" or step.detail.startswith("becomes")
+            ),
+            plan.reread,
+            plan.losses,
+            plan.refusals,
+            plan.warnings,
+        )
