@@ -389,6 +389,8 @@ LINKS_PER_CLIENT_MAX: Final = 4_096
 # Stream processing
 STREAM_WINDOW_VALUES_MAX: Final = 1_000_000
 """Single values that one window of one key keeps, unless the window sets another limit."""
+STREAM_COLLECTED_MAX: Final = 10_000
+"""The values in one result of `Collect`, unless it sets another limit."""
 STREAM_CACHE_ENTRIES_MAX: Final = 100_000
 """Unchanged values that one step of a task keeps in memory."""
 STREAM_TIMES_MAX: Final = 50_000

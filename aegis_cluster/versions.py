@@ -623,6 +623,12 @@ STEP_DEFINITIONS: Final = FormatFeature(
     7,
     True,
 )
+REPLAYED_LETTERS: Final = FormatFeature(
+    "a processor's repartition topics and offsets",
+    "the source message of a record; the dead letters that were replayed",
+    7,
+    True,
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

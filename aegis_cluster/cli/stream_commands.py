@@ -1,4 +1,4 @@
-"""`aegis stream run | describe | plan | skip | reset | delete | remove`: for stream processors.
+"""`aegis stream run | describe | plan | skip | replay | reset | delete | remove`: for processors.
 
 A step is an operator of a processor's topology, and to fill its state is to backfill it.
 `hint_if_timestamp` adds a hint to the error for an offset that may have been meant as a time.
@@ -157,6 +157,45 @@ async def skip(engine: StreamingEngine, app: str, failure_id: str) -> Output:
     return value, f"{app} skips {failure_id} from its next start on, if it still fails."
 
 
+@stream.command()
+@click.argument("make", metavar="MODULE:PROCESSOR", callback=_load, is_eager=True)
+@click.option(
+    "--force", is_flag=True, help="Also replay messages that other steps or sinks then get twice."
+)
+@cluster_command()
+async def replay(engine: StreamingEngine, make: Any, force: bool) -> Output:
+    """Let a stopped processor process the messages of its dead letters again, each once.
+
+    This starts the given version, and runs it to the end of its input. Open windows stay open.
+    Nothing is published to the sources. A message that still fails gets a new dead letter.
+
+    \b
+    Example:
+      aegis stream replay metrics:processor
+    """
+    from aegis_cluster.stream import StreamProcessor
+    from aegis_cluster.stream.deployments.application import Application
+
+    processor = make(engine)
+    app = processor.application_id
+    await Application(engine, app).require_no_workers()
+    async with await StreamProcessor.start(processor, engine) as running:  # also a blocking one
+        done = await running.replay(force=force)
+        totals = await running.finish(close_windows=False)
+    lines = [
+        f"{app} has replayed {done.replayed:,} messages. In this run, {totals.skipped:,} have"
+        f" failed, and {totals.late:,} were late."
+    ]
+    for reason, count in done.left.items():
+        lines.append(f"{count:,} dead letters are left: {reason.replace('; force', '; --force')}.")
+    return {
+        "application_id": app,
+        **asdict(done),
+        "failed": totals.skipped,
+        "late": totals.late,
+    }, lines
+
+
 def _asks_first(command: Callable[..., None]) -> Callable[..., None]:
     """Give a command that deletes state `--dry-run` and `--yes`."""
 
@@ -240,10 +279,13 @@ async def delete(engine: StreamingEngine, app: str, dry_run: bool) -> Output:
       aegis stream delete metrics --yes
     """
     from aegis_cluster.stream import delete_application
+    from aegis_cluster.stream.admin.reset import lost_state
 
+    losses = await lost_state(engine, app)
     topics = await delete_application(engine, app, dry_run=dry_run)
     verb = "would delete" if dry_run else "deleted"
     lines = [f"{verb} {what}" for what in (f"the offsets of {app}", *topics)]
+    lines += [f"Warning: {loss}" for loss in losses]
     nothing = f"There is no stream processor {app!r}, so nothing is left to delete."
     return {
         "application_id": app,

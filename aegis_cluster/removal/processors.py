@@ -23,10 +23,14 @@ from aegis_cluster.errors import GroupNotEmpty
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.removal.plan import Artifact, Removal
 from aegis_cluster.removal.targets import plan_writer
-from aegis_cluster.stream.admin.reset import delete_application
+from aegis_cluster.stream.admin.reset import delete_application, lost_state
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.node_specs import WriteTable
-from aegis_cluster.stream.running import state_directory, temporary_state_directory
+from aegis_cluster.stream.running import (
+    embedded_state_directory,
+    state_directory,
+    temporary_state_directory,
+)
 from aegis_cluster.stream.sinks.fencing import FENCES
 from aegis_cluster.stream.topology import own_topic
 
@@ -43,12 +47,14 @@ class ExternalOutputs(NamedTuple):
 
     databases: addresses, and functions that connect.
     shared_tables: those that have rows of others.
+    node_dirs: the data directories of nodes, which an embedded engine may have used before.
     """
 
     application_id: str
     databases: Sequence[Address | Callable[[], Any]] = ()
     state_dirs: Sequence[str | Path] = ()
     shared_tables: Collection[str] = ()
+    node_dirs: Sequence[Path] = ()
 
     @classmethod
     def of(cls, processor: StreamProcessor) -> ExternalOutputs:
@@ -84,6 +90,7 @@ async def plan_processor(
                 "The tables and positions of its sinks stay. To remove them, now or later, name"
                 " MODULE:PROCESSOR, or their database with --into."
             )
+        removal.notes += await lost_state(engine, app)
         # This comes first, since it keeps workers from starting.
         artifacts = [Artifact("group", app), *(Artifact("topic", topic) for topic in topics)]
         removal.add(artifacts, partial(delete_application, engine, app))
@@ -133,6 +140,7 @@ def _plan_tables(
 def _plan_files(removal: Removal, engine: StreamingEngine, footprint: ExternalOutputs) -> None:
     app = footprint.application_id
     paths = [state_directory(engine, app, given) for given in (*footprint.state_dirs, None)]
+    paths += [embedded_state_directory(data, app) for data in footprint.node_dirs]
     for path in dict.fromkeys([*paths, temporary_state_directory(engine, app)]):
         if path.is_dir():
             removal.add_blocking([Artifact("state directory", str(path))], partial(_delete, path))

@@ -12,7 +12,18 @@ from __future__ import annotations
 
 from aegis_cluster.stream.admin.reset import Reset, delete_application, reset_application
 from aegis_cluster.stream.admin.skips import skip_failure
-from aegis_cluster.stream.aggregates import Aggregator, Avg, Count, Max, Min, Reduce, Sum
+from aegis_cluster.stream.aggregates import (
+    Aggregator,
+    Avg,
+    Collect,
+    Count,
+    First,
+    Last,
+    Max,
+    Min,
+    Reduce,
+    Sum,
+)
 from aegis_cluster.stream.database import DatabaseSink
 from aegis_cluster.stream.deployments.plan import Plan, StepPlan
 from aegis_cluster.stream.errors import ProcessingFailed, TopologyChanged, WindowTooLarge
@@ -29,6 +40,7 @@ from aegis_cluster.stream.processor import (
 )
 from aegis_cluster.stream.record import Record, WindowBounds
 from aegis_cluster.stream.runtime.notices import Totals
+from aegis_cluster.stream.runtime.replay import Replay
 from aegis_cluster.stream.settings import ProcessorSettings
 from aegis_cluster.stream.sinks.table_sink import TableSink
 from aegis_cluster.stream.topology import Topology
@@ -38,11 +50,14 @@ __all__ = [
     "PROCESSING_TIME",
     "Aggregator",
     "Avg",
+    "Collect",
     "Count",
     "DatabaseSink",
+    "First",
     "Freshness",
     "GroupedTable",
     "Hopping",
+    "Last",
     "MaterializedView",
     "Max",
     "Min",
@@ -51,6 +66,7 @@ __all__ = [
     "ProcessorSettings",
     "Record",
     "Reduce",
+    "Replay",
     "Reset",
     "Session",
     "Sliding",

@@ -13,20 +13,26 @@ from __future__ import annotations
 import logging
 import math
 import re
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Context, Decimal, Inexact
 from functools import cache
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.user_functions import call_sync, copy_result, is_async, keep_result
+from aegis_cluster.limits import STREAM_COLLECTED_MAX
 from aegis_cluster.stream.common.declared import interval_mean, interval_sum, is_interval
 from aegis_cluster.stream.common.ordering import ascending
+from aegis_cluster.stream.errors import WindowTooLarge
+from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.payload import base_value
 from aegis_cluster.wire.types import TypedText, type_name
+from aegis_cluster.wire.values import pack_record
 
 if TYPE_CHECKING:
     By = str | Callable[[Any], Any] | None
@@ -61,6 +67,10 @@ class Aggregator:
     def add(self, state: Any, value: Any) -> Any:
         """Return the state after one more record."""
         raise NotImplementedError
+
+    def add_at(self, state: Any, value: Any, time_ms: int) -> Any:
+        """Call `add`. Override this if the aggregate needs the event time of a stream's records."""
+        return self.add(state, value)
 
     def remove(self, state: Any, value: Any) -> Any:
         """Return the state without a row that was added. This is optional: without it, a table's
@@ -199,6 +209,99 @@ def _kept(value: Any) -> Any:
     return value if type(value) is TypedText else base_value(value)
 
 
+class _Ordered(_By):
+    """Keeps values in the order of event time, or of `order_by`, each as [position, value]."""
+
+    def __init__(self, by: By = None, *, order_by: By = None) -> None:
+        super().__init__(by)
+        self._order = None if order_by is None else _By(order_by)
+
+    @property
+    def form(self) -> str:
+        return type(self).__name__ + ("" if self._order is None else " in order")
+
+    def _fields_read(self, role: str) -> dict[str, str]:
+        order = {} if self._order is None else self._order._fields_read(f"order of the {role}")
+        return super()._fields_read(role) | order
+
+    def add(self, state: Any, value: Any) -> Any:
+        return self.add_at(state, value, 0)
+
+    def add_at(self, state: Any, value: Any, time_ms: int) -> Any:
+        term = self._term_of(value)
+        order = time_ms if self._order is None else self._order._term_of(value)
+        if term is None or order is None:
+            return state
+        if self._order is not None:  # the values break ties, since rows have no order of arrival
+            order = ascending(order) + pack_record(term)
+        return self._with(state, [order, copy_value(term)])
+
+    def _with(self, state: Any, entry: list[Any]) -> Any:
+        raise NotImplementedError
+
+    def result(self, state: Any) -> Any:
+        return None if state is None else copy_value(state[1])
+
+
+class First(_Ordered):
+    """Finds the value with the earliest event time; None if there are only nulls.
+
+    order_by: a field or a function that takes the place of event time. Tables need it.
+    """
+
+    def _with(self, state: Any, entry: list[Any]) -> Any:
+        return entry if state is None or entry[0] < state[0] else state
+
+
+class Last(_Ordered):
+    """Finds the value with the latest event time; None if there are only nulls.
+
+    order_by: as in `First`.
+    """
+
+    def _with(self, state: Any, entry: list[Any]) -> Any:
+        return entry if state is None or entry[0] >= state[0] else state
+
+
+class Collect(_Ordered):
+    """Lists the values that are not null, in the order of event time.
+
+    order_by: as in `First`.
+    limit: the most values; one more fails with `WindowTooLarge`.
+    """
+
+    def __init__(
+        self, by: By = None, *, order_by: By = None, limit: int = STREAM_COLLECTED_MAX
+    ) -> None:
+        super().__init__(by, order_by=order_by)
+        if type(limit) is not int or limit < 1:
+            raise invalid_option("limit", limit, "1 or more")
+        self._limit = limit
+
+    def initial(self) -> list[Any]:
+        return []
+
+    def _with(self, state: list[Any], entry: list[Any]) -> list[Any]:
+        if len(state) >= self._limit:
+            raise WindowTooLarge(
+                f"Collect() has more than {self._limit} values for one key: use smaller windows or"
+                " groups, or a larger limit=.",
+                limit=self._limit,
+            )
+        index = bisect_right(state, entry[0], key=itemgetter(0))
+        return [*state[:index], entry, *state[index:]]
+
+    def result(self, state: list[Any]) -> list[Any]:
+        return [copy_value(value) for _, value in state]
+
+
+def needs_time(aggregator: Aggregator) -> bool:
+    """Whether a built-in aggregate goes by event time, which the rows of a table lack."""
+    if isinstance(aggregator, Together):
+        return any(map(needs_time, aggregator.parts.values()))
+    return isinstance(aggregator, _Ordered) and aggregator._order is None
+
+
 @dataclass(frozen=True)
 class Reduce(Aggregator):
     """Combines values by `combine(so far, value)` in the order of arrival, beginning with the first
@@ -247,6 +350,10 @@ class Together(Aggregator):
         return [
             part.add(part_state, value) for part, part_state in zip(self._parts, state, strict=True)
         ]
+
+    def add_at(self, state: list[Any], value: Any, time_ms: int) -> list[Any]:
+        parts = zip(self._parts, state, strict=True)
+        return [part.add_at(part_state, value, time_ms) for part, part_state in parts]
 
     def result(self, state: list[Any]) -> dict[str, Any]:
         parts = zip(self._names, self._parts, state, strict=True)

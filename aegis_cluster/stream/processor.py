@@ -31,7 +31,7 @@ from aegis_cluster.stream import describe
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.admin.deploy import planned
 from aegis_cluster.stream.admin.planner import ProcessorPlanner
-from aegis_cluster.stream.aggregates import Aggregator, Reduce, aggregator_of
+from aegis_cluster.stream.aggregates import Aggregator, Reduce, aggregator_of, needs_time
 from aegis_cluster.stream.builder import TopologyBuilder, check_name, escaped
 from aegis_cluster.stream.common.columns import Columns, check_form
 from aegis_cluster.stream.common.ordering import canonical
@@ -712,7 +712,8 @@ class WindowedStream:
     ) -> Stream:
         """Return one result for each window of each key: from a function of the window's values (a
         `Window`, in event-time order), or from an incremental aggregate: `Count()`,
-        `Sum("amount")`, `Avg`, `Min`, `Max`, an `Aggregator` of your own, or a dict of them.
+        `Sum("amount")`, `Avg`, `Min`, `Max`, `First`, `Last`, `Collect`, an `Aggregator` of your
+        own, or a dict of them.
 
         late: gets the stream of records that came after their window's result, for example
             `late=lambda stream: stream.sink("late")`; without it these records are counted and
@@ -947,6 +948,11 @@ class GroupedTable:
         if not isinstance(aggregator, Aggregator):
             raise invalid_option(
                 "aggregate", aggregate, "an aggregate such as Count(), or a dict of them"
+            )
+        if needs_time(aggregator):
+            raise ConfigError(
+                "The rows of a table have no order. Give First, Last and Collect an order_by=.",
+                key="order_by",
             )
         route = keys.route_reader(by, table.key_names, with_key=self._with_key)
         detail = f"by {keys.described(by)} with {aggregator.form}"

@@ -133,10 +133,15 @@ def state_directory(
     engine: StreamingEngine, application_id: str, state_dir: str | Path | None = None
 ) -> Path:
     """Return the directory with the state files of an application's workers on this machine."""
-    folder = bounded_name(application_id, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
     if not state_dir and engine._node is not None:  # it is copied and deleted with the logs
-        return Path(engine._node.path, "streams", folder)
+        return embedded_state_directory(engine._node.path, application_id)
+    folder = bounded_name(application_id, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
     return Path(state_dir or _default_dir(), engine.cluster.metadata.cluster_id, folder)
+
+
+def embedded_state_directory(data: str | Path, application_id: str) -> Path:
+    """Return the state directory of workers whose engine has opened this data directory."""
+    return Path(data, "streams", bounded_name(application_id, bytes_max=STREAM_FILE_NAME_BYTES_MAX))
 
 
 def temporary_state_directory(engine: StreamingEngine, application_id: str) -> Path:

@@ -233,6 +233,12 @@ class Topology:
             node.number for node in self.behind(node for node in self.nodes if is_live(node.spec))
         }
 
+    @cached_property
+    def from_state(self) -> set[int]:
+        """The steps with state, and all nodes that they feed."""
+        steps = [node for node in self.nodes if node.is_stateful]
+        return {node.number for node in (*steps, *self.behind(steps))}
+
     def is_read_as_changes(self, topic: str) -> bool:
         """Whether all sources of a topic read it as a CDC change feed."""
         readers = (getattr(root.spec, "reader", None) for root in self.roots(topic))

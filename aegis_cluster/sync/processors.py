@@ -43,6 +43,7 @@ class Running(Blocking[running.Running]):
     healthy = blocking_health_check(running.Running.healthy)
     pause = blocking(running.Running.pause)
     resume = on_event_loop(running.Running.resume)
+    replay = blocking(running.Running.replay)
     query = blocking(running.Running.query)
     range = blocking(running.Running.range)
 

@@ -37,9 +37,9 @@ from aegis_cluster.stream.deployments.layout import TopicLayout
 from aegis_cluster.stream.event_time import milliseconds
 from aegis_cluster.stream.node_specs import PooledMap, WriteRows
 from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
+from aegis_cluster.stream.runtime.dead_letters import Original, repartitioned
 from aegis_cluster.stream.runtime.idle_input import pending_by_topic
 from aegis_cluster.stream.runtime.key_checks import KeyChecks
-from aegis_cluster.stream.runtime.repartition import unpacked_record
 from aegis_cluster.stream.runtime.table_sinks import Databases
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import NO_TIME, MemoryStore, key_order
@@ -406,13 +406,13 @@ class TopologyTestDriver:
                 rows = () if records is None else records.rows()
                 self._outputs[topic] += sent or starmap(_message, rows)
 
-    def _original(self, task: Task, dead: FailedRecord, _: Records | None) -> Message:
+    def _original(self, task: Task, dead: FailedRecord, _: Records | None) -> Original:
         inputs = self._inputs[task.source]
         # No message, if only time has advanced.
         original: Message = inputs.get(dead.offset, Message())
         if task.is_behind_repartition and dead.offset in inputs:
-            original = Message(*(unpacked_record(original.payload) or (None, None)))
-        return original
+            return repartitioned(original.payload)
+        return Original(original)
 
     def _loop_back(self, topic: str, partition: int | None, records: Encoded) -> None:
         batches: dict[int, _InputBatch] = {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Unpack
 
@@ -64,6 +65,8 @@ def finish(nodes: list[LocalNode], timeout_s: float) -> None:
     except BaseException:
         note(NOT_REPLICATED)
         raise
+    # These are copies of the processors' changelogs, and workers of a cluster keep theirs elsewhere.
+    shutil.rmtree(nodes[0].config.data / "streams", ignore_errors=True)
     Path(UNFINISHED).unlink(missing_ok=True)
     copies = f"{replicas} replicas in sync" if replicas > 1 else "one replica"
     note(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.cli.output.bars import ProgressBars
 from aegis_cluster.cli.output.terminal import note
-from aegis_cluster.cli.runner.program import Program
+from aegis_cluster.cli.runner.program import SIGNALLED, Program
 from aegis_cluster.host.process_tree import guarded_descendants
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.stream.running import ProcessorService
@@ -50,6 +50,11 @@ class ProcessorProgram(Program):
             processor = self._make(engine)
             service = ShownProcessor(processor, self._until_end, self._closes_windows)
             await host.serve(engine, [service])
+
+    def exit_code(self, signal: int, *, was_ready: bool) -> int:
+        if self._until_end:  # it has not reached the end
+            return SIGNALLED + signal
+        return super().exit_code(signal, was_ready=was_ready)
 
 
 class ShownProcessor(ProcessorService):

@@ -18,7 +18,7 @@ from aegis_cluster.cli.loading import processor_maker, users_code
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.removal.flow import removal_command
 from aegis_cluster.cli.view_checks import given_views, name_option
-from aegis_cluster.errors import GroupNotFound, SourceError, SourceUnavailable
+from aegis_cluster.errors import ConfigError, GroupNotFound, SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -63,6 +63,18 @@ def _address(given: object, schema: str | None = None) -> Address:
     if (address := Address.of(given)) is None:
         raise click.BadParameter("a target is the path of a SQLite file, or a postgresql:// URL")
     return address._replace(schema=schema) if schema and address.is_postgres else address
+
+
+def _node_directories(engine: StreamingEngine) -> list[Path]:
+    """Return the data directories of the cluster's nodes, if it is that of this directory."""
+    from aegis_cluster.node.directory.identity import cluster_id_in
+    from aegis_cluster.node.local_cluster.node_files import load_nodes
+
+    with suppress(ConfigError, OSError):
+        directories = (node.config.data for node in load_nodes(Path.cwd()))
+        cluster_id = engine.cluster.metadata.cluster_id
+        return [data for data in directories if cluster_id_in(data) == cluster_id]
+    return []
 
 
 @click.command("remove")
@@ -181,6 +193,7 @@ async def remove_processor(
     outputs = outputs._replace(
         databases=[*outputs.databases, *map(_address, into)],
         state_dirs=[*outputs.state_dirs, *filter(None, [state_dir])],
+        node_dirs=_node_directories(engine),
     )
     removal = Removal(f"the processor {outputs.application_id}")
     consumers = await ConsumerIndex.of(engine)
@@ -223,7 +236,7 @@ async def remove_views(
 
     name = given.application_id(name)
     removal = Removal(f"the views of {name!r}")
-    outputs = ExternalOutputs(name, [_address(into)])
+    outputs = ExternalOutputs(name, [_address(into)], node_dirs=_node_directories(engine))
     consumers = await ConsumerIndex.of(engine)
     await plan_processor(removal, engine, consumers, outputs, drops_tables=not keep_tables)
     if not removal.obstacles:

@@ -19,7 +19,7 @@ import shutil
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
@@ -48,6 +48,12 @@ if TYPE_CHECKING:
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.deployments.deployment import StoredStep
+
+_KEPT_ROWS: Final = (
+    "Its tables keep their rows. If the next start would have to replace some by incomplete"
+    " results, it is rejected; --replace-rows accepts that loss."
+)
+_REPLACED_ROWS: Final = "The next start replaces the rows of its tables by incomplete results."
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +107,9 @@ async def reset_application(
     positions |= await app.offsets(tables, Offset.EARLIEST)
     if keep_state:
         return await _skip(app, positions, dry_run=dry_run)
-    losses = await app.losses(positions, replaces_rows=replace_rows)
+    losses = await app.losses(positions)
+    if losses and app.stored.table_functions:
+        losses += (_REPLACED_ROWS if replace_rows else _KEPT_ROWS,)
     if not dry_run:
         await app.begin("reset")
         ends: dict[TopicPartition, int] = {}
@@ -206,6 +214,12 @@ async def delete_application(
     return topics
 
 
+async def lost_state(engine: StreamingEngine, application_id: str) -> tuple[str, ...]:
+    """Describe the state of a stopped application that cannot be computed again."""
+    app = await _Stopped.of(engine, application_id)
+    return await app.losses({})
+
+
 def _is_behind_output(step: StoredStep, stored: Deployment) -> bool:
     return step.is_table_sink and any(
         other.is_output and step.name in other.behind for other in stored.steps
@@ -220,7 +234,7 @@ class _Stopped(Application):
         arguments.engine(engine, "A reset or deletion")
         check_name("application_id", application_id)
         app = cls(engine, application_id)
-        await app._require_no_workers()
+        await app.require_no_workers()
         await app._look()
         return app
 
@@ -252,9 +266,7 @@ class _Stopped(Application):
             > 0
         )
 
-    async def losses(
-        self, starts: Mapping[TopicPartition, int], *, replaces_rows: bool
-    ) -> tuple[str, ...]:
+    async def losses(self, starts: Mapping[TopicPartition, int]) -> tuple[str, ...]:
         """Describe what cannot be computed again from these offsets."""
         stored = self.stored
         captured = {step.topic for step in stored.steps if step.shape.startswith("CapturedTable")}
@@ -280,30 +292,14 @@ class _Stopped(Application):
                     f"{self.id} will not get {gap.described(topic)} again, so what they gave to"
                     f" {listed(names) or 'its state'} cannot be computed again."
                 )
-        if losses and stored.table_functions:
-            losses.append(
-                "The next start replaces the rows of its tables by incomplete results."
-                if replaces_rows
-                else "Its tables keep their rows. If the next start would have to replace some by"
-                " incomplete results, it is rejected; --replace-rows accepts that loss."
-            )
         return tuple(losses)
-
-    async def _require_no_workers(self) -> None:
-        if workers := await self.workers():
-            raise GroupNotEmpty(
-                f"{self.id} has running workers ({workers}). Stop them first. One that was killed"
-                " counts until its session has ended, by default for 10 seconds.",
-                group=self.id,
-                members=workers,
-            )
 
     async def begin(self, command: str) -> None:
         """Keep workers from starting. One that joins after the check here sees `unfinished`."""
         before = self.stored
         await self.note(structs.replace(before, unfinished=command, is_guarded=False))
         try:
-            await self._require_no_workers()
+            await self.require_no_workers()
         except GroupNotEmpty:
             await self.note(before)
             raise

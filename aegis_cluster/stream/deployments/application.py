@@ -25,7 +25,13 @@ from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import Continuity, check
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import Forbidden, GroupNotFound, TopicNotFound, TopologyChanged
+from aegis_cluster.errors import (
+    Forbidden,
+    GroupNotEmpty,
+    GroupNotFound,
+    TopicNotFound,
+    TopologyChanged,
+)
 from aegis_cluster.ids import GROUPS_TOPIC, TopicPartition
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 from aegis_cluster.stream.common.reading import last_values, read_some, stored_offsets
@@ -129,6 +135,15 @@ class Application:
         except GroupNotFound:
             return 0
         return len(group.members)
+
+    async def require_no_workers(self) -> None:
+        if workers := await self.workers():
+            raise GroupNotEmpty(
+                f"{self.id} has running workers ({workers}). Stop them first. One that was killed"
+                " counts until its session has ended, by default for 10 seconds.",
+                group=self.id,
+                members=workers,
+            )
 
     async def positions(self) -> dict[TopicPartition, GroupPosition]:
         cluster = self.engine.cluster

@@ -77,6 +77,7 @@ class FailedRecord(NamedTuple):
     error: Exception
     window: FailedWindow | None
     row: tuple[Any, Any] | None = None
+    time_ms: int | None = None
 
 
 @dataclass(slots=True)
@@ -84,6 +85,8 @@ class Output:
     """The results of a task since the last `take`.
 
     dropped: the number of records that came too late and were dropped, by step.
+    partly_late: the number of those that came too late for some of their results, by step.
+    failed, reasons: by step, the number of failures that were passed over, and one of them.
     ahead: the number of records that are dated too far ahead to move event time.
     counts: increments of the process's record counters (`Totals`), by name.
     states: how often a window's state was taken up to be changed.
@@ -92,6 +95,9 @@ class Output:
     sent: list[OutputRecords | SentWatermark | ViewRecords] = field(default_factory=list)
     dead: list[FailedRecord] = field(default_factory=list)
     dropped: Counter[str] = field(default_factory=Counter)
+    partly_late: Counter[str] = field(default_factory=Counter)
+    failed: Counter[str] = field(default_factory=Counter)
+    reasons: dict[str, str] = field(default_factory=dict)
     ahead: int = 0
     counts: Counter[str] = field(default_factory=Counter)
     states: int = 0
@@ -177,11 +183,14 @@ class Context:
         window: FailedWindow | None = None,
         row: tuple[Any, Any] | None = None,
         key: Any = None,
+        *,
+        time_ms: int | None = None,
     ) -> None:
         """Handle the failure of a step at a record, or at a window. Raises `ProcessingFailed` if
         the processor stops at failures.
 
         key: that of the record.
+        time_ms: the event time of a `row`.
         """
         if node.number in self.repeating and self.on_error != "stop":
             return
@@ -207,6 +216,11 @@ class Context:
                     skip=failure_id,
                 ) from error
             LOG.warning("%s skips %s: %s", application_id, failure_id, text)
+        else:
+            self.output.failed[node.name] += 1
+            if node.name not in self.output.reasons:
+                where = self._where(node, origin, window, row)
+                self.output.reasons[node.name] = f"{where}: {_described(error):.300}"
         self.count("skipped", 1)
         self.last_error = error
         if self.on_error == "dead_letter":
@@ -217,7 +231,9 @@ class Context:
                 or not last
                 or (last.step, last.offset, last.window) != (node.name, origin, window)
             ):
-                self.output.dead.append(FailedRecord(node.name, origin, error, window, row))
+                self.output.dead.append(
+                    FailedRecord(node.name, origin, error, window, row, time_ms)
+                )
 
     def _advice(self, node: Node) -> str:
         topology = self.topology
@@ -235,11 +251,18 @@ class Context:
         self.failed(node, batch.origins[index], error, window, key=batch.keys[index])
 
     def failed_stored(
-        self, node: Node, origin: int, error: Exception, row: tuple[Any, Any]
+        self, node: Node, origin: int, error: Exception, row: tuple[Any, Any], time_ms: int
     ) -> None:
         """Call `failed` for a record of an earlier batch, whose dead letter is made from the key
         and the value that the step has stored."""
-        self.failed(node, origin, error, row=None if self.on_error == "stop" else row, key=row[0])
+        self.failed(
+            node,
+            origin,
+            error,
+            row=None if self.on_error == "stop" else row,
+            key=row[0],
+            time_ms=time_ms,
+        )
 
     def _where(
         self, node: Node, origin: int, window: FailedWindow | None, row: tuple[Any, Any] | None
@@ -275,6 +298,12 @@ class Context:
         # Output 1 of a step has its late records.
         if not self.topology.fed_by(NodeOutput(node.number, 1)):
             self.output.dropped[node.name] += count
+
+    def count_partly_late(self, node: Node, count: int = 1) -> None:
+        """Count records that are processed, but came too late for some of their results."""
+        self.late[node.name] += count
+        self.count("late", count)
+        self.output.partly_late[node.name] += count
 
     def send(self, node: Node, output: int, batch: Columns) -> None:
         """Send records to a topic."""

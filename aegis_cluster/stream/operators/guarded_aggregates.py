@@ -5,7 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from aegis_cluster.client.user_functions import call_sync, copy_result, keep_result
-from aegis_cluster.stream.aggregates import Aggregator, Avg, Count, Max, Min, Sum, Together
+from aegis_cluster.stream.aggregates import (
+    Aggregator,
+    Avg,
+    Collect,
+    Count,
+    First,
+    Last,
+    Max,
+    Min,
+    Sum,
+    Together,
+)
 from aegis_cluster.wire.copies import copy_changes, copy_value
 
 
@@ -17,7 +28,8 @@ def guarded(aggregate: Any) -> Any:
     # `Together` combines several named aggregates.
     if type(aggregate) is Together:
         return Together({name: guarded(part) for name, part in aggregate.parts.items()})
-    if type(aggregate) in (Avg, Count, Max, Min, Sum) or not isinstance(aggregate, Aggregator):
+    is_built_in = type(aggregate) in (Avg, Collect, Count, First, Last, Max, Min, Sum)
+    if is_built_in or not isinstance(aggregate, Aggregator):
         return aggregate
     return _Guarded(aggregate)
 
@@ -34,6 +46,10 @@ class _Guarded(Aggregator):
     def add(self, state: Any, value: Any) -> Any:
         value = copy_value(value)  # the state may keep it, and other aggregates get it too
         return copy_changes(call_sync(keep_result, self._aggregate.add, state, value), state)
+
+    def add_at(self, state: Any, value: Any, time_ms: int) -> Any:
+        add = self._aggregate.add_at
+        return copy_changes(call_sync(keep_result, add, state, copy_value(value), time_ms), state)
 
     def remove(self, state: Any, value: Any) -> Any:
         return copy_changes(call_sync(keep_result, self._aggregate.remove, state, value), state)

@@ -229,7 +229,8 @@ class RunningAggregateStep(Step):
                 name = key_bytes(key)
                 before = states.get(name)
                 # The state is in a list, because it may be None, and a missing one is None too.
-                state = aggregate.add(aggregate.initial() if before is None else before[0], value)
+                state = aggregate.initial() if before is None else before[0]
+                state = aggregate.add_at(state, value, batch.times[row])
                 result = aggregate.result(state)
                 states.put(name, [state])
             except Exception as error:  # noqa: BLE001 - aggregates may be the user's
@@ -488,6 +489,8 @@ class StreamJoinStep(_PairingStep):
             results.append(await self._paired(*map(copy_value, pair)))
         own_position = self._sides[side].position(time, origin)
         self._sides[side].put(name, own_position, [value, bool(partners)])
+        if can_match and first + self._wait <= self._mark:  # its oldest partners are gone
+            self.context.count_partly_late(self.node)
         self._ends.put(due, bytes([side]) + name + own_position, True)
         for (position, (theirs, has_met)), result in zip(partners, results, strict=True):
             if not has_met:

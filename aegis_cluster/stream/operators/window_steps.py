@@ -64,18 +64,20 @@ _NOTHING: Final = object()
 """Represents a missing state, because the state of an aggregate may be None."""
 
 
-def _aggregated(aggregate: Aggregator, values: list[Any], errors: dict[int, Exception]) -> Any:
+def _aggregated(
+    aggregate: Aggregator, stored: Sequence[tuple[bytes, Any]], errors: dict[int, Exception]
+) -> Any:
     """Return the result for the values that can be added; `_NOTHING` if there are none.
 
     errors: gets the errors of the others, by their indexes.
     """
     state = aggregate.initial()
-    for index, value in enumerate(values):
+    for index, (position, value) in enumerate(stored):
         try:
-            state = aggregate.add(state, value)
+            state = aggregate.add_at(state, value, time_of(position[:TIME_BYTES]))
         except Exception as error:  # noqa: BLE001 - aggregates and values are the user's
             errors[index] = error
-    return aggregate.result(state) if len(errors) < len(values) else _NOTHING
+    return aggregate.result(state) if len(errors) < len(stored) else _NOTHING
 
 
 class WindowingStep(Step):
@@ -224,7 +226,7 @@ class WindowingStep(Step):
         errors: dict[int, Exception] = {}
         try:
             if isinstance(aggregate, Aggregator):
-                result = _aggregated(aggregate, values, errors)
+                result = _aggregated(aggregate, stored, errors)
             else:
                 result = await call(copy_result, aggregate, Window(values, key, start, end))
         except Exception as error:  # noqa: BLE001 - whatever the user's function raises
@@ -232,7 +234,13 @@ class WindowingStep(Step):
             return
         for index, failure in errors.items():
             position, value = stored[index]
-            self.context.failed_stored(self.node, origin_in(position), failure, (key, value))
+            self.context.failed_stored(
+                self.node,
+                origin_in(position),
+                failure,
+                (key, value),
+                time_of(position[:TIME_BYTES]),
+            )
             self._values.delete(key_bytes(key), position)  # or it fails in overlapping windows too
         if result is not _NOTHING:
             self._send(key, result, start, end, origin)
@@ -240,11 +248,11 @@ class WindowingStep(Step):
     def _so_far(self, key: Any, name: bytes, first: int, last: int, end: int) -> Any:
         """Return the contents of an open window that stores its values; see `_open_of`. A value
         that fails is reported only when its window closes."""
-        values = [value for _, value in self._values.between(name, first, last)]
+        stored = self._values.between(name, first, last)
         aggregate = self._aggregate
         if isinstance(aggregate, Aggregator):
-            return _aggregated(aggregate, values, {})
-        return Window(values, key, first, end)
+            return _aggregated(aggregate, stored, {})
+        return Window([value for _, value in stored], key, first, end)
 
     def _send(self, key: Any, result: Any, start: int, end: int, origin: int) -> None:
         self._out.add(key, result, end - 1, self._mark - self._grace, origin, (start, end))
@@ -357,6 +365,8 @@ class AlignedStep(WindowingStep):
     def _pane_at(self, time: int) -> list[Collected]:
         assert self._batch_aggregator is not None
         dues = self._open_dues(time)
+        if len(dues) < len(self._ends(time)):
+            return []  # `_add` counts it as late
         for due in dues:
             if due not in self._collected:
                 self._collected[due] = Collected(
@@ -407,28 +417,32 @@ class AlignedStep(WindowingStep):
         first_open = self._mark - self._grace + 1
         return [end + self._grace for end in self._ends(time) if end >= first_open]
 
-    def _add_to_one(self, key: Any, value: Any, due: int) -> bool:
+    def _add_to_one(self, key: Any, value: Any, time: int, due: int) -> bool:
         if due <= self._mark:
             return False
         name = key_bytes(key)
         if due < self._failed.next_due or not self._failed.get(due, name):
             # A slot has the states of one due time. Its `fresh` ones have yet to be flushed.
             slot = self._open.at(due)
-            slot.fresh[name] = self._grown(slot, due, name, value)
+            slot.fresh[name] = self._grown(slot, due, name, value, time)
         return True
 
     def _add(self, key: Any, value: Any, time: int, origin: int) -> bool:
         if self._is_simple:
-            return self._add_to_one(key, value, time - time % self._size + self._size + self._grace)
+            return self._add_to_one(
+                key, value, time, time - time % self._size + self._size + self._grace
+            )
         dues = self._open_dues(time)
         if not dues:
             return False
+        if len(dues) < len(self._ends(time)):
+            self.context.count_partly_late(self.node)
         name = key_bytes(key)
         if self._incremental is not None:
             # Each window gets its own copy, because aggregates may change it. All states are
             # computed first, so that a record for which one fails is in no window.
             slots = [(due, self._open.at(due)) for due in dues if not self._failed.get(due, name)]
-            states = [self._grown(slot, due, name, copy_value(value)) for due, slot in slots]
+            states = [self._grown(slot, due, name, copy_value(value), time) for due, slot in slots]
             for (_, slot), state in zip(slots, states, strict=True):
                 slot.fresh[name] = state
             return True
@@ -443,7 +457,7 @@ class AlignedStep(WindowingStep):
             self._passing.put(time + self._size + self._grace, name, time)
         return True
 
-    def _grown(self, slot: Due, due: int, name: bytes, value: Any) -> Any:
+    def _grown(self, slot: Due, due: int, name: bytes, value: Any, time: int) -> Any:
         """Return the state of a window after one more record."""
         aggregate = self._incremental
         assert aggregate is not None
@@ -451,7 +465,7 @@ class AlignedStep(WindowingStep):
             self._apply_terms(due, name)
             self.context.output.states += 1
         state = self._open.get_from(slot, due, name, _NOTHING)
-        return aggregate.add(aggregate.initial() if state is _NOTHING else state, value)
+        return aggregate.add_at(aggregate.initial() if state is _NOTHING else state, value, time)
 
     async def _advance(self, mark: int, origin: int) -> None:
         if mark >= self._open.next_due:
@@ -552,6 +566,9 @@ class SessionStep(WindowingStep):
         if count > self._limit:
             raise self._too_large(key)
         self._values.put(name, self._values.position(time, origin), value)
+        # A session that it would have continued may be closed.
+        if all(time < s[0] for s in near) and self._due(time - self._gap) <= self._mark:
+            self.context.count_partly_late(self.node)
         for session in near:
             self._ends.delete(self._due(session[1]), name + time_bytes(session[0]))
         self._ends.put(self._due(last), name + time_bytes(first), True)

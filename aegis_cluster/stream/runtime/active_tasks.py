@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,6 +25,7 @@ from aegis_cluster.limits import STREAM_STORE_ROWS_WAITING
 from aegis_cluster.schemas.for_models import ModelDecoder
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.layout import keys_have_moved
+from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.source_step import part_of
 from aegis_cluster.stream.runtime.catalogs import Catalogs
 from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
@@ -310,7 +312,11 @@ class ActiveTasks(dict[TopicPartition, Task]):
             task.context.failed(task.roots[0].node, details["offset"], why)
             task.position = details["offset"] + 1
             record = subscriber.consumer.buffer.record_at(partition, details["offset"])
-            self.commit_cycle.add(task, Message() if record is None else readable_message(record))
+            original = Message()
+            if record is not None:
+                time = moment_of(max(0, record.timestamp_ms))
+                original = replace(readable_message(record), timestamp=time)
+            self.commit_cycle.add(task, original)
         await subscriber.seek(partition, details["offset"] + 1)
 
     def next_backfill(self, subscriber: Subscriber) -> BackfillTask | None:

@@ -33,12 +33,17 @@ from aegis_cluster.stream.operators.context import (
     SentWatermark,
     ViewRecords,
 )
+from aegis_cluster.stream.runtime.dead_letters import (
+    Original,
+    original_of,
+    provenance_of,
+    replay_headers,
+)
 from aegis_cluster.stream.runtime.repartition import (
     ONLY_A_STAMP,
     packed_mark,
     packed_record,
     ready_name,
-    unpacked_record,
 )
 from aegis_cluster.stream.runtime.spill import SpillQueue
 from aegis_cluster.stream.sinks.messages import (
@@ -50,9 +55,6 @@ from aegis_cluster.stream.stores.changelog import record_key
 from aegis_cluster.stream.stores.state import NO_TIME
 from aegis_cluster.stream.tables.specs import TableOutput
 from aegis_cluster.wire.partitioner import partitions_for
-from aegis_cluster.wire.payload import (
-    decode_payload,
-)
 from aegis_cluster.wire.values import pack_key, plain_key
 
 if TYPE_CHECKING:
@@ -63,7 +65,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.source_step import Records
     from aegis_cluster.stream.runtime.task import Task
 
-    Original = Callable[[Task, FailedRecord, Records | None], Message]
+    FindOriginal = Callable[[Task, FailedRecord, Records | None], Original]
 
 _HELD_BYTES: Final = 64
 """The bytes by which a record grows in the changelog while it is held."""
@@ -88,9 +90,9 @@ class CommitCycle:
     original: finds the record at which a step failed; by default in the task's input.
     """
 
-    def __init__(self, layout: TopicLayout, original: Original | None = None) -> None:
+    def __init__(self, layout: TopicLayout, original: FindOriginal | None = None) -> None:
         self._layout = layout
-        self._original = original or _original
+        self._original = original or original_of
         self._spill = SpillQueue()
         self._empty()
         self.changed: set[TopicPartition] = set()
@@ -104,6 +106,12 @@ class CommitCycle:
         """The numbers of records, by field of `Totals`."""
         self.dropped: Counter[str] = Counter()
         """The number of records that came too late and were dropped, by step."""
+        self.failed: Counter[str] = Counter()
+        """The number of failures that were passed over, by step."""
+        self.reasons: dict[str, str] = {}
+        """For each of these steps, one of its failures."""
+        self.partly_late: Counter[str] = Counter()
+        """The number of records that came too late for some of their results, by step."""
         self.ahead: Counter[str] = Counter()
         """The number of records that are dated too far ahead to move event time, by task."""
         self.whole_keys: set[tuple[str, type]] = set()
@@ -139,24 +147,40 @@ class CommitCycle:
         """
         self.changed.add(task.source)
         taken = task.take()
-        self._encode(task, taken.sent)
+        self._encode(task, taken.sent, None if isinstance(records, Message) else records)
         refused = task.take()  # results that cannot be sent
         self.counts.update(taken.counts)
         self.counts.update(refused.counts)
         self.dropped.update(taken.dropped)
+        self.partly_late.update(taken.partly_late)
+        for output in (taken, refused):
+            self.failed.update(output.failed)
+            self.reasons |= output.reasons
         if taken.ahead:
             self.ahead[task.name] += taken.ahead
         for dead in [*taken.dead, *refused.dead]:
             if isinstance(records, Message):
-                original = records
+                original = Original(records)
+            elif dead.row:
+                time = None if dead.time_ms is None else moment_of(max(0, dead.time_ms))
+                original = Original(Message(*dead.row, timestamp=time))
             else:
-                original = Message(*dead.row) if dead.row else self._original(task, dead, records)
+                original = self._original(task, dead, records)
             topic = self._layout.dead_letter_topic
             limit = self._layout.message_bytes[topic]
-            self._messages[topic].append(dead_message(dead, task.source, original, limit))
+            more = replay_headers(self._layout.topology, dead.step, topic, original.place)
+            letter = dead_message(dead, task.source, original.message, limit, more)
+            self._messages[topic].append(letter)
+
+    def note(self, partition: TopicPartition, key: bytes, value: bytes) -> None:
+        """Add a record for one of the application's own topics."""
+        self._changes.append(Outgoing(*partition, [], Columns(now_ms(), [key], [value], [])))
 
     def _encode(
-        self, task: Task, results: list[OutputRecords | SentWatermark | ViewRecords]
+        self,
+        task: Task,
+        results: list[OutputRecords | SentWatermark | ViewRecords],
+        records: Records | None = None,
     ) -> None:
         for sent in results:
             if isinstance(sent, SentWatermark):
@@ -166,7 +190,7 @@ class CommitCycle:
                 topic = self._layout.topology.view_topic(sent.node)
                 self._changes.append(Outgoing(topic, 0, [], Columns(now_ms(), keys, values, [])))
             elif isinstance(sent.node.spec, Repartition):
-                self._repartition(task, sent)
+                self._repartition(task, sent, records)
             else:
                 self._results(task, sent)
 
@@ -181,7 +205,7 @@ class CommitCycle:
         self._empty()
         self.changed.add(task.source)
 
-    def _repartition(self, task: Task, sent: OutputRecords) -> None:
+    def _repartition(self, task: Task, sent: OutputRecords, records: Records | None) -> None:
         batch = sent.batch
         topic = self._layout.topology.repartition_topic(sent.node)
         is_ordered = topic in self._layout.ordered
@@ -200,11 +224,16 @@ class CommitCycle:
         epoch = task.rebuild.progress.epoch if is_table else 0
         limit = self._layout.message_bytes[topic]
         encoded = key_in_topic if is_table else pack_key
+        # Behind a step with state, a record may be the result of many messages.
+        is_traced = sent.node.inputs[sent.output].node not in self._layout.topology.from_state
+        if task.context.on_error != "dead_letter" or task.is_behind_repartition or not is_traced:
+            records = None
         for index, (key, value, time, origin) in enumerate(rows):
             metadata = batch.metadata(index) if has_metadata else (None, None)
+            provenance = None if records is None else provenance_of(task, records, origin)
             try:
                 packed = packed_record(
-                    sent.output, key, value, time, metadata[0], metadata[1], epoch
+                    sent.output, key, value, time, metadata[0], metadata[1], epoch, provenance
                 )
                 name = _text_key(encoded, key) if type(key) is str else record_key(encoded(key))
                 if (size := len(name) + len(packed) + more) > limit:
@@ -344,23 +373,3 @@ class CommitCycle:
 @lru_cache(_KEYS_REMEMBERED)
 def _text_key(encoded: Callable[[Any], bytes], key: str) -> bytes:
     return record_key(encoded(key))
-
-
-def _original(task: Task, dead: FailedRecord, records: Records | None) -> Message:
-    """Return the record at which a step failed. It is empty if the step failed because event time
-    advanced."""
-    # `held.taken` has the buffered records that the task has just processed.
-    if dead.window is None and task.held and dead.offset in task.held.taken:
-        value, stamp = task.held.taken[dead.offset]
-        key, payload = unpacked_record(value) or (None, None)
-        return Message(key, payload, timestamp=moment_of(stamp))
-    if records is None or dead.window is not None or dead.offset not in records.offsets:
-        return Message()
-    index = records.offsets.index(dead.offset)
-    # The payload is decoded again, since functions may have changed their values.
-    stored = records.columns.part(index, index + 1)
-    key = records.keys[index]
-    payload = decode_payload(stored.values[0], stored.headers[0])
-    if task.is_behind_repartition:
-        key, payload = unpacked_record(records.values[index]) or (None, None)
-    return Message(key, payload, timestamp=moment_of(max(0, records.timestamps[index])))

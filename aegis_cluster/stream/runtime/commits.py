@@ -67,7 +67,8 @@ class Committer:
         self._commit_at = self._checkpoint_at = 0.0
         self._took_s = 0.0
         self.count = 0
-        self.notices = WorkerWarnings(tasks.application_id, tasks.settings.max_ahead)
+        dead = tasks.layout.dead_letter_topic if tasks.settings.on_error == "dead_letter" else ""
+        self.notices = WorkerWarnings(tasks.application_id, tasks.settings.max_ahead, dead)
         self.zones = Zones()
         release = self._engine.cluster.metadata.release
         self.zones.are_kept = versions.supports_feature(versions.LOCAL_TIMES, release)

@@ -22,7 +22,7 @@ class Totals:
 
     read: from sources.
     written: to sinks.
-    late: too late for their window or join.
+    late: too late for their window or join, or for a part of their windows or partners.
     skipped: a step failed or a database rejected them, and `on_error` went on.
     unmatched: dropped by an inner join with a table, which had no row for them.
     """
@@ -37,12 +37,18 @@ class Totals:
 class WorkerWarnings:
     """Has the totals of a worker, and logs its warnings at most once a minute."""
 
-    def __init__(self, application_id: str, max_ahead: Seconds | None) -> None:
+    def __init__(
+        self, application_id: str, max_ahead: Seconds | None, dead_letter_topic: str = ""
+    ) -> None:
         self._application = application_id
         self._max_ahead = max_ahead
         self._counts: Counter[str] = Counter()
         self._late: Counter[str] = Counter()
         self._ahead: Counter[str] = Counter()
+        self._partly_late: Counter[str] = Counter()
+        self._failed: Counter[str] = Counter()
+        self._reasons: dict[str, str] = {}
+        self._dead_letter_topic = dead_letter_topic
         self._unmatched = 0
         self._whole_keys: set[tuple[str, type]] = set()
         self._quiet_until = 0.0
@@ -60,6 +66,9 @@ class WorkerWarnings:
         self._counts += cycle.counts
         self._late += cycle.dropped
         self._ahead += cycle.ahead
+        self._partly_late += cycle.partly_late
+        self._failed += cycle.failed
+        self._reasons |= cycle.reasons
         self._unmatched += cycle.counts["unmatched"]
         # `whole_keys` has the types, int or float, that whole numbers had as keys.
         for step, kind in cycle.whole_keys - self._whole_keys:
@@ -80,7 +89,8 @@ class WorkerWarnings:
 
         now: the loop's time in seconds.
         """
-        if now >= self._quiet_until and (self._late or self._ahead or self._unmatched):
+        counts = self._late, self._partly_late, self._failed, self._ahead, self._unmatched
+        if now >= self._quiet_until and any(counts):
             self._quiet_until = now + WARN_EVERY_S
             self.log_all()
 
@@ -92,6 +102,25 @@ class WorkerWarnings:
                 " grace=, or take the records of windows with aggregate(…, late=…).",
                 self._application,
                 _listed(self._late),
+            )
+        if self._partly_late:
+            LOG.warning(
+                "%s got records later than their grace, which may have missed some of their windows"
+                " or partners: %s. Give window() or join() a longer grace=.",
+                self._application,
+                _listed(self._partly_late),
+            )
+        if self._failed:
+            ((step, _),) = self._failed.most_common(1)
+            topic = self._dead_letter_topic
+            LOG.warning(
+                "%s %s: %s. %s failed at %s.%s",
+                self._application,
+                f"sent dead letters to {topic}" if topic else "skipped records that failed",
+                _listed(self._failed),
+                step,
+                self._reasons[step],
+                " Once the step is corrected, `aegis stream replay` processes them." * bool(topic),
             )
         if self._ahead:
             LOG.warning(
@@ -110,6 +139,8 @@ class WorkerWarnings:
             )
         self._unmatched = 0
         self._late.clear()
+        self._partly_late.clear()
+        self._failed.clear()
         self._ahead.clear()
 
     def log_waits(self, awaited: Mapping[str, tuple[str, int]], now: float) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.client.message import to_row
 from aegis_cluster.stream.operators.context import Context, SentWatermark
 from aegis_cluster.stream.stores.state import NO_TIME
-from aegis_cluster.wire.values import pack, pack_record, unpack
+from aegis_cluster.wire.values import pack, pack_record
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.steps import Step
@@ -55,23 +55,19 @@ def packed_record(
     window: Any = None,
     headers: Any = None,
     epoch: int = 0,
+    provenance: list[Any] | None = None,
 ) -> bytes:
     """Encode a record for a repartition topic.
 
     epoch: of the rebuild that has computed it.
+    provenance: for its dead letter. It takes the place of the epoch, which only rows have.
 
     Raises `UnsupportedPayload`.
     """
-    if not (window or headers or epoch):
+    if not (window or headers or epoch or provenance):
         return pack_record([output, key, value, time])
     record = [output, key, value, time, window, to_row(b"", 0, None, headers)[3] if headers else []]
-    return pack_record([*record, epoch] if epoch else record)
-
-
-def unpacked_record(data: bytes) -> tuple[Any, Any] | None:
-    """Return key and value of a record in a repartition topic, or None for a watermark."""
-    kind, *rest = unpack(data)
-    return None if kind == WATERMARK_KIND else (rest[0], rest[1])
+    return pack_record([*record, epoch or provenance] if epoch or provenance else record)
 
 
 class Repartitions:

@@ -204,6 +204,12 @@ class Task:
         self.position = records.offsets[-1] + 1
         self.processed += len(records.offsets)
 
+    async def replay(self, records: Records, now_ms: int, appended_ms: int) -> None:
+        """Process earlier records of the partition again. The position stays."""
+        before = self.position, self.context.origin, self.shown
+        await self.process(records, now_ms, max(appended_ms, self.time.stored_ms))
+        self.position, self.context.origin, self.shown = before
+
     async def _process_feed(self, records: Records, now_ms: int, appended_ms: int) -> None:
         """Process changes, and stop on the way at their last consistent point."""
         consistency = self.context.consistency

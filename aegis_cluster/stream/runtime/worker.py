@@ -12,7 +12,7 @@ publishes the offsets that its SQL views have `shown`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -26,7 +26,14 @@ from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.session import BackgroundActivity
-from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange, ProcessingFailed
+from aegis_cluster.errors import (
+    AegisError,
+    Corruption,
+    Misuse,
+    OffsetOutOfRange,
+    ProcessingFailed,
+    TransactionAborted,
+)
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.common.reading import read_some
 from aegis_cluster.stream.deployments.application import Application
@@ -38,6 +45,7 @@ from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.key_moves import KeyMoves
 from aegis_cluster.stream.runtime.membership import Membership
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
+from aegis_cluster.stream.runtime.replay import Replay, Replayer
 from aegis_cluster.stream.runtime.reporting import definition_of, report_of, subject_of
 from aegis_cluster.stream.runtime.shared_time import EventTime, WatermarkExchange
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
@@ -217,6 +225,38 @@ class StreamWorker(BackgroundActivity):
     def resume(self) -> None:
         """Continue after `pause`."""
         self._paused = False
+
+    async def replay(self, *, force: bool = False) -> Replay:
+        """Process the messages of the dead letters again, each once, for the partitions of this
+        worker. One that still fails follows `on_error`.
+
+        force: also those that other steps or sinks have got already, and now get twice.
+
+        Raises the error that stops the processor, or `Misuse` once it has stopped.
+        """
+        return await Replayer(self._tasks, self._committed, force=force).run()
+
+    async def _committed(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Do some work between two batches, and commit it."""
+        member = self._member
+        while not member.is_stopping:
+            async with self._tasks.lock:
+                subscriber = member.subscriber
+                if not (
+                    subscriber is None
+                    or member.broken
+                    or subscriber.consumer.transactional.must_rewind
+                ):
+                    try:
+                        await work()
+                        await self._committer.commit()
+                    except BaseException as error:  # a part of the work must not be committed
+                        interrupted = TransactionAborted("A replay was interrupted.")
+                        member.broken = error if isinstance(error, AegisError) else interrupted
+                        raise
+                    return
+            await asyncio.sleep(POLL_S)
+        raise member.failure.error or Misuse("This processor has stopped; start it again.")
 
     async def _ask(self, query: StateQuery, timeout: Timeout) -> list[Any]:
         """Return the answers of all processes. Raises the errors of `Running.query`."""

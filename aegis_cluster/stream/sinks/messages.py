@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from copy import copy
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
@@ -31,6 +33,10 @@ if TYPE_CHECKING:
 _RESULTS_TOGETHER_MIN: Final = 4
 """With fewer for each window, single messages are quicker."""
 _TIME_MS_LEAST: Final = 0
+_LETTER_HEADERS: Final = (
+    "error", "step", "topic", "partition", "offset", "source", "reached", "application",
+    "left-out", "window-start", "window-end",
+)  # fmt: skip
 
 
 def result_message(key: Any, value: Any, time: int, window: WindowBounds | None) -> Message:
@@ -86,13 +92,18 @@ def _headers(window: WindowBounds | None) -> dict[str, str | bytes]:
 
 
 def dead_message(
-    dead: FailedRecord, source: TopicPartition, original: Message, limit: int
+    dead: FailedRecord,
+    source: TopicPartition,
+    original: Message,
+    limit: int,
+    more: Mapping[str, str] = {},
 ) -> Message:
     """Return a dead letter: a record that failed, with the reason in its headers.
 
     original: the record as it was read; an empty one if a window failed. A payload that no message
         can carry is sent as text, and one that would exceed the `limit` is left out, because a dead
         letter that is refused would stop the processor for good.
+    more: further headers.
     """
     headers: dict[str, str | bytes] = {
         "error": readable(f"{type(dead.error).__name__}: {dead.error}"),
@@ -105,19 +116,35 @@ def dead_message(
     if dead.window is not None:
         key, start, end = dead.window
         return Message(readable_key(key), None, headers | _headers((start, end)))
+    headers |= more
     key = readable_key(original.key)
     payload = original.payload
     try:
         encode_payload(payload)
     except UnsupportedPayload:
         payload = repr(payload)
-    message = Message(key, payload, headers, original.timestamp)
+    message = Message(key, payload, _with_own(original.headers, headers), original.timestamp)
     if _fits(message, limit):
         return message
-    headers["left-out"] = (
-        f"the payload: with it this would be over the topic's limit, {limit} bytes"
-    )
+    why = f"this would be over the topic's limit, {limit} bytes"
+    headers["left-out"] = f"the payload: with it {why}"
+    message = Message(key, None, _with_own(original.headers, headers), original.timestamp)
+    if _fits(message, limit):
+        return message
+    headers["left-out"] = f"the payload and the headers: with them {why}"
     return Message(key, None, headers, original.timestamp)
+
+
+def _with_own(original: Any, own: Mapping[str, str | bytes]) -> dict[str, str | bytes]:
+    """Return a message's headers, with those of its dead letter."""
+    headers: dict[str, str | bytes] = (
+        copy(original) if isinstance(original, dict) else dict(original or {})
+    )
+    for name in _LETTER_HEADERS:
+        if name in headers:
+            headers[f"original-{name}"] = headers.pop(name)
+    headers.update(own)
+    return headers
 
 
 def _fits(message: Message, limit: int) -> bool:
