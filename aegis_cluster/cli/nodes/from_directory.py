@@ -65,7 +65,7 @@ def finish(nodes: list[LocalNode], timeout_s: float) -> None:
     except BaseException:
         note(NOT_REPLICATED)
         raise
-    # These are copies of the processors' changelogs, and workers of a cluster keep theirs elsewhere.
+    # These files are copies of changelogs, and a cluster's workers keep theirs elsewhere.
     shutil.rmtree(nodes[0].config.data / "streams", ignore_errors=True)
     Path(UNFINISHED).unlink(missing_ok=True)
     copies = f"{replicas} replicas in sync" if replicas > 1 else "one replica"

@@ -88,9 +88,10 @@ def repartitioned(data: bytes) -> Original:
     if kind == WATERMARK_KIND:
         return Original(Message())
     key, value, time_ms, *more = fields
-    if more and isinstance(more[-1], list) and len(more) > 2:
-        source = Provenance(*more[-1])
-        return Original(_message(source.key, value, source.time_ms, source.headers), source.place)
+    if len(more) > 2 and isinstance(more[2], list):
+        source = Provenance(*more[2])
+        key = key if source.key is None else source.key
+        return Original(_message(key, value, source.time_ms, source.headers), source.place)
     return Original(_message(key, value, time_ms, more[1] if more else ()))
 
 
