@@ -214,14 +214,15 @@ class _Ordered(_By):
 
     def __init__(self, by: By = None, *, order_by: By = None) -> None:
         super().__init__(by)
-        self._order = None if order_by is None else _By(order_by)
+        self.order_by = order_by
+        self._read_order = _reader(order_by)
 
     @property
     def form(self) -> str:
-        return type(self).__name__ + ("" if self._order is None else " in order")
+        return type(self).__name__ + ("" if self.order_by is None else " in order")
 
     def _fields_read(self, role: str) -> dict[str, str]:
-        order = {} if self._order is None else self._order._fields_read(f"order of the {role}")
+        order = {f"{role}'s order": self.order_by} if isinstance(self.order_by, str) else {}
         return super()._fields_read(role) | order
 
     def add(self, state: Any, value: Any) -> Any:
@@ -229,10 +230,12 @@ class _Ordered(_By):
 
     def add_at(self, state: Any, value: Any, time_ms: int) -> Any:
         term = self._term_of(value)
-        order = time_ms if self._order is None else self._order._term_of(value)
+        order: Any = time_ms
+        if self.order_by is not None:
+            order = call_sync(keep_result, self._read_order, value)
         if term is None or order is None:
             return state
-        if self._order is not None:  # the values break ties, since rows have no order of arrival
+        if self.order_by is not None:  # the values break ties, since rows have no order of arrival
             order = ascending(order) + pack_record(term)
         return self._with(state, [order, copy_value(term)])
 
@@ -299,7 +302,7 @@ def needs_time(aggregator: Aggregator) -> bool:
     """Whether a built-in aggregate goes by event time, which the rows of a table lack."""
     if isinstance(aggregator, Together):
         return any(map(needs_time, aggregator.parts.values()))
-    return isinstance(aggregator, _Ordered) and aggregator._order is None
+    return isinstance(aggregator, _Ordered) and aggregator.order_by is None
 
 
 @dataclass(frozen=True)

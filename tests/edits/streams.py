@@ -1,0 +1,264 @@
+"""Runs a processor on a simulated node, edits it, deploys the edit, and holds it to its plan.
+
+A version of a program is a dict with a choice for each option. Its results go to a table, which is
+compared with that of a fresh run on a copy of the input that never expires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing, suppress
+from itertools import count
+from random import Random
+
+import pytest
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.client.message import from_ms
+from aegis_cluster.errors import ProcessingFailed, TopologyChanged
+from aegis_cluster.stream import TableSink, reset_application
+from tests.edits.rollouts import Rollout
+from tests.stream.deploying import opened_shop
+
+CUSTOMERS = ("ann", "bob", "cy")
+STEP = "step"
+SETTINGS = {
+    "ProcessorOptions.on_edit": ["warn", "rebuild", "refuse"],
+    "ProcessorOptions.revision": [0, 1],
+    "ProcessorOptions.drop": [(), (STEP, "other", "pairs", "rows")],
+    "ProcessorOptions.partial": [(), (STEP, "other", "pairs", "rows", "sink.results")],
+    "ProcessorOptions.keep": [(), (STEP,)],
+    "ProcessorOptions.replace_rows": [(), ("sink.results",)],
+}
+"""These accompany an edit, and say how it is to be handled."""
+SINK = {
+    "TableSink.table": ["results", "renamed"],
+    "TableSink.database": ["first.db", "second.db"],
+    "TableSink.keep_rows": [False, True],
+}
+
+
+class Version(dict):
+    """The choices of one version of a program. It notes which of them the program uses."""
+
+    def __init__(self, choices):
+        super().__init__(choices)
+        self.used = set()
+
+    def __getitem__(self, option):
+        self.used.add(option)
+        return super().__getitem__(option)
+
+
+def check_seed(directory, seed, choices, build):
+    """choices: the values of each option. build: adds the steps of a version to a processor, and
+    returns the stream or table of its results."""
+    directory.mkdir(exist_ok=True)
+    with opened_shop(directory, seed, partitions=1 + seed % 2) as shop:
+        Trial(shop, Random(seed), choices | SINK | SETTINGS, build).run()
+
+
+class Trial:
+    def __init__(self, shop, chance, choices, build):
+        self.shop, self.chance, self.choices, self.build = shop, chance, choices, build
+        self.numbers, self.fresh_runs = count(), count()
+        self.worker = None
+        self.is_exact = True
+        """No plan has announced that the table differs from that of a fresh run."""
+        shop.have_topic("all")
+        for customer in CUSTOMERS:
+            for key in (customer, customer.upper()):
+                row = {"rate": len(customer), "at": 0}
+                shop.run(shop.engine.publish("customers", row, key=key, timestamp=from_ms(0)))
+
+    def run(self):
+        chance = self.chance
+        old = Version({option: chance.choice(values) for option, values in self.choices.items()})
+        old |= {option: values[0] for option, values in (SETTINGS | SINK).items()}
+        old |= {option: None for option in old if option.endswith(".convert")}
+        rollout = Rollout.draw(chance)
+        self.publish(18)
+        self.finish(old)
+        assert self.rows(old) == self.fresh(old)
+        if rollout.has_expired_input:
+            self.shop.expire("orders")
+        new = self.edited(old)
+        resets = chance.random() < 0.15
+        edit = {
+            option: (old.get(option), it) for option, it in new.items() if it != old.get(option)
+        }
+        used = {option: old[option] for option in sorted(old.used)}
+        print(used, edit, rollout, f"{resets=}", sep="\n")  # noqa: T201 - shown if the test fails
+        if self.deploy(old, new, rollout, resets=resets) and rollout.rolls_back:
+            revision = new["ProcessorOptions.revision"]
+            old["ProcessorOptions.revision"] = revision and revision + 1
+            self.deploy(new, old, rollout, resets=False)
+
+    def edited(self, old):
+        chance = self.chance
+        new = Version(old)
+        options = sorted(old.used - SETTINGS.keys() - {"kind"})
+        for option in chance.sample(options, chance.choice([1, 1, 2])):
+            new[option] = chance.choice([it for it in self.choices[option] if it != old[option]])
+        for option, values in SETTINGS.items():
+            if chance.random() < (0.2 if option.endswith("keep") else 0.6):
+                new[option] = chance.choice(values[1:])
+        return new
+
+    # ---- the program and its input
+
+    def app(self, version, name="app", topic="orders"):
+        settings = {option.partition(".")[2]: version[option] for option in SETTINGS}
+        app = self.shop.app(name, **settings)
+        sink = TableSink(
+            self.database(version, name),
+            version["TableSink.table"],
+            keep_rows=version["TableSink.keep_rows"],
+        )
+        return self.build(app, topic, version).sink(sink)
+
+    def database(self, version, name="app"):
+        return str(self.shop.directory / f"{name}-{version['TableSink.database']}")
+
+    def rows(self, version, name="app"):
+        with closing(sqlite3.connect(self.database(version, name))) as db:
+            db.row_factory = sqlite3.Row
+            table = version["TableSink.table"]
+            if not db.execute("SELECT 1 FROM sqlite_master WHERE name = ?", [table]).fetchall():
+                return {}
+            rows = [dict(row) for row in db.execute(f"SELECT * FROM {table}")]
+        key = ("key", "customer", "store", "window_start", "window_end")
+        rows = [{name: it for name, it in row.items() if it is not None} for row in rows]
+        return {tuple(map(row.get, key)): row for row in rows}
+
+    async def publish_one(self, engine):
+        number = next(self.numbers)
+        customer = CUSTOMERS[number % len(CUSTOMERS)]
+        second = 4 * number + 40 * (number // 9)
+        order = {"customer": customer, "store": customer.upper(), "at": second + 2}
+        order |= {"total": 1 + number % 7, "tip": number % 4}
+        for topic in ("orders", "all"):
+            await engine.publish(topic, order, key=customer, timestamp=from_ms(1_000 * second))
+
+    def publish(self, orders):
+        for _ in range(orders):
+            self.shop.run(self.publish_one(self.shop.engine))
+
+    def finish(self, version, name="app", topic="orders"):
+        running = self.shop.start(self.app(version, name, topic))
+        self.shop.run(running.finish(close_windows=False))
+
+    def fresh(self, version):
+        name = f"fresh-{next(self.fresh_runs)}"
+        self.finish(version, name, "all")
+        return self.rows(version, name)
+
+    # ---- a deployment
+
+    def deploy(self, old, new, rollout, *, resets):
+        """Returns whether the new version has started."""
+        shop = self.shop
+        stop = asyncio.Event()
+        publisher = shop.world.program("publisher")
+        if rollout.is_busy:
+            publisher.start(self.publishing(stop))
+        self.publish(3)
+        self.start_worker(old)
+        if resets or rollout.old_version != "rolling":
+            self.end_worker(is_killed=rollout.old_version == "killed" and not resets)
+        before = self.rows(old)
+        if resets:
+            self.is_exact &= not shop.run(reset_application(shop.engine, "app")).losses
+        (planner,) = self.app(new).planners()
+        plan = shop.run(planner.plan(shop.engine))
+        print(plan)  # noqa: T201
+        if not (resets or rollout.has_expired_input or plan.refusals):
+            self.check_offline(old, planner, plan)
+        if plan.refusals:
+            with pytest.raises(TopologyChanged) as caught:
+                shop.start(self.app(new))
+            assert all(refusal[:30] in str(caught.value) for refusal in plan.refusals)
+        else:
+            running = shop.start(self.app(new))
+            shop.sleep(1)
+        self.end_worker(may_fail=not plan.refusals)
+        stop.set()
+        shop.sleep(1)
+        self.publish(6)
+        if not plan.refusals:
+            shop.run(running.stop())
+        elif resets:
+            assert self.rows(old) == before
+            return False
+        self.publish(6)  # a source's task without state learns the event time from its records
+        version = old if plan.refusals else new
+        self.finish(version)
+        self.check(old, version, plan, before)
+        return not plan.refusals
+
+    async def publishing(self, stop):
+        async with StreamingEngine.connect(self.shop.bootstrap) as engine:
+            while not stop.is_set():
+                await self.publish_one(engine)
+                await asyncio.sleep(0.15)
+
+    def start_worker(self, version):
+        async def work():
+            async with StreamingEngine.connect(self.shop.bootstrap) as engine:
+                worker["running"] = await self.app(version).start(engine)
+                try:
+                    await worker["running"].wait()
+                except (TopologyChanged, ProcessingFailed) as error:
+                    worker["error"] = error
+            worker["has_ended"] = True
+
+        worker = self.worker = {"program": self.shop.world.program("worker")}
+        worker["program"].start(work())
+        self.shop.until("the old version runs", lambda: "running" in worker)
+        self.shop.sleep(0.5 + self.chance.random())
+
+    def end_worker(self, *, is_killed=False, may_fail=False):
+        worker, self.worker = self.worker, None
+        if worker is None:
+            return
+        if is_killed:
+            worker["program"].kill()
+            self.shop.sleep(12)
+            return
+        with suppress(TopologyChanged, ProcessingFailed):
+            self.shop.run(worker["running"].stop(), worker["program"])
+        self.shop.until("the old version has ended", lambda: "has_ended" in worker)
+        assert may_fail or "error" not in worker
+
+    def check_offline(self, old, planner, plan):
+        if self.is_exact and old["TableSink.database"] == "first.db":
+            (earlier,) = self.app(old).planners()
+            offline = planner.compare(earlier.definition())
+            if not (plan.warnings or offline.warnings or "convert" in str(offline.refusals)):
+                assert offline.outcome == plan.outcome
+
+    def check(self, old, version, plan, before):
+        rows = self.rows(version)
+        if not plan.refusals:
+            doubts = [text for text in plan.warnings if "could get different" not in text]
+            self.is_exact &= not (doubts or (plan.losses and plan.outcome != "recomputed"))
+            self.is_exact &= not any("lacks earlier" in it or "cannot" in it for it in plan.losses)
+        if self.is_exact:
+            fresh = self.fresh(version)
+            pairs = [(rows.get(key), fresh.get(key)) for key in rows | fresh]
+            assert rows == fresh, [pair for pair in pairs if pair[0] != pair[1]]
+        is_same_table = all(old[option] == version[option] for option in [*SINK][:2])
+        is_replaced = any("are replaced" in loss for loss in plan.losses)
+        if not is_same_table:
+            assert self.rows(old).keys() >= before.keys()
+        elif not is_replaced and self.shop.records("orders")[0].offset:
+            self.check_nothing_lost(rows, before, version)
+
+    def check_nothing_lost(self, rows, before, version):
+        """With expired input, a row may only go or shrink as it does in a fresh run."""
+        fresh = self.fresh(version)
+        for key, row in before.items():
+            if key in fresh and "n" in row:
+                assert key in rows
+                assert rows[key]["n"] >= min(row["n"], fresh[key]["n"])
