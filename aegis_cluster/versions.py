@@ -619,7 +619,7 @@ SNAPSHOT_SUBJECTS: Final = FormatFeature(
 )
 STEP_DEFINITIONS: Final = FormatFeature(
     "a processor's topology",
-    "fingerprints and versions of the steps of streams; the rows that tables keep",
+    "fingerprints and versions of the steps of streams; waiting records; the rows that tables keep",
     7,
     True,
 )

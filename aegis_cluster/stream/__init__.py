@@ -40,7 +40,7 @@ from aegis_cluster.stream.processor import (
 )
 from aegis_cluster.stream.record import Record, WindowBounds
 from aegis_cluster.stream.runtime.notices import Totals
-from aegis_cluster.stream.runtime.replay import Replay
+from aegis_cluster.stream.runtime.replay import ReplayedLetters
 from aegis_cluster.stream.settings import ProcessorSettings
 from aegis_cluster.stream.sinks.table_sink import TableSink
 from aegis_cluster.stream.topology import Topology
@@ -66,7 +66,7 @@ __all__ = [
     "ProcessorSettings",
     "Record",
     "Reduce",
-    "Replay",
+    "ReplayedLetters",
     "Reset",
     "Session",
     "Sliding",

@@ -76,8 +76,10 @@ AGGREGATES = [
 NAMES = [STEP, "other"]
 CONVERTERS = [None, same]
 CHOICES = {
-    "kind": ["aggregate", "tumbling", "tumbling", "hopping", "sliding", "session", "reduce", "process",
-             "table", "join", "lookup"],
+    "kind": [
+        "aggregate", "tumbling", "tumbling", "hopping", "sliding", "session", "reduce", "process",
+        "table", "join", "lookup",
+    ],
     "StreamProcessor.source.timestamp": [None, "at"],
     "StreamProcessor.source.type": [None, Order, Untipped],
     "Stream.filter.function": [lambda _: True, lambda order: order["total"] > 2],
@@ -172,7 +174,7 @@ def reason(text, *options):
     return dict.fromkeys(options, text)
 
 
-STATELESS = "filter", "map", "flat_map", "peek", "map_batches", "key_by", "branch", "merge"
+STATELESS = "filter", "map", "flat_map", "peek", "key_by", "branch", "map_batches", "merge"
 WITHOUT_EFFECT = {
     **reason(
         "It changes how workers run, and not what stored state means.",
@@ -188,7 +190,7 @@ WITHOUT_EFFECT = {
     ),
     **reason(
         "It changes the arguments of a function, and so needs an edit of that.",
-        *(f"Stream.{name}.with_record" for name in STATELESS if name not in ("map_batches", "merge")),
+        *(f"Stream.{name}.with_record" for name in STATELESS[:-2]),
         "Stream.map.with_key", "Stream.peek.with_key", "Stream.map_batches.columns",
         "Stream.sink.with_key", "Stream.sink.with_record",
     ),

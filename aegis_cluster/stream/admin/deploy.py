@@ -33,6 +33,7 @@ from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.reading import read_some
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
+from aegis_cluster.stream.deployments.conversion import unconverted
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
 from aegis_cluster.stream.deployments.gaps import gap_of
@@ -43,6 +44,7 @@ from aegis_cluster.stream.deployments.layout import (
     may_store,
     sources_of,
 )
+from aegis_cluster.stream.deployments.migration import GENERATION
 from aegis_cluster.stream.deployments.plan import (
     DeploymentComparison,
     Plan,
@@ -63,6 +65,7 @@ from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
 from aegis_cluster.stream.tables.planner import with_repartitions
 from aegis_cluster.stream.tables.specs import TableSpec
 from aegis_cluster.stream.views.workspace import memory_of_each
+from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -240,6 +243,7 @@ class _Inspection:
             if report.blank:
                 comparison = await self._compare(frozenset(report.blank), is_preview=is_preview)
             comparison.judge_sinks(report)
+        await self._end_conversions(comparison)
         for name, topics in comparison.incomplete_sinks.items():
             (node,) = (node for node in comparison.topology.nodes if node.name == name)
             contents = await table_contents(comparison.topology, node)
@@ -247,6 +251,23 @@ class _Inspection:
                 gaps = {topic: await self._gap(comparison, name, topic) for topic in topics}
                 comparison.judge_table(name, contents, gaps)
         return comparison
+
+    async def _end_conversions(self, comparison: DeploymentComparison) -> None:
+        """Forget the conversions whose functions were removed. Raises `TopologyChanged` if a task
+        still needs one."""
+        deployment = comparison.deployment
+        nodes = {node.name: node for node in comparison.topology.nodes}
+        topics = {step.name: step.topic for step in deployment.steps}
+        conversions: dict[str, dict[int, int]] = {}
+        for name, versions in deployment.conversions.items():
+            for version, since in versions.items():
+                if version in nodes[name].converters:
+                    conversions.setdefault(name, {})[version] = since
+                elif not comparison.plan.refusals:
+                    saved = await self._app.saved(topics[name], GENERATION)
+                    if any(unpack(generation) < since for generation in saved):
+                        raise unconverted(name, version)
+        comparison.deployment = structs.replace(deployment, conversions=conversions)
 
     async def _gap(self, comparison: DeploymentComparison, sink: str, topic: str) -> Gap:
         is_filled = sink in comparison.fill.steps and topic in comparison.fill.topics
@@ -331,10 +352,14 @@ class _Inspection:
         expired = await self._expired(sources if has_tables else read)
         logs = {p.topic: log for p, log in self._app.logs(sources).items() if not p.partition}
         self._recreated = {t for t, log in logs.items() if stored.logs.get(t, log) != log}
+        busy = await self._busy(stored, has_workers=has_workers)
+        ends: dict[str, dict[int, int]] = {}
+        for partition, kept in (await self._offsets(busy)).items():
+            ends.setdefault(partition.topic, {})[partition.partition] = kept.stop
         status = DeploymentStatus(
             frozenset(read),
             expired & read,
-            await self._busy(stored, has_workers=has_workers),
+            busy,
             await self._is_filling(stored),
             has_workers,
             now_ms(),
@@ -350,6 +375,7 @@ class _Inspection:
             expired | self._recreated,
             await self._begun(sources if has_tables else ()),
             logs,
+            None if has_workers else ends,
         )
         return DeploymentComparison(self._topology, self._settings, stored, status)
 

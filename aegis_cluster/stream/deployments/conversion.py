@@ -67,6 +67,13 @@ def kept_fields(form: str, aggregator: Aggregator | None) -> list[Any] | None:
     return names
 
 
+def unconverted(step: str, version: int) -> TopologyChanged:
+    return TopologyChanged(
+        f"A part of the state of {step!r} has not been converted to version {version} yet. Give the"
+        " step that function in convert= again."
+    )
+
+
 def convert(state: TaskState, node: Node, number: int, label: str, versions: Sequence[int]) -> str:
     """Bring a step's state to the node's form and version. Returns its new label.
 
@@ -76,10 +83,7 @@ def convert(state: TaskState, node: Node, number: int, label: str, versions: Seq
     Raises `ProcessingFailed`, `TopologyChanged`.
     """
     if missing := [version for version in versions if version not in node.converters]:
-        raise TopologyChanged(
-            f"A part of the state of {node.name!r} has not been converted to version {missing[0]}"
-            " yet. Give the step that function in convert= again."
-        )
+        raise unconverted(node.name, missing[0])
     new_label = with_form_of(node, label, is_converted=bool(versions))
     if not versions and (new_label == label or node.stores_values):
         return new_label

@@ -64,6 +64,8 @@ class DeploymentStatus(NamedTuple):
     """The sources in which it would not continue at the first record."""
     logs: Mapping[str, int] = {}
     """The id of the first log of each source."""
+    ends: Mapping[str, dict[int, int]] | None = None
+    """Where the partitions of the busy topics end; None if that is not known, or may change."""
 
 
 class StepDecision(NamedTuple):

@@ -95,6 +95,19 @@ class Backfill(Struct, frozen=True):
     outputs: tuple[str, ...] = ()
 
 
+class WaitingRecords(Struct, frozen=True):
+    """The records that an earlier version has left in a repartition topic.
+
+    fingerprint: of the steps that have made them.
+    ends: by partition, the offset after them.
+    steps: those that were added after these steps, and that they have yet to pass.
+    """
+
+    fingerprint: str
+    ends: dict[int, int]
+    steps: tuple[str, ...] = ()
+
+
 class Deployment(Struct, frozen=True):
     """One record of an application's topology topic.
 
@@ -114,6 +127,7 @@ class Deployment(Struct, frozen=True):
     is_guarded: some task may have yet to rebuild its tables, which release 0.4 would not do.
     skips: the ids of the failures that `aegis stream skip` has named, the oldest first.
     repartitioned: by repartition topic, the fingerprint of the steps that write to it.
+    waiting: by repartition topic, the records of earlier versions, the oldest first.
     conversions: by step and version of its state, the generation that converts it.
     kept_rows: the table sinks that did not empty their tables, each with the time before which
         it leaves the rows of windows alone.
@@ -143,6 +157,7 @@ class Deployment(Struct, frozen=True):
     is_guarded: bool = False
     skips: tuple[str, ...] = ()
     repartitioned: dict[str, str] = field(default_factory=dict)
+    waiting: dict[str, tuple[WaitingRecords, ...]] = field(default_factory=dict)
     conversions: dict[str, dict[int, int]] = field(default_factory=dict)
     kept_rows: dict[str, int] = field(default_factory=dict)
     written: dict[str, str] = field(default_factory=dict)

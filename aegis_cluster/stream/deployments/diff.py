@@ -114,8 +114,12 @@ class Diff:
         return [n for n in self.kept if self.edited_roles(n) and n not in self.accepted_edits]
 
     @cached_property
+    def fingerprints(self) -> functions.StreamFingerprints:
+        return functions.StreamFingerprints(self.topology)
+
+    @cached_property
     def repartitioned(self) -> dict[str, str]:
-        return functions.StreamFingerprints(self.topology).of_repartitions()
+        return self.fingerprints.of_repartitions()
 
     @property
     def edited_repartitions(self) -> set[str]:

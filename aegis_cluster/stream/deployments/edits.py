@@ -10,9 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from aegis_cluster.stream.common.advice import DRAIN_ADVICE
 from aegis_cluster.stream.deployments import fill_paths
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus, listed
+from aegis_cluster.stream.deployments.deployment import WaitingRecords
 from aegis_cluster.stream.deployments.diff import Diff, mismatch
 
 if TYPE_CHECKING:
@@ -31,7 +34,7 @@ def to_recompute(diff: Diff, status: DeploymentStatus) -> frozenset[str]:
         names = {*diff.edited_streams, *misfits} & candidates
     elif settings.on_edit == "warn" and not status.expired:
         # These have processed nothing yet, so the waiting records can simply be made again.
-        waiting = status.busy & status.unread & diff.edited_repartitions
+        waiting = status.unread & _bypassed(diff, status)
         names = {name for name in diff.edited_streams if diff.new[name].topic in waiting}
     else:
         names = set()
@@ -52,6 +55,34 @@ def _also_fed(diff: Diff, status: DeploymentStatus, step: Node) -> list[Node]:
     if step.number in topology.behind_tables:
         return nodes
     return [node for node in nodes if node.number not in topology.behind_tables]
+
+
+def waiting_records(diff: Diff, status: DeploymentStatus) -> dict[str, tuple[WaitingRecords, ...]]:
+    """Return the records of earlier versions in each repartition topic, with the added steps."""
+    found = {}
+    for topic in diff.repartitioned:
+        waiting = diff.stored.waiting.get(topic, ())
+        if status.ends is not None and topic not in status.ends:
+            continue
+        if status.ends is not None and topic in diff.edited_repartitions:
+            waiting += (WaitingRecords(diff.stored.repartitioned[topic], status.ends[topic]),)
+        added = (diff.fingerprints.added_steps(topic, each.fingerprint) for each in waiting)
+        if waiting:
+            found[topic] = tuple(
+                structs.replace(each, steps=steps or ())
+                for each, steps in zip(waiting, added, strict=True)
+            )
+    return found
+
+
+def _bypassed(diff: Diff, status: DeploymentStatus) -> set[str]:
+    """Return the repartition topics whose waiting records do not get the edit."""
+    return {
+        topic
+        for topic in status.busy & diff.edited_repartitions
+        if status.ends is None
+        or diff.fingerprints.added_steps(topic, diff.stored.repartitioned[topic]) is None
+    }
 
 
 def unjudged(diff: Diff) -> Iterator[str]:
@@ -87,10 +118,10 @@ def warnings(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
             " they are."
         )
     kept = {diff.new[name].topic for name in diff.kept}
-    if topics := status.busy & diff.edited_repartitions & kept:
+    if topics := _bypassed(diff, status) & kept:
         yield (
             f"The records that wait in {listed(topics)} have passed the earlier steps already, and"
-            " count among the earlier records."
+            " are not processed by them again."
         )
 
 
@@ -108,7 +139,7 @@ def conversion_refusals(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
                 )
             if any(
                 diff.nodes[name] in topology.behind(topology.roots(topic))
-                for topic in status.busy & diff.edited_repartitions
+                for topic in _bypassed(diff, status)
             ):
                 yield (
                     f"Records that the earlier functions have made may wait for {name!r}, and would"

@@ -6,7 +6,7 @@ tables. That of a stream's step also covers the steps before it, back to the sou
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.fingerprints import legacy
 from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
@@ -15,11 +15,19 @@ from aegis_cluster.stream.aggregates import Aggregator, Together
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.tables.specs import TableSpec, is_live
+from aegis_cluster.stream.topology import changes_keys
 from aegis_cluster.wire.models.hints import all_parts
 from aegis_cluster.wire.models.kinds import name_of
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, NodeOutput, Topology
+
+_VALUE_STEPS: Final = (
+    node_specs.Call,
+    node_specs.FlatMap,
+    node_specs.MapBatches,
+    node_specs.PooledMap,
+)
 
 
 def digest_of(spec: TableSpec) -> str:
@@ -80,6 +88,24 @@ class StreamFingerprints:
             for topic, node in self._topology.repartitions.items()
             if not self._topology.carries_rows(node)
         }
+
+    def added_steps(self, topic: str, earlier: str) -> tuple[str, ...] | None:
+        """Return the steps that turn earlier records of a repartition topic into present ones;
+        None if there are no such steps.
+
+        earlier: the fingerprint of those records.
+        """
+        topology = self._topology
+        port, *others = topology.repartitions[topic].inputs
+        names: list[str] = []
+        while not others and digest(self._records.get(port)) != earlier:
+            node = topology.nodes[port.node]
+            is_plain = isinstance(node.spec, _VALUE_STEPS) and not changes_keys(node)
+            if not is_plain or getattr(node.spec, "with_record", False):
+                return None
+            names.append(node.name)
+            (port,) = node.inputs
+        return None if others else tuple(reversed(names))
 
     def _of_output(self, node: Node, output: int) -> str:
         spec = node.spec

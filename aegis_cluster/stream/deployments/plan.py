@@ -297,6 +297,7 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         sinks=_joined(stored.sinks, sink_names(topology)),
         repartitions=_joined(stored.repartitions, topology.repartitions),
         repartitioned=diff.repartitioned,
+        waiting=edits.waiting_records(diff, status),
         conversions=conversions,
         kept_rows={name: time for name, time in stored.kept_rows.items() if name in diff.kept},
         may_replace_rows=False,

@@ -240,9 +240,9 @@ class Context:
         if self.source.topic not in topology.repartitions or node.number in topology.behind_tables:
             return "Correct the step."
         return (
-            "Correct the step. The record has passed the earlier steps, up to the last one before"
-            " this repartition topic. If you correct one of those, raise the processor's revision,"
-            " so that the records are processed again."
+            "Correct the step, or add a map() or filter() right before it. The record has passed"
+            " the earlier steps; if you edit one of those, raise the processor's revision, so that"
+            " the records are processed again."
         )
 
     def failed_at(self, node: Node, batch: Columns, index: int, error: Exception) -> None:

@@ -319,6 +319,16 @@ class ActiveTasks(dict[TopicPartition, Task]):
             self.commit_cycle.add(task, original)
         await subscriber.seek(partition, details["offset"] + 1)
 
+    def note_conversions(self, subscriber: Subscriber) -> None:
+        """Have converted state committed without waiting for a record, so that the application's
+        next version does not need the function."""
+        consumer = subscriber.consumer
+        if self.layout.deployment.conversions and not consumer.transactional.must_rewind:
+            for source, task in self.items():
+                is_waiting = source in self.commit_cycle.changed or source in consumer.buffer.coming
+                if task.state.changes and not is_waiting:
+                    self.commit_cycle.add(task)
+
     def next_backfill(self, subscriber: Subscriber) -> BackfillTask | None:
         """End the backfills that are committed, and return the one that is furthest behind."""
         # If the subscriber has to go back, the next poll does that first.

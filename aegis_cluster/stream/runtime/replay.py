@@ -42,7 +42,7 @@ READ_AGAIN: Final = "a reset or a backfill has read their messages again since; 
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class ReplayedLetters:
     """The result of replaying dead letters.
 
     replayed: the number of messages that were processed again.
@@ -81,12 +81,12 @@ class Replayer:
         self._left: Counter[str] = Counter()
         self._replayed: set[tuple[TopicPartition, int]] = set()
 
-    async def run(self) -> Replay:
+    async def run(self) -> ReplayedLetters:
         topic = self._tasks.layout.dead_letter_topic
         try:
             info = await self._engine.cluster.topic(topic, self._engine.deadline(None))
         except TopicNotFound:
-            return Replay(0, {})
+            return ReplayedLetters(0, {})
         await create_internal(self._engine, self._topology.offsets_topic, compacted(1))
         logs = {TopicPartition(topic, each.partition): each.log_id for each in info.partitions}
         stored = {p: await stored_offsets(self._engine, p, settled=True) for p in logs}
@@ -97,7 +97,7 @@ class Replayer:
                 for source, letters in self._by_source(batches).items():
                     key = f"{source} replayed from {logs[partition]}".encode()
                     await self._committed(partial(self._replay, source, letters, key, kept.start))
-        return Replay(len(self._replayed), dict(self._left))
+        return ReplayedLetters(len(self._replayed), dict(self._left))
 
     def _by_source(self, batches: list[RecordColumns]) -> dict[TopicPartition, list[_Letter]]:
         topology = self._topology
@@ -173,7 +173,10 @@ class Replayer:
             for batch in decodable(Block(source, columns)):
                 if max(0, batch.timestamps[0]) != letter.time_ms:
                     return NOT_A_RECORD
-                await task.replay(batch, self._tasks.now_ms(), columns.appended_ms or 0)
+                place = task.position, task.context.origin, task.shown
+                appended_ms = max(columns.appended_ms or 0, task.time.stored_ms)
+                await task.process(batch, self._tasks.now_ms(), appended_ms)
+                task.position, task.context.origin, task.shown = place
                 self._tasks.commit_cycle.add(task, batch)
                 self._replayed.add((source, letter.origin))
                 return ""

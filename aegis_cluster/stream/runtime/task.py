@@ -33,6 +33,7 @@ from aegis_cluster.stream.operators.process_step import ProcessStep
 from aegis_cluster.stream.operators.source_step import Records, SourceStep, part_of
 from aegis_cluster.stream.operators.watermarks import TaskTime
 from aegis_cluster.stream.other_sources import by_catalog
+from aegis_cluster.stream.runtime.added_steps import AddedSteps
 from aegis_cluster.stream.runtime.repartition import (
     Repartitions,
 )
@@ -126,6 +127,7 @@ class Task:
         self._wanted = 0
         self._generation = deployment.generation if deployment else 0
         self._kept_rows = deployment.kept_rows if deployment else {}
+        self._waiting_records = deployment.waiting.get(topic, ()) if deployment else ()
         self._readers: dict[int, SpecialTopic | None] = {}
         """The readers of the sources, once they follow a catalog."""
         if deployment is not None:
@@ -203,12 +205,6 @@ class Task:
             await self._process_repartitioned(records.offsets, records.values)
         self.position = records.offsets[-1] + 1
         self.processed += len(records.offsets)
-
-    async def replay(self, records: Records, now_ms: int, appended_ms: int) -> None:
-        """Process earlier records of the partition again. The position stays."""
-        before = self.position, self.context.origin, self.shown
-        await self.process(records, now_ms, max(appended_ms, self.time.stored_ms))
-        self.position, self.context.origin, self.shown = before
 
     async def _process_feed(self, records: Records, now_ms: int, appended_ms: int) -> None:
         """Process changes, and stop on the way at their last consistent point."""
@@ -299,7 +295,7 @@ class Task:
         self.context.origin = offsets[-1]
         parts = RepartitionInput(self.context, self._generation).read(root.node, offsets, values)
         for output, batch in enumerate(parts):
-            await root.emit(batch, output)
+            await (self._added_steps or root).emit(batch, output)
         await self._finish()
 
     async def _finish(self) -> None:
@@ -541,6 +537,8 @@ class Task:
         self.task_views = None
         self._steps = steps = self._wired()
         self.roots = [steps[root.number] for root in self.context.topology.roots(self.source.topic)]
+        waiting = self._waiting_records
+        self._added_steps = AddedSteps(self.roots[0], waiting) if waiting else None
         ends = [s for s in steps.values() if s.shifts and isinstance(s.node.spec, spec.Repartition)]
         self.ends = Repartitions(self.context, ends, self._ordered)
         self.table_sinks = [step for step in steps.values() if isinstance(step, WriteTableStep)]

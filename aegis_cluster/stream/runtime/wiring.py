@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.views.task_views import TaskViews
 
 # A spec describes an operator, and a step runs it. `specs` has those of materialized tables.
-_STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
+STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
     spec.Call: stateless.CallStep,
     spec.FlatMap: stateless.FlatMapStep,
     spec.MapBatches: stateless.MapBatchesStep,
@@ -122,7 +122,7 @@ class StepBuilder:
         is_end = isinstance(node.spec, spec.Repartition)
         if is_end and context.topology.repartition_topic(node) in self._ordered:
             return stateless.SendInOrderStep(node, context)
-        return _STEPS[type(node.spec)](node, context)
+        return STEPS[type(node.spec)](node, context)
 
 
 def _delay_after(step: Step, output: int) -> int:

@@ -39,13 +39,14 @@ from aegis_cluster.stream.common.reading import read_some
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.runtime.commits import Committer
+from aegis_cluster.stream.runtime.drain import drain
 from aegis_cluster.stream.runtime.end_of_input import EndOfInput
 from aegis_cluster.stream.runtime.feed_ends import FeedEnds
 from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.key_moves import KeyMoves
 from aegis_cluster.stream.runtime.membership import Membership
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
-from aegis_cluster.stream.runtime.replay import Replay, Replayer
+from aegis_cluster.stream.runtime.replay import ReplayedLetters, Replayer
 from aegis_cluster.stream.runtime.reporting import definition_of, report_of, subject_of
 from aegis_cluster.stream.runtime.shared_time import EventTime, WatermarkExchange
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
@@ -226,7 +227,7 @@ class StreamWorker(BackgroundActivity):
         """Continue after `pause`."""
         self._paused = False
 
-    async def replay(self, *, force: bool = False) -> Replay:
+    async def replay(self, *, force: bool = False) -> ReplayedLetters:
         """Process the messages of the dead letters again, each once, for the partitions of this
         worker. One that still fails follows `on_error`.
 
@@ -365,6 +366,9 @@ class StreamWorker(BackgroundActivity):
         async with background_tasks(*self._other_work(subscriber), on_failure=self._member.fail):
             await self._loop(subscriber)
             async with self._tasks.lock:
+                is_reading = not (self._paused or self._end or self._table_sinks.outage)
+                if is_reading and self._member.failure.error is None and not self._member.broken:
+                    await drain(self._tasks, self._committer, subscriber)
                 if self._member.failure.error is None and self._member.broken is None:
                     await self._committer.commit(is_last=True)
                     await self._table_sinks.write(is_last=True)
@@ -456,6 +460,7 @@ class StreamWorker(BackgroundActivity):
         tasks = self._tasks
         due = self._joins.due() if self._tasks.layout.ordered else []
         fill = tasks.next_backfill(subscriber)
+        tasks.note_conversions(subscriber)
         await self._feeds.maintain(subscriber)
         await self._key_moves.maintain(subscriber)
         is_rebuilding = await self._rebuilds.advance(subscriber)

@@ -384,36 +384,10 @@ class TableWriter:
             raise NeedsAllTasks(step)
         self._create_if_known(step)
         if before is not None:
-            self._delete_results(step)
+            _delete_results(target, step)
             delete = f"DELETE FROM {target.named(OFFSETS)} WHERE feed = {PLACEHOLDER}"
             target.execute(delete, [self._key(step.sink)])
         target.move_offset(self._key(step.sink), HISTORY, history)
-
-    def _delete_results(self, step: WriteTableStep) -> None:
-        """Delete the rows of the earlier history that will be computed again."""
-        target = self._target
-        table = step.sink.table
-        if step.sink.keep_rows or step.kept_before == NO_TIME:
-            return
-        if step.kept_before is None:
-            LOG.info("%s empties table %s, to compute it again.", self._application, table)
-            target.empty([table])
-        elif has_rows(target, table):
-            start = WINDOW_COLUMNS[0]
-            first = {start: moment_of(step.kept_before)}
-            convert = sql_types.converter(target, step.sink, [first], ())
-            (placeholder,), values = target.bound(table, convert(first))
-            delete = f"DELETE FROM {target.named(table)} WHERE {start} >= {placeholder}"
-            target.execute(delete, values)
-
-    def _has_row(self, table: str, key: Mapping[str, Any]) -> bool:
-        target = self._target
-        known = {name: value for name, value in key.items() if value is not None}
-        placeholders, values = target.bound(table, known)
-        equal = (f"{quoted(name)} = {it}" for name, it in zip(known, placeholders, strict=True))
-        nulls = (f"{quoted(name)} IS NULL" for name in key if name not in known)
-        where = " AND ".join([*equal, *nulls])
-        return bool(target.ask(f"SELECT 1 FROM {target.named(table)} WHERE {where}", *values))
 
     def _create_if_known(self, step: WriteTableStep) -> None:
         """Create the table before its first row, which may never come."""
@@ -467,7 +441,7 @@ class TableWriter:
         def write(row: dict[str, Any], *, is_delete: bool) -> None:
             may_be_incomplete = step.may_be_incomplete(row)
             row = convert(row)
-            if may_be_incomplete and self._has_row(table, {name: row[name] for name in names}):
+            if may_be_incomplete and _has_row(target, table, {name: row[name] for name in names}):
                 return
             if self._at is not None:
                 self._at = self._at[0], row
@@ -609,6 +583,34 @@ def require_windows(target: PostgresTarget | SQLiteTarget, table: str, applicati
             f" {' and '.join(WINDOW_COLUMNS)} to its key. To keep only the last window of each key,"
             f" call to_table() before the sink. {RESET_CAVEAT}"
         )
+
+
+def _delete_results(target: PostgresTarget | SQLiteTarget, step: WriteTableStep) -> None:
+    """Delete the rows of the earlier history that will be computed again."""
+    table = step.sink.table
+    if step.sink.keep_rows or step.kept_before == NO_TIME:
+        return
+    if step.kept_before is None:
+        LOG.info(
+            "%s empties table %s, to compute it again.", step.context.topology.application_id, table
+        )
+        target.empty([table])
+    elif has_rows(target, table):
+        start = WINDOW_COLUMNS[0]
+        first = {start: moment_of(step.kept_before)}
+        convert = sql_types.converter(target, step.sink, [first], ())
+        (placeholder,), values = target.bound(table, convert(first))
+        delete = f"DELETE FROM {target.named(table)} WHERE {start} >= {placeholder}"
+        target.execute(delete, values)
+
+
+def _has_row(target: Target, table: str, key: Mapping[str, Any]) -> bool:
+    known = {name: value for name, value in key.items() if value is not None}
+    placeholders, values = target.bound(table, known)
+    equal = (f"{quoted(name)} = {it}" for name, it in zip(known, placeholders, strict=True))
+    nulls = (f"{quoted(name)} IS NULL" for name in key if name not in known)
+    where = " AND ".join([*equal, *nulls])
+    return bool(target.ask(f"SELECT 1 FROM {target.named(table)} WHERE {where}", *values))
 
 
 def _is_bad_value(error: Exception) -> bool:

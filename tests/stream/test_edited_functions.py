@@ -1,0 +1,273 @@
+"""An edited function is noticed, state is converted once, and waiting records get the new code."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.errors import ConfigError, ProcessingFailed
+from aegis_cluster.stream import Avg, Count, Max, Session, Sum
+from aegis_cluster.stream.runtime import membership
+from tests.stream.deploying import opened_shop
+
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
+both_layouts = pytest.mark.parametrize("rekeyed", [True, False])
+
+
+@pytest.fixture
+def shop(tmp_path):
+    with opened_shop(tmp_path) as shop:
+        shop.order(10, second=1)
+        yield shop
+
+
+def euros(order):
+    return order["total"]
+
+
+def cents(order):
+    return order["total"] * 100
+
+
+def hundredfold(total):
+    return total * 100
+
+
+def totals(shop, unit, *, rekeyed=False, convert=None, **settings):
+    orders = shop.app(**settings).source("orders")
+    orders = orders.key_by("customer") if rekeyed else orders
+    return orders.map(unit).aggregate(Sum(), name="sum", convert=convert).sink("out")
+
+
+def total(shop, *arguments, **options):
+    return shop.process(totals(shop, *arguments, **options))["sum"]["ann"]
+
+
+def planned(shop, app):
+    (planner,) = app.planners()
+    return shop.run(planner.plan(shop.engine))
+
+
+@both_layouts
+@pytest.mark.parametrize("how", [{"revision": 1}, {"on_edit": "rebuild"}])
+def test_an_edit_is_reported_until_the_state_is_computed_again(shop, rekeyed, how):
+    total(shop, euros, rekeyed=rekeyed)
+    shop.order(10)
+    shop.refusal(totals(shop, cents, rekeyed=rekeyed, on_edit="refuse"), "function of sum")
+    assert total(shop, cents, rekeyed=rekeyed) == 1010
+    assert "function of sum" in planned(shop, totals(shop, cents, rekeyed=rekeyed)).warnings[0]
+    plan = planned(shop, totals(shop, cents, rekeyed=rekeyed, **how))
+    assert (plan.outcome, plan.reread, plan.warnings) == ("recomputed", 2, ())
+    assert total(shop, cents, rekeyed=rekeyed, **how) == 2000
+    assert planned(shop, totals(shop, cents, rekeyed=rekeyed, **how)).outcome == "kept"
+
+
+def test_a_revision_alone_and_steps_without_effect_keep_the_state(shop):
+    total(shop, euros)
+    app = shop.app(revision=1, on_edit="refuse")
+    orders = app.source("orders").peek(repr).map(euros, name="euros")
+    orders.aggregate(Sum(), name="sum").map(str).sink("out")
+    plan = planned(shop, app)
+    assert (plan.outcome, plan.warnings) == ("kept", ())
+
+
+def test_state_that_cannot_be_computed_again_may_be_kept(shop):
+    total(shop, euros)
+    shop.expire("orders")
+    shop.refusal(totals(shop, cents, revision=1), r"keep=\['sum'\]")
+    assert total(shop, cents, revision=1, keep=["sum"]) == 10
+    assert not planned(shop, totals(shop, cents, revision=2)).warnings
+
+
+def test_a_saved_definition_is_compared_without_a_cluster(shop):
+    saved = totals(shop, euros).planners()[0].definition()
+
+    def compared(*arguments, **options):
+        return totals(shop, *arguments, **options).planners()[0].compare(saved)
+
+    assert compared(euros).changes == compared(euros).warnings == ()
+    assert compared(cents).changes == ("a step before sum is edited",)
+    assert compared(cents, on_edit="refuse").outcome == "rejected"
+    assert compared(cents, revision=1).outcome == "recomputed"
+    assert compared(cents, convert=hundredfold).outcome == "migrated"
+
+
+# ---- conversions
+
+
+@both_layouts
+def test_state_is_converted_once_without_its_history(shop, rekeyed):
+    total(shop, euros, rekeyed=rekeyed)
+    shop.expire("orders")
+    for expected in (2000, 3000):
+        shop.order(10)
+        assert total(shop, cents, rekeyed=rekeyed, convert=hundredfold, revision=1) == expected
+    shop.refusal(totals(shop, euros, rekeyed=rekeyed, revision=1), "converted to version 1")
+    edited = totals(shop, euros, rekeyed=rekeyed, convert=int, revision=1)
+    shop.refusal(edited, r"convert=\{2: function\}")
+    back = {2: lambda total: total // 100}
+    assert total(shop, euros, rekeyed=rekeyed, convert=back, revision=1) == 30
+    assert total(shop, euros, rekeyed=rekeyed, revision=1) == 30
+
+
+def test_a_conversion_survives_kills_at_any_time(shop, monkeypatch):
+    async def work(version):
+        async with StreamingEngine.connect(shop.bootstrap) as engine:
+            convert = dict.fromkeys(range(1, version + 1), lambda total: 2 * total)
+            await (await totals(shop, euros, convert=convert).start(engine)).wait()
+
+    monkeypatch.setattr(membership, "SESSION_TIMEOUT", "1s")
+    total(shop, euros)
+    for version in range(1, 13):
+        shop.order(0)
+        program = shop.world.program("worker")
+        program.start(work(version))
+        shop.sleep(0.004 * version**2)
+        program.kill()
+        shop.sleep(2)
+    convert = dict.fromkeys(range(1, 13), lambda total: 2 * total)
+    assert total(shop, euros, convert=convert) == 10 * 2**12
+
+
+def test_a_failed_conversion_changes_nothing(shop):
+    total(shop, euros)
+    with pytest.raises(ProcessingFailed, match="sum cannot convert its state: TypeError"):
+        total(shop, cents, convert=str)
+    shop.refusal(totals(shop, cents), "has not been converted to version 1")
+    assert total(shop, cents, convert=hundredfold) == 1000
+
+
+def test_each_kind_of_step_converts_what_it_stores(shop):
+    def remember(record, state):
+        state.value = record.value
+
+    def version(convert, by_field, with_side):
+        app = shop.app()
+        orders = app.source("orders").map(euros)
+        several = {"sum": Sum(), "mean": Avg()}
+        orders.aggregate(several, name="running", convert=by_field)
+        orders.window("1h", 0).aggregate(several, name="hours", convert=by_field)
+        orders.window("1h", 0).reduce(max, name="reduced", convert=convert)
+        orders.window(Session("1h"), 0).aggregate(Max(), name="sessions", convert=convert)
+        orders.process(remember, name="own", convert=convert)
+        orders.to_table(name="table", convert=convert)
+        others = app.source("customers")
+        pairs = orders.join(others, max, within="1h", grace=0, name="pairs", convert=with_side)
+        return pairs.sink("out")
+
+    def by_field(state):
+        mean = state["mean"] | {"sum": 100 * state["mean"]["sum"]}
+        return {"sum": 100 * state["sum"], "mean": mean}
+
+    shop.process(version(None, None, None))
+    running = shop.start(version(hundredfold, by_field, lambda value, _side: 100 * value))
+    both = {"sum": 1000, "mean": 1000}
+    assert shop.run(running.query("ann")) == {
+        "running": both,
+        "hours": {0: both},
+        "reduced": {0: 1000},
+        "sessions": {1000: 1000},
+        "own": 1000,
+        "table": 1000,
+    }
+    time = shop.records("orders")[0].timestamp
+    shop.run(shop.engine.publish("customers", 0, key="ann", timestamp=time))
+    shop.until("the order is joined", lambda: shop.payloads("out") == [1000])
+    shop.run(running.stop())
+
+
+def test_a_conversion_changes_the_form_of_an_aggregate(shop):
+    total(shop, euros)
+    shop.order(5)
+    orders = shop.app().source("orders").map(euros)
+    fields = {"sum": Sum(), "n": Count()}
+    orders.aggregate(fields, name="sum", convert=lambda old: {"sum": old})
+    assert shop.process(orders.processor) == {"sum": {"ann": {"sum": 15, "n": 1}}}
+
+
+@pytest.mark.parametrize("wrong", [1, {0: int}, {"1": int}, {1: None}, asyncio.sleep])
+def test_a_wrong_converter_is_refused(shop, wrong):
+    with pytest.raises(ConfigError, match="convert"):
+        totals(shop, euros, convert=wrong)
+
+
+@pytest.mark.parametrize("is_old", [True, False])
+def test_a_field_is_added_beside_the_others(shop, is_old):
+    def version(fields):
+        orders = shop.app().source("orders")
+        orders.window("1h", 0).aggregate(fields, name="hours").sink("more")
+        return orders.aggregate(fields, name="all").sink("out")
+
+    shop.process(version({"sum": Sum("total")}))
+    shop.expire("orders")
+    if is_old:
+        shop.forget_topology()
+    shop.order(5, second=2)
+    app = version({"n": Count(), "sum": Sum("total")})
+    plan = planned(shop, app)
+    assert (plan.outcome, plan.reread) == ("migrated", 0)
+    assert "new field 'n' counts only the records from now on" in plan.warnings[0]
+    shop.run(shop.start(app).finish())
+    assert shop.payloads("out")[-1] == shop.payloads("more")[-1] == {"n": 1, "sum": 15}
+
+
+# ---- records in repartition topics
+
+
+def mended(shop, mend, **settings):
+    orders = shop.app(**settings).source("orders").key_by("customer")
+    return mend(orders).aggregate(Sum("total"), name="sum").sink("out")
+
+
+def as_number(order):
+    return order | {"total": int(order["total"])}
+
+
+def test_added_steps_get_the_records_that_wait(shop):
+    shop.process(mended(shop, lambda orders: orders))
+    shop.expire("orders")
+    shop.order("n/a", "5", 1)
+    with pytest.raises(ProcessingFailed, match="add a map"):
+        shop.process(mended(shop, lambda orders: orders))
+    with pytest.raises(ProcessingFailed, match="n/a"):
+        shop.process(mended(shop, lambda orders: orders.map(as_number)))
+    shop.order("100")
+
+    def mend(orders):
+        numbers = orders.filter(lambda order: order["total"] != "n/a").map(as_number)
+        return numbers.map(lambda order: order | {"total": 2 * order["total"]})
+
+    shop.process(mended(shop, mend))
+    assert shop.payloads("out") == [10, 20, 22, 222]
+
+
+@pytest.mark.parametrize("has_state", [True, False])
+def test_an_edited_step_gets_the_records_that_wait_again(tmp_path, has_state):
+    with opened_shop(tmp_path) as shop:
+        if has_state:
+            shop.order(1)
+            shop.process(mended(shop, lambda orders: orders.map(dict)))
+        shop.order("5")
+        with pytest.raises(ProcessingFailed, match="raise the processor's revision"):
+            shop.process(mended(shop, lambda orders: orders.map(dict)))
+        app = mended(shop, lambda orders: orders.map(as_number), revision=int(has_state))
+        assert shop.process(app) == {"sum": {"ann": 5 + has_state}}
+
+
+def test_a_stop_leaves_no_records_in_a_repartition_topic(shop):
+    running = shop.start(totals(shop, euros, rekeyed=True))
+    shop.until("it has a result", lambda: shop.payloads("out"))
+    shop.order(10)
+    shop.until("it has read the order", lambda: running.stats.processed > 3, every_s=0.001)
+    shop.run(running.stop())
+    assert shop.payloads("out") == [10, 20]
+    assert total(shop, cents, rekeyed=True, convert=hundredfold) == 2000
+
+
+def test_records_of_a_running_version_are_not_added_to_converted_state(shop):
+    running = shop.start(totals(shop, euros, rekeyed=True))
+    shop.until("it has a result", lambda: shop.payloads("out"))
+    shop.refusal(totals(shop, cents, rekeyed=True, convert=hundredfold), "not be converted")
+    shop.run(running.stop())
