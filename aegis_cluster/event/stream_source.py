@@ -39,6 +39,11 @@ class EventDecoder:
         """The types that the application upcasts, and this decoder cannot."""
         self._has_warned = False
 
+    @property
+    def given_upcasters(self) -> Mapping[str, Upcaster]:
+        """The upcasters that are known without an engine, for the processor's fingerprints."""
+        return self._store.upcasters if self._store else {}
+
     async def prepare(self, engine: StreamingEngine) -> None:
         """Find the upcasters, if no store was given."""
         if self._store is None:

@@ -259,8 +259,8 @@ class _Inspection:
         nodes = {node.name: node for node in comparison.topology.nodes}
         topics = {step.name: step.topic for step in deployment.steps}
         conversions: dict[str, dict[int, int]] = {}
-        for name, versions in deployment.conversions.items():
-            for version, since in versions.items():
+        for name, generations in deployment.conversions.items():
+            for version, since in generations.items():
                 if version in nodes[name].converters:
                     conversions.setdefault(name, {})[version] = since
                 elif not comparison.plan.refusals:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class ProcessorPlanner(Planner):
-    """Its definition is the deployment that a first start would store."""
+    """Plans one processor. The definition is the deployment that a first start would store."""
 
     def __init__(self, topology: Topology, settings: ProcessorSettings) -> None:
         super().__init__("processor", topology.application_id)

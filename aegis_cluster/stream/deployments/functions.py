@@ -140,7 +140,9 @@ def _settings(node: Node, output: int) -> tuple[object, ...] | None:
     match spec := node.spec:
         case node_specs.Source():
             time = "clock" if spec.timestamp is PROCESSING_TIME else spec.timestamp
-            return time, spec.model and _type_of(spec.model.kind)
+            events = spec.reader and spec.reader.events
+            upcasters = {**events.given_upcasters} if events else {}
+            return time, spec.model and _type_of(spec.model.kind), upcasters
         case node_specs.Call():
             effects = (
                 Columns.with_values, Columns.chosen, Columns.with_keys, Columns.with_whole_keys

@@ -54,7 +54,7 @@ class Gap(NamedTuple):
 
 
 class TableDecision(NamedTuple):
-    """What becomes of the rows of one table.
+    """The decision on the rows of one table.
 
     kept_before: as in `Deployment.kept_rows`; None if the table is emptied as usual.
     """

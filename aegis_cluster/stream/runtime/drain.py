@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.commits import Committer
 
 DRAIN_S: Final = 2.0
-"""What is left after this time waits for the next start."""
+"""The records that are left after this time wait for the next start."""
 _POLL_S: Final = 0.02
 
 
