@@ -44,6 +44,7 @@ TOLD = {
     "event streams per partition": limits.STREAMS_PER_PARTITION_MAX,
     "event stream name": limits.STREAM_NAME_CHARS_MAX,
     "values per window": limits.STREAM_WINDOW_VALUES_MAX,
+    "values in one `Collect`": limits.STREAM_COLLECTED_MAX,
     "shards per node": limits.SHARDS_PER_NODE_MAX,
     "public keys per directory": limits.KEYS_PER_LIST_MAX,
     "leases": limits.LEASES_MAX,

@@ -57,7 +57,7 @@ import aegis_cluster.event
 from aegis_cluster import Background, Postpone, Producer, Schedule, StreamingEngine, Worker
 from aegis_cluster.cdc import CDCEngine
 from aegis_cluster.event import EventStore, ProjectionRunner, SubjectKeys
-from aegis_cluster.stream import DatabaseSink, Stream, StreamProcessor, TableSink
+from aegis_cluster.stream import DatabaseSink, Stream, StreamProcessor, Sum, TableSink
 from aegis_cluster.testing.topology import TopologyTestDriver
 
 async def fragment(

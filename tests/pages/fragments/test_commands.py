@@ -132,6 +132,7 @@ def test_processors(engine):
     aegis(fragment("reference/streams", "stream skip"))
     process()
     assert len(engine.history("out", 99)) == 18
+    assert "replayed 0 messages" in aegis(fragment("reference/streams", "stream replay"))
     session(fragment("reference/streams", "stream reset"))
 
 

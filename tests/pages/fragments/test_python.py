@@ -136,6 +136,20 @@ def test_steps_get_whole_records_and_idle_windows_close():
     assert [list(message.headers) for message in driver.read("out")] == [["checked"]]
 
 
+def test_a_sum_is_converted_to_cents():
+    async def work(engine):
+        old, new = (StreamProcessor(engine, "app") for _ in range(2))
+        old.source("orders").aggregate(Sum("euros"), name="totals").sink("out")
+        code = fragment("reference/streams", "convert=")
+        execute(code, orders=new.source("orders"), Sum=Sum)
+        await engine.publish("orders", {"euros": 10}, key="ann")
+        await (await old.start()).finish()
+        async with await new.start() as running:
+            assert await running.query("ann") == {"totals": 1000}
+
+    simulate(work, "orders", "out")
+
+
 def test_the_driver_takes_changes_of_a_table():
     processor = StreamProcessor(None, "app")
     processor.table(changes("shop", "users")).sink("out")
