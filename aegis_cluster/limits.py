@@ -165,6 +165,9 @@ DEAD_LETTER_ID_NAME_CHARS: Final = 100
 """So much of the names of a topic and a queue is in the transactional id of their dead letters."""
 SUBSCRIPTION_DEAD_LETTERS_MAX: Final = 500
 """Dead letters that are written in one transaction."""
+SUBSCRIPTION_FORMER_DEAD_LETTERS_KEPT: Final = 8
+"""Earlier dead letter topics of a queue, whose letters it still lists."""
+SUBSCRIPTION_DEFINITION_CHARS_MAX: Final = 200_000
 SUBSCRIPTION_REASON_CHARS_MAX: Final = 500
 SUBSCRIPTION_TRACE_CHARS_MAX: Final = 8_000
 SUBSCRIPTION_TRACES_MAX: Final = 10_000
@@ -186,6 +189,10 @@ TASK_RESULT_MS_DEFAULT: Final = 24 * 3_600_000
 TASK_KEPT_MS_MAX: Final = MESSAGE_DELAY_MS_MAX
 TASK_NAME_KEPT_MS: Final = 366 * 24 * 3_600_000
 """How long the name of a task is known if its topic keeps messages for ever."""
+TASK_FAILURE_KEPT_MS: Final = 366 * 24 * 3_600_000
+"""How long an unresolved failure is kept, unless its queue has `keep_unfinished`."""
+TASK_FUNCTIONS_COUNTED_MAX: Final = 500
+"""The functions of one queue whose runs are counted separately."""
 TASK_PURGES_KEPT: Final = 100
 TASK_UNFLUSHED_BYTES_MAX: Final = 32 * MIB
 """Results of one topic that wait in memory for their way to disk. Above it, no task begins."""

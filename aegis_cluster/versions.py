@@ -629,6 +629,17 @@ REPLAYED_LETTERS: Final = FormatFeature(
     7,
     True,
 )
+QUEUE_DEFINITIONS: Final = FormatFeature(
+    "commands in `__subscriptions`, its snapshots and requests; the states of schedules",
+    "what the code of a queue or schedule declares; former dead letter topics; restored progress",
+    7,
+)
+TASK_FUNCTIONS: Final = FormatFeature(
+    "rows, headers and requests about tasks",
+    "why a task waits; the names of failed tasks; unset fields of arguments; runs by function",
+    7,
+    is_passed_over=True,
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

@@ -72,6 +72,7 @@ CLIENTS = (
     "client.topics", "client.health", "client.read", "client.publish",
     "client.subscriptions.record_reader", "client.subscriptions.calls",
     "client.subscriptions.letter_headers", "client.subscriptions.settling_transaction",
+    "client.tasks.batcher", "client.tasks.watcher", "client.tasks.calls",
     "client.subscriptions.replay", "client.tasks",
     "client.publish.transaction", "client.publish.producer", "client.subscriptions",
     "client", "kafka", "schemas", "query", "node.bootstrap", "backup",

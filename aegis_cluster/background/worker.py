@@ -18,16 +18,19 @@ from aegis_cluster.basics.payload_types import NO_TYPE, ModelT
 from aegis_cluster.basics.quantities import Seconds  # noqa: TC001 - editors resolve the keys
 from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.service import BackgroundPart, Service
+from aegis_cluster.client.subscriptions.definitions import DeclaredQueue, describe_type
 from aegis_cluster.client.subscriptions.descriptions import PersistentConfig, PersistentOptions
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.persistent import _MessageInThread
 from aegis_cluster.client.subscriptions.providing import OpenedQueues
+from aegis_cluster.client.subscriptions.task_runs import name_of_handler
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.payload_types import TypeOf
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.health import Health
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
     from aegis_cluster.engine import StreamingEngine
 
@@ -86,6 +89,24 @@ class Worker(BackgroundPart, Generic[ModelT]):
         """Return the object by which a `Background` runs this worker."""
         name = f"Worker {self.name} of {self.topic}"
         return _WorkerService(name, self._queue, self._prepare, RunConfig(**self._of_run))
+
+    def planners(self) -> list[Planner]:
+        """Return the object by which `aegis plan` checks the queue."""
+        from aegis_cluster.client.subscriptions.planning import QueuePlanner
+
+        return [QueuePlanner(self._declared(), self._of_queue["type"])]
+
+    def _declared(self) -> DeclaredQueue:
+        options = dict(self._of_queue)
+        kind = options.pop("type")
+        return DeclaredQueue(
+            self.topic,
+            self.name,
+            PersistentConfig(**options),
+            list(options),
+            name_of_handler(self.handler),
+            "" if kind is None else describe_type(kind),
+        )
 
     async def _prepare(
         self, engine: StreamingEngine, block: AsyncExitStack

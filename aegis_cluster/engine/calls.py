@@ -521,12 +521,14 @@ class EngineCalls:
         state: TaskState | None = None,
         limit: int = 100,
         *,
+        function: str | None = None,
         before: str | None = None,
         timeout: Timeout = None,
     ) -> list[TaskStatus]:
         """The tasks of a topic: the delayed ones by their time, and then the others, newest first.
 
         state: only those with this one.
+        function: only the calls of the function with this name.
         before: the last ID of the previous page, even if that task has left the list since.
 
         Raises `TopicNotFound`, `RequestTimeout`, and `TaskNotFound` for an unknown `before`.
@@ -535,7 +537,9 @@ class EngineCalls:
 
         topic = arguments.name(topic)
         limit = arguments.integer(limit, "limit", least=1)
-        return await list_tasks(self.session, topic, state, limit, before, self.deadline(timeout))
+        function = None if function is None else arguments.name(function, "function")
+        deadline = self.deadline(timeout)
+        return await list_tasks(self.session, topic, state, limit, before, deadline, function)
 
     async def cancel_tasks(self, topic: str, *, key: Key, timeout: Timeout = None) -> int:
         """Cancel all tasks with a key that are delayed, waiting, retrying or running, as

@@ -247,7 +247,9 @@ class ConsumerCollector:
                 return None
             except AegisError:
                 return self._unanswered(consumer_id)
-            dead = await self._dead(consumer_id, state.rules.dead_letter)
+            dead = await self._dead(
+                consumer_id, {state.rules.dead_letter, *state.former_dead_letters} - {""}
+            )
             oldest_ms = (
                 self.letter_counts.oldest_ms(consumer_id.topic, consumer_id.name) if dead else None
             )
@@ -258,10 +260,10 @@ class ConsumerCollector:
         consumer_ids = [ConsumerIdentity("queue", queue.topic, queue.name) for queue in queues]
         return [observed for observed in await map_concurrently(measure, consumer_ids) if observed]
 
-    async def _dead(self, queue: ConsumerIdentity, topic: str) -> int | None:
-        if not topic:
+    async def _dead(self, queue: ConsumerIdentity, topics: set[str]) -> int | None:
+        if not topics:
             return 0
-        if {topic, queue.topic} & {HIDDEN_TOPIC, *self._session.cluster.metadata.unreadable}:
+        if {*topics, queue.topic} & {HIDDEN_TOPIC, *self._session.cluster.metadata.unreadable}:
             return None  # a refusal would be audited
         return (await self.letter_counts.of(queue.topic, queue.name, STEP_S))[0]
 

@@ -18,6 +18,7 @@ from aegis_cluster.wire.report_rights import may, visible_part
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.messages.reports import ConsumerIdentity, ReportedConsumer
+    from aegis_cluster.wire.messages.subscription_admin import FunctionRuns
     from aegis_cluster.wire.report_rights import Permits
 
 KINDS: Final = (
@@ -50,7 +51,8 @@ class Tasks(Struct, frozen=True):
     """The tasks of a queue. `waiting`: neither running nor delayed for a retry. `dead`: null while
     the dead letters are not counted. `oldest_seconds`: the age of the oldest that is not done.
     `expires_seconds`: the time until retention may delete an unfinished or failed task, and
-    `retention_used`: the share of the retention that has passed for it; null if none can expire."""
+    `retention_used`: the share of the retention that has passed for it; null if none can expire.
+    `postponed`: by their handlers. `declined`: they wait for a worker with other code."""
 
     waiting: int
     running: int
@@ -60,6 +62,8 @@ class Tasks(Struct, frozen=True):
     oldest_seconds: float | None
     expires_seconds: float | None = None
     retention_used: float | None = None
+    postponed: int = 0
+    declined: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +76,7 @@ class ObservedConsumer:
     commit_s: the age of its last commit.
     is_stored: the cluster has its position, and so knows it without reports.
     is_paused: it is a queue that delivers nothing.
+    functions: the runs of a queue's tasks.
     """
 
     consumer_id: ConsumerIdentity
@@ -86,6 +91,7 @@ class ObservedConsumer:
     commit_s: float | None = None
     is_stored: bool = False
     is_paused: bool = False
+    functions: tuple[FunctionRuns, ...] = ()
 
     def seen_by(self, permits: Permits) -> ObservedConsumer | None:
         """Return the part that a user of a gateway may see. The gateway has collected it with its

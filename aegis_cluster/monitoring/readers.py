@@ -200,6 +200,8 @@ class LagMeter:
             behind.append(found._replace(obstacle=found.obstacle or "limit" * is_limited))
         running = state.counts.held if state.running is None else len(state.running)
         delayed = state.counts.delayed
+        postponed = state.counts.postponed
+        declined = sum(count for _, count in state.declined)
         unwritten = state.counts.dead_letters
         waiting = (
             sum(partition_lag.records or 0 for partition_lag in behind)
@@ -220,7 +222,19 @@ class LagMeter:
             tuple(behind),
             reads=(consumer_id.topic,),
             writes=(state.rules.dead_letter,) if state.rules.dead_letter else (),
-            tasks=Tasks(max(0, waiting), running, delayed, parked, dead, oldest_s, left_s, used),
+            tasks=Tasks(
+                max(0, waiting),
+                running,
+                delayed - postponed,
+                parked,
+                dead,
+                oldest_s,
+                left_s,
+                used,
+                max(0, postponed - declined),
+                declined,
+            ),
+            functions=state.functions,
             is_stored=True,
             is_paused=state.rules.paused,
         )

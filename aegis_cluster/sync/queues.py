@@ -28,6 +28,7 @@ from aegis_cluster.host import process_end
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.health import Health
+    from aegis_cluster.client.plans import Planner
 
 
 class BlockingSettleCalls:
@@ -119,6 +120,10 @@ class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Gen
     update = blocking(persistent.PersistentSubscription.update)
     delete = blocking(persistent.PersistentSubscription.delete)
     close = blocking_close(persistent.PersistentSubscription.close)
+
+    def planners(self) -> list[Planner]:
+        """See `aegis_cluster.PersistentSubscription.planners`."""
+        return self._inner.planners()
 
     def run(
         self,

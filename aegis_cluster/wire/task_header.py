@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Annotated, Final, NamedTuple
 
@@ -19,6 +19,7 @@ import msgspec
 
 from aegis_cluster.wire.payload import TASK_HEADER
 
+FUNCTION_HEADER: Final = "function"
 PRIORITIES: Final = ("high", "normal", "low")
 HIGH, NORMAL, LOW = range(3)
 DELIVERIES_MAX: Final = 2**16 - 1
@@ -92,6 +93,18 @@ def _decoded(content: bytes) -> TaskHeader | None:
         return None
     is_valid = options & 3 and options >> 2 <= DELIVERIES_MAX
     return TaskHeader((options & 3) - 1, options >> 2, terms) if is_valid else None
+
+
+def function_in(headers: Mapping[str, object]) -> str | None:
+    """Return the name of the function that a decoded message calls."""
+    name = headers.get(FUNCTION_HEADER)
+    return name if isinstance(name, str) else None
+
+
+def function_of(headers: Sequence[tuple[str, bytes | None]]) -> str | None:
+    """Return the same for a record that is not decoded."""
+    name = dict(headers).get(FUNCTION_HEADER)
+    return None if name is None else name.decode(errors="replace")
 
 
 def key_digest(key: bytes) -> bytes:

@@ -26,6 +26,8 @@ REMOVED: Final = b"removed"
 class Slot(IntEnum):
     """Distinguishes the rows of one key. Release 0.5 keeps and ignores negative slots."""
 
+    FAILED_NAME = -4
+    DEFERRAL = -3
     DEPARTURE = -2
     UNIQUE_NAME = -1
     OUTCOME = 0
@@ -133,6 +135,36 @@ class UniqueName(TaskRecord, gc=False):
     def row(self) -> TaskRow:
         row = self._row(Slot.UNIQUE_NAME, self.name_key.encode())
         row.worker = self.unique
+        return row
+
+
+class FailedName(TaskRecord, gc=False):
+    """The name of a dead-lettered task, which is kept until the task is resolved.
+
+    until_ms: when the name would have been forgotten otherwise.
+    """
+
+    name_key: str
+    until_ms: int
+
+    def row(self) -> TaskRow:
+        row = self._row(Slot.FAILED_NAME, b"")
+        row.worker = self.name_key
+        row.started_ms = self.until_ms
+        return row
+
+
+class Deferral(TaskRecord, gc=False):
+    """A worker has given a task back without using an attempt.
+
+    reason: `POSTPONED`, or one that begins with `DECLINED`.
+    """
+
+    reason: str
+
+    def row(self) -> TaskRow:
+        row = self._row(Slot.DEFERRAL, b"")
+        row.worker = self.reason
         return row
 
 
@@ -288,6 +320,8 @@ class TaskRecords(msgspec.Struct):
     progress: Progress | None = None
     attempts: tuple[Attempt, ...] = ()
     outcome: Outcome | None = None
+    deferral: Deferral | None = None
+    failed_name: FailedName | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -316,6 +350,10 @@ class TaskRecords(msgspec.Struct):
                 records.placement = Placement(*common, (row.data or b"").decode())
             elif row.slot == Slot.UNIQUE_NAME:
                 records.unique_name = UniqueName(*common, row.worker, (row.data or b"").decode())
+            elif row.slot == Slot.DEFERRAL:
+                records.deferral = Deferral(*common, row.worker)
+            elif row.slot == Slot.FAILED_NAME:
+                records.failed_name = FailedName(*common, row.worker, row.started_ms)
             elif row.slot == Slot.PROGRESS:
                 records.progress = Progress(*common, row.data)
             elif row.slot >= Slot.FIRST_ATTEMPT:

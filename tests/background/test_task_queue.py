@@ -166,10 +166,11 @@ def test_calls_from_before_a_deployment():
             return await task.result()
 
         assert await result("build", {"month": 5}) == 2025
-        with pytest.raises(TaskFailed, match="has no task 'gone'"):
-            await result("gone", {})
-        with pytest.raises(TaskFailed, match="year"):
-            await result("build", {"month": 5, "year": 1})
+        for name, payload, why in [("gone", {}, "'gone'"), ("build", {"year": 1}, "year")]:
+            task = await engine.enqueue("reports", payload, headers={"function": name})
+            await asyncio.sleep(60)
+            status = await task.status()
+            assert (status.is_final, why in status.waiting_reason) == (False, True)
 
     run(tasks, work)
 

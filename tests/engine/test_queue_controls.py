@@ -258,13 +258,13 @@ def test_a_purge_warns_of_the_messages_behind_an_open_transaction(run, caplog):
     run(work)
 
 
-def test_leaving_a_dead_letter_topic_is_a_warning(run, caplog):
+def test_a_former_dead_letter_topic_is_remembered(run, caplog):
     async def work(engine, queue):
         await queue.create()
         await queue.update(dead_letter="dead")
         await queue.update(max_deliveries=1)
-        assert "no longer lists" not in caplog.text
         await queue.update(dead_letter=None)
-        assert "no longer lists or replays dead letters in dead." in caplog.text
+        assert "no longer lists" not in caplog.text
+        assert (await queue.describe()).former_dead_letters == ("dead",)
 
     run(work)

@@ -60,7 +60,7 @@ SENT: list[tuple[Message, list[Any]]] = [
         subscriptions.SettleMessages(
             "t", "s", "token", "c", 1, (subscriptions.SettleRange("ack", LOG, 5, 8, 1, 0, ""),)
         ),
-        ["t", "s", "token", "c", 1, [["ack", 7, 5, 8, 1, 0, "", "", False, "", None, b""]]],
+        ["t", "s", "token", "c", 1, [["ack", 7, 5, 8, 1, 0, "", "", False, "", None, b"", ""]]],
     ),
     (records.AskMetadata(3, ["t"]), [3, ["t"], False]),
     (records.CreateTopic("t", 3, None, ["topic"], "token"), ["t", 3, None, ["topic"], "token"]),

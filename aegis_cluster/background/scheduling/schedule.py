@@ -1,25 +1,22 @@
-"""A periodic job, and the loop with which each process publishes its ticks.
-
-A *tick* is one time at which the job is due. During a deployment, two *versions* of the application
-may give it different timings; the one that was started later wins. A `Ticker` sends status reports
-for monitoring under its `ConsumerIdentity`, and is `BackgroundActivity` for which a test can wait.
-A `Background` runs an application's workers and schedules during an `async with` block.
-"""
+"""A periodic job, and the loop with which each process publishes its ticks."""
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, Unpack, runtime_checkable
 
 from cronsim import CronSimError
 from msgspec.structs import replace
 
 from aegis_cluster import versions
 from aegis_cluster.background.block import Background
+from aegis_cluster.background.scheduling.planning import SchedulePlanner
 from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.background.scheduling.ticks import (
     CRON_ALIASES,
@@ -58,11 +55,13 @@ from aegis_cluster.errors import AegisError, ConfigError, Misuse, WrongExpectedV
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report
+from aegis_cluster.wire.task_header import FUNCTION_HEADER, function_in
 
 if TYPE_CHECKING:
     from datetime import tzinfo
 
     from aegis_cluster.basics.quantities import Seconds, Timeout
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.session import Session
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
@@ -80,6 +79,17 @@ STANDBY: Final = Backoff(0.5, 0.5, jitter=0.7)
 RETRY: Final = Backoff(0.2, 5.0)
 
 log = logging.getLogger("aegis_cluster.scheduling.schedule")
+
+
+@runtime_checkable
+class TypedTask(Protocol):
+    """A function of a `TaskQueue`."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def topic(self) -> str: ...
+    def message_for(self, arguments: dict[str, Any]) -> tuple[Any, dict[str, Any]]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,11 +115,13 @@ class Schedule(BackgroundPart):
     every: an interval instead of `cron`, counted from 1970 in UTC.
     missed: which of the ticks to publish that are more than `grace` late. `"latest"`: the last one,
         unless a newer one is due. `"all"`. `"skip"`: none.
+    function: the task of a `TaskQueue` that each tick calls, or its name. `payload` then has its
+        arguments by name.
     key, headers: as in `engine.publish`.
     overlap: `"skip"` leaves out a tick while the task of an earlier one is unfinished.
     options: those of `engine.enqueue` from `priority` on; `expires` counts from the tick. With any
-        of them, or with `overlap="skip"`, each tick is a task with the ID `TOPIC:NAME@TIME`, in
-        milliseconds since 1970.
+        of them, a `function` or `overlap="skip"`, each tick is a task with the ID
+        `TOPIC:NAME@TIME`, in milliseconds since 1970.
 
     Raises `ConfigError`, `Misuse`, `UnsupportedPayload`.
     """
@@ -125,6 +137,7 @@ class Schedule(BackgroundPart):
         every: Seconds | None = None,
         missed: Literal["latest", "all", "skip"] = "latest",
         grace: Seconds = "30s",
+        function: TypedTask | str | None = None,
         key: Key = None,
         headers: Mapping[str, str | bytes] | None = None,
         overlap: Literal["allow", "skip"] = "allow",
@@ -134,16 +147,37 @@ class Schedule(BackgroundPart):
         self.name = arguments.name(name, "name")
         checked = _ScheduleOptions(topic, name, cron, every, str(missed), grace or 0, str(overlap))
         self._skips = overlap == "skip"
-        self._task = parse_options(TaskConfig, None, options) if options or self._skips else None
+        of_task: dict[str, Any] = dict(options)
+        if function is not None:
+            payload, of_call = _call_of(function, self.topic, payload)
+            headers = {**(headers or {}), **of_call.pop("headers")}
+            of_function_key = of_call.pop("key", None)
+            key = of_function_key if key is None else key
+            of_task = of_call | of_task
+        is_task = bool(of_task) or self._skips or function is not None
+        self._task = parse_options(TaskConfig, None, of_task) if is_task else None
         self._timing = Timing(cron, str(timezone), plain_value(checked, "every", 0))
         _check_timing(self._timing)
         self._policy = MissedTickPolicy(missed, plain_value(checked, "grace"))
         if isinstance(payload, Message) or callable(payload):
-            raise Misuse(f"payload is {payload!r:.60}; give the value for the handler of a Worker.")
-        to_row(payload, 0, key, headers)
+            raise Misuse(
+                f"payload is {payload!r:.60}; give the value for the handler of a Worker."
+                " For a task of a TaskQueue, give function=."
+            )
+        _, _, value, _ = to_row(payload, 0, key, headers)
         self._payload = frozen_payload(payload)
         self._key = key
         self._headers = {**(headers or {}), NAME_HEADER: name}
+        self.message = {
+            "function": function_in(self._headers),
+            "payload": _digest(value),
+            "key": _digest(key),
+            "headers": _digest(sorted(self._headers.items())),
+            "overlap": str(overlap),
+            "is_task": is_task,
+            **{option: str(given) for option, given in of_task.items() if given is not None},
+        }
+        """Describes what each tick publishes. It is for this package."""
 
     def __repr__(self) -> str:
         return f"<{_name_of(self)}>"
@@ -159,6 +193,10 @@ class Schedule(BackgroundPart):
     def as_service(self) -> Service:
         """Return the object by which a `Background` runs this schedule."""
         return _ScheduleService(self)
+
+    def planners(self) -> list[Planner]:
+        """Return the object by which `aegis plan` checks this schedule."""
+        return [SchedulePlanner(self.topic, self.name, self._timing, self._policy, self.message)]
 
     @classmethod
     def check_together(cls, parts: Sequence[Self]) -> None:
@@ -188,6 +226,27 @@ class Schedule(BackgroundPart):
     def _message(self, tick_ms: int) -> Outgoing:
         message = Message(payload=self._payload, timestamp=from_ms(tick_ms))
         return Outgoing(self.topic, message, key=self._key, headers=self._headers)
+
+
+def _call_of(function: object, topic: str, payload: Any) -> tuple[Any, dict[str, Any]]:
+    """Return the payload of a call, and the options of `engine.enqueue` for it."""
+    given = {} if payload is None else payload
+    if not isinstance(given, Mapping):
+        raise Misuse(f"payload is {payload!r:.60}; give a dict with the function's arguments.")
+    if not isinstance(function, TypedTask):
+        name = str(arguments.instance(function, str, "function", "give a task, or its name"))
+        return dict(given), {"headers": {FUNCTION_HEADER: arguments.name(name, "function")}}
+    if function.topic != topic:
+        raise Misuse(f"{function.name} is a task of {function.topic}; give that topic.")
+    try:
+        return function.message_for(dict(given))
+    except TypeError as error:
+        raise Misuse(f"The payload does not fit {function.name}: {error}.") from None
+
+
+def _digest(value: object) -> str:
+    """A payload may be private, and its schedule's state is visible to more users."""
+    return hashlib.blake2b(repr(value).encode(), digest_size=4).hexdigest()
 
 
 def _check_timing(timing: Timing) -> None:
@@ -307,9 +366,19 @@ class Ticker(BackgroundActivity):
             # one has `PROBE_MS` to answer.
             state = replace(state, version_ms=0, probed_ms=0)
         self._check_clock(local_ms, time_ms, state)
+        earlier = None if stored.state is None else stored.state.message
+        had_tasks = bool(earlier and earlier["is_task"])
+        if stored.state and earlier and ticks and schedule.has_tasks and not had_tasks:
+            # A version without tasks must learn of them first, or it would publish the tick, too.
+            with suppress(WrongExpectedVersion):
+                announced = replace(stored.state, message=schedule.message)
+                await self._store.write(schedule.name, stored, announced, [])
+            return await self.publish_due()
+        as_tasks = schedule.has_tasks or had_tasks
+        state = replace(state, message=self._message_to_store(earlier, state, ticks))
         if state != stored.state:
-            messages = [] if schedule.has_tasks else list(map(schedule._message, ticks))
-            held = await self._enqueue(ticks) if schedule.has_tasks else {}
+            messages = [] if as_tasks else list(map(schedule._message, ticks))
+            held = await self._enqueue(ticks) if as_tasks else {}
             planned = state
             ticks = [tick for tick in ticks if tick not in held]
             if held:
@@ -329,6 +398,19 @@ class Ticker(BackgroundActivity):
         self._is_superseded = False
         self.next_ms = state.next_ms
         return local_ms + state.next_ms - time_ms + (0 if state == self._written else _standby_ms())
+
+    def _message_to_store(
+        self, earlier: dict[str, Any] | None, state: ScheduleState, ticks: list[int]
+    ) -> dict[str, Any] | None:
+        """Two versions may run, so each stores its own only at its start and with its ticks."""
+        release = self._session.cluster.metadata.release
+        if not versions.supports_feature(versions.QUEUE_DEFINITIONS, release):
+            return None
+        schedule = self._schedule
+        # The other version may be enqueueing the next tick, which only a task's ID keeps single.
+        ends_tasks = bool(earlier and earlier["is_task"]) and not schedule.has_tasks
+        is_start = not self.next_ms and state.timing == schedule._timing and not ends_tasks
+        return schedule.message if ticks or is_start else earlier
 
     def _yield_to_newer_version(self, local_ms: int) -> int:
         """Return when to see whether that version still runs."""

@@ -20,6 +20,7 @@ from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.client.topics import TopicConfig, create_topic
 from aegis_cluster.event.model import Event, ExpectedVersion
 from aegis_cluster.event.store import EventStore
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.descriptions import EVENT_STORE
 
 if TYPE_CHECKING:
@@ -81,6 +82,16 @@ class ScheduleStore:
             config = TopicConfig(partitions=1, kind=EVENT_STORE)
             await create_topic(session, name, config, deadline, exist_ok=True, role=SCHEDULES)
 
+    async def exists(self) -> bool:
+        cluster = self._engine.session.cluster
+        await cluster.refresh([self._events.topic], self._engine.deadline(None))
+        return self._events.topic in cluster.metadata.topics
+
+    async def require(self, operation: Operation) -> None:
+        """Raise `Forbidden` without this permission. A hidden store would seem not to exist."""
+        need = Permission(operation, Kind.TOPIC, self._events.topic)
+        await self._engine.cluster.check_acls([need], self._engine.deadline(None))
+
     async def read(self, name: str) -> StoredSchedule:
         page = await self._events._page(_stream(name), None, self._engine.deadline(None))
         head = page.head
@@ -100,6 +111,8 @@ class ScheduleStore:
         if not state.version_ms:  # few schedules ever change their timing
             # These fields settle which of two program versions sets the timing.
             del fields["version_ms"], fields["probed_ms"]
+        if state.message is None:
+            del fields["message"]
         events = {_stream(name): Event("Advanced", fields)}
         if before.state is None:
             await self._events.configure(_stream(name), max_count=1)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import count, islice, takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim
@@ -84,6 +84,7 @@ class ScheduleState(Struct, frozen=True):
     next_ms, last_ms, skipped_ms: the next tick, the last published and the last skipped one.
     version_ms: when the process was started that has last changed the timing; 0: none has.
     probed_ms: when an older version has asked whether this one still runs; 0: it has answered.
+    message: describes what the ticks publish; None before release 0.7.
     """
 
     timing: Timing
@@ -94,6 +95,7 @@ class ScheduleState(Struct, frozen=True):
     skipped_ms: int | None = None
     version_ms: int = 0
     probed_ms: int = 0
+    message: dict[str, Any] | None = None
 
 
 class Advance(NamedTuple):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack
 
 from aegis_cluster.background.task_queue.connection import TaskConnection
 from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
@@ -17,19 +17,18 @@ from aegis_cluster.client.tasks.outbox_task import OutboxTask, handle_of
 from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
+from aegis_cluster.wire.task_header import FUNCTION_HEADER as FUNCTION_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from aegis_cluster.background.task_queue.signature import TaskSignature
+    from aegis_cluster.background.task_queue.signature import EncodedCall, TaskSignature
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.tasks.task import Task
 
 P = ParamSpec("P")
 Returned = TypeVar("Returned")
 Result = TypeVar("Result")
-
-FUNCTION_HEADER: Final = "function"
 
 
 class FunctionQueue(Protocol):
@@ -110,26 +109,26 @@ class TaskFunction(Generic[P, Returned, Result]):
         Raises `TypeError` as the function would, `UnsupportedPayload` for an argument of another
         type, and the errors of `engine.enqueue`.
         """
-        payload = self.signature.encode_arguments(args, kwargs)  # before the caller changes them
+        call = self.signature.encode_arguments(args, kwargs)  # before the caller changes them
 
         async def send() -> TaskHandle[Result]:
             connection = await TaskConnection.open(self._chosen_sender())
-            task = await connection.call(partial(self._send, connection.sender, payload))
+            task = await connection.call(partial(self._send, connection.sender, call))
             return TaskHandle(connection, task, self.signature)
 
         return send()
 
     def enqueue_blocking(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingTaskHandle[Result]:
         """Like `enqueue`, for code that blocks."""
-        payload = self.signature.encode_arguments(args, kwargs)
+        call = self.signature.encode_arguments(args, kwargs)
         connection = TaskConnection.of(self._chosen_sender())
-        task = connection.call_blocking(partial(self._send, connection.sender, payload))
+        task = connection.call_blocking(partial(self._send, connection.sender, call))
         return BlockingTaskHandle(connection, task, self.signature)
 
     def outbox_task(self, /, *args: P.args, **kwargs: P.kwargs) -> OutboxTask:
         """Return a call as a row for the outbox table of a database; see `OutboxTask`."""
-        payload = self.signature.encode_arguments(args, kwargs)
-        return OutboxTask(self._queue.topic, payload, **self._message_options())
+        call = self.signature.encode_arguments(args, kwargs)
+        return OutboxTask(self._queue.topic, call.payload, **self._message_options(call))
 
     async def handle(self, task: str | OutboxTask) -> TaskHandle[Result]:
         """Return the handle for the ID of a call that any process has enqueued, or for a row of an
@@ -147,14 +146,25 @@ class TaskFunction(Generic[P, Returned, Result]):
     def _chosen_sender(self) -> Any:
         return self._queue.sending_engine() if self._sender is None else self._sender
 
-    def _message_options(self) -> dict[str, Any]:
-        headers = {**(self._options.get("headers") or {}), FUNCTION_HEADER: self.name}
+    @property
+    def topic(self) -> str:
+        """The topic of its queue."""
+        return self._queue.topic
+
+    def message_for(self, arguments: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+        """Return the payload and the options of a call. It is for this package."""
+        call = self.signature.encode_arguments((), arguments)
+        return call.payload, self._message_options(call)
+
+    def _message_options(self, call: EncodedCall) -> dict[str, Any]:
+        """Return the options of `engine.enqueue` for a call."""
+        headers = {**(self._options.get("headers") or {}), **call.headers}
         return self._options | {"headers": headers}
 
-    async def _send(self, sender: Any, payload: dict[str, Any]) -> Task:
+    async def _send(self, sender: Any, call: EncodedCall) -> Task:
         topic = self._queue.topic
         await self._queue.provide(sender.session)
-        task: Task = await sender.enqueue(topic, payload, **self._message_options())
+        task: Task = await sender.enqueue(topic, call.payload, **self._message_options(call))
         return task
 
 

@@ -1,34 +1,37 @@
-"""A queue of decorated functions, which is also the worker that runs them.
-
-An engine is the client of the cluster, in its asyncio or its blocking *form*. A *job* is the
-message of one call. To *provide* a topic or queue is to create it unless it exists.
-"""
+"""A queue of decorated functions, which is also the worker that runs them."""
 
 from __future__ import annotations
 
 import inspect
+import logging
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from aegis_cluster.background.task_queue.connection import default_engine
-from aegis_cluster.background.task_queue.function import FUNCTION_HEADER, TaskFunction
+from aegis_cluster.background.task_queue.decorators import hides_function
+from aegis_cluster.background.task_queue.function import TaskFunction
+from aegis_cluster.background.task_queue.names import DeclaredName
 from aegis_cluster.background.task_queue.signature import TaskSignature
 from aegis_cluster.background.worker import Worker, WorkerOptions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import parse_options
+from aegis_cluster.client.subscriptions.declining import Declined
 from aegis_cluster.client.subscriptions.descriptions import PersistentConfig
 from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
 from aegis_cluster.client.subscriptions.providing import ensure_queue
 from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
 from aegis_cluster.client.topics import ensure_topic
 from aegis_cluster.client.user_functions import is_async, is_generator
-from aegis_cluster.errors import Misuse, UnsupportedPayload
+from aegis_cluster.errors import CorruptRecord, Misuse, UnsupportedPayload
+from aegis_cluster.wire.task_header import function_in
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine, Sequence
     from contextlib import AsyncExitStack
 
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage
     from aegis_cluster.engine import StreamingEngine
@@ -38,6 +41,8 @@ R = TypeVar("R")
 
 _JOB: Final[ContextVar[tuple[StreamingEngine, Any] | None]] = ContextVar("task", default=None)
 """The engine and the message of the task that runs."""
+
+log = logging.getLogger(__name__)
 
 
 class TaskDecorator(Protocol):
@@ -64,8 +69,8 @@ class TaskQueue(Worker[Any]):
     name: that of the queue.
     engine: the engine that enqueues, of either form. None: the one that runs this queue or the
         calling task, or otherwise one for `AEGIS_BOOTSTRAP`.
-    options: those of `Worker`. A queue that exists is updated to them, and a new one has
-        `keep_unfinished` on.
+    options: those of `Worker`. A queue that exists gets those whose values have changed in the
+        code, and a new one has `keep_unfinished` on.
 
     Raises `ConfigError` and `Misuse` for wrong options.
     """
@@ -86,6 +91,8 @@ class TaskQueue(Worker[Any]):
         self._engine = engine
         self._running_on: list[StreamingEngine] = []
         self._functions: dict[str, TaskFunction[..., Any, Any]] = {}
+        self.names: dict[str, DeclaredName] = {}
+        """The function that has each name. It is for this package."""
 
     def __repr__(self) -> str:
         return f"<TaskQueue {self.name} of {self.topic}>"
@@ -108,7 +115,8 @@ class TaskQueue(Worker[Any]):
             you rename a function whose calls still wait.
         options: those of `engine.enqueue` that all its calls have.
 
-        Raises `ConfigError`, and `Misuse` for a name that the queue has already.
+        Raises `ConfigError`, and `Misuse` for a name that another function has, or for a parameter
+        or result that cannot be stored.
         """
         parse_options(TaskConfig, None, options)
         if function is None:
@@ -119,11 +127,21 @@ class TaskQueue(Worker[Any]):
             raise Misuse(
                 f"{function!r:.60} cannot be a task; give a function that returns a result."
             )
+        if name is None and hides_function(function) and function.__name__ not in self.names:
+            log.warning(
+                "A task of %s is named %s after its decorator, so another function may get its"
+                " calls one day. Use functools.wraps in the decorator, or give name=.",
+                self.topic,
+                function.__name__,
+            )
         name = arguments.name(function.__name__ if name is None else name, "name")
-        known = self._functions.get(name)
-        if known is not None and _origin(known) != _origin(function):
-            raise Misuse(f"{self.topic} has a task {name} already. Give this one another name=.")
-        self._functions[name] = TaskFunction(self, TaskSignature(function, name), options)
+        declared = DeclaredName(function)
+        if name in self.names:
+            self.names[name].check_replacement(declared, self.topic, name)
+        signature = TaskSignature(function, name)
+        signature.check_declaration()
+        self.names[name] = declared
+        self._functions[name] = TaskFunction(self, signature, options)
         return self._functions[name]
 
     @property
@@ -152,9 +170,39 @@ class TaskQueue(Worker[Any]):
         if await ensure_topic(session, self.topic):
             options = {name: value for name, value in self._of_queue.items() if name != "type"}
             config = PersistentConfig(**options)
-            await ensure_queue(
-                PersistentSubscription(session, self.topic, self.name, config, named=options)
-            )
+            queue: PersistentSubscription[Any]
+            queue = PersistentSubscription(session, self.topic, self.name, config, named=options)
+            queue.name_handler(self.handler)
+            queue.functions = dict.fromkeys(self._functions, "")
+            await ensure_queue(queue)
+
+    def planners(self) -> list[Planner]:
+        """Return the object by which `aegis plan` checks the options and the waiting calls."""
+        from aegis_cluster.background.task_queue.planning import TaskQueuePlanner
+
+        signatures = {name: function.signature for name, function in self._functions.items()}
+        declared = replace(self._declared(), functions=self._signatures())
+        return [TaskQueuePlanner(declared, signatures, self._why_declined)]
+
+    @classmethod
+    def check_together(cls, parts: Sequence[Self]) -> None:
+        """Warn of two functions with one name in one queue. They may be two versions of it."""
+        known: dict[tuple[str, str, str], DeclaredName] = {}
+        for part in parts:
+            for name, declared in part.names.items():
+                first = known.setdefault((part.topic, part.name, name), declared)
+                if first.function != declared.function:
+                    text = "Two TaskQueues of %s have a task %s, and either may run its calls."
+                    log.warning(text, part.topic, name)
+
+    def _signatures(self) -> dict[str, str]:
+        return {name: function.signature.describe() for name, function in self._functions.items()}
+
+    def _queue(self, engine: StreamingEngine) -> PersistentSubscription[Any]:
+        queue = super()._queue(engine)
+        queue.functions = self._signatures()
+        queue.screen = self._why_declined
+        return queue
 
     async def _prepare(
         self, engine: StreamingEngine, block: AsyncExitStack
@@ -171,15 +219,39 @@ class TaskQueue(Worker[Any]):
         result = self._run(engine, job)
         return await result if inspect.isawaitable(result) else result
 
+    def _why_declined(self, job: Any, is_thorough: bool = True) -> str:
+        """Return why only a worker with other code can run a message; "" otherwise.
+
+        is_thorough: also convert the arguments, which runs the application's validators.
+        """
+        name = function_in(job.headers)
+        if name is None:
+            return ""
+        if (function := self._functions.get(name)) is None:
+            return f"the function {name!r:.100} is unknown"
+        try:
+            if isinstance(payload := _arguments_in(job), dict):
+                function.signature.check_names(payload)
+                if is_thorough:
+                    function.signature.decode_arguments(payload, job.headers)
+        except CorruptRecord as error:
+            return str(error)
+        return ""
+
     def _run(self, engine: StreamingEngine, job: Any) -> object:
         """Call the function of a message. The worker awaits what an async one returns."""
-        name = job.headers.get(FUNCTION_HEADER)
-        if (function := self._functions.get(name)) is None:
+        if (name := function_in(job.headers)) is None:
             raise Misuse(
-                f"This worker of {self.topic} has no task {name!r:.100}. Import its module where"
-                " the TaskQueue is made, or deploy the code that has it."
+                f"This message of {self.topic} names no function. Enqueue it by a decorated"
+                " function, or give its name as function= of a Schedule or as --function."
             )
-        bound = function.signature.decode_arguments(job.payload)
+        function = self._functions[name]
+        if not isinstance(payload := _arguments_in(job), dict):
+            raise CorruptRecord(f"The payload for {name} is no JSON object with its arguments.")
+        try:
+            bound = function.signature.decode_arguments(payload, job.headers)
+        except CorruptRecord as error:
+            raise Declined(str(error)) from None
         _JOB.set((engine, job))
         result = function(*bound.args, **bound.kwargs)
         if inspect.isawaitable(result):
@@ -210,6 +282,5 @@ async def _give_up(job: Any, error: UnsupportedPayload) -> object:
     raise error
 
 
-def _origin(function: Any) -> tuple[str, str]:
-    """A module that is reloaded defines its functions again."""
-    return function.__module__, function.__qualname__
+def _arguments_in(job: Any) -> object:
+    return {} if job.payload is None else job.payload

@@ -20,6 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from aegis_cluster.backup.restore.endings import OpenWorkResolver
+from aegis_cluster.backup.restore.tasks import TaskRestore, read_tasks
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.errors import InvalidTopic, TopicExists, TopicNotFound
 from aegis_cluster.ids import SCHEMAS_TOPIC, TRANSACTIONS_TOPIC, is_internal_topic
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.backup.archive import ArchiveSource
     from aegis_cluster.backup.restore.logs import Progress, SavedCluster
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.session import Session
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.layout import BatchHeader
@@ -89,11 +91,13 @@ class TopicRestore:
         timeout: float,
         replicas: int | None = None,
         source: ArchiveSource | None = None,
+        tasks: TaskRestore | None = None,
     ) -> int:
         """Restore the topic, and return the number of its records.
 
         timeout: of each request.
         source: of the chunks, instead of the archive.
+        tasks: restores their progress; see `read_tasks`.
 
         Raises `BackupDamaged` before anything is created; `TopicExists`.
         """
@@ -101,8 +105,18 @@ class TopicRestore:
         with backup.reading(self._logs, source or backup.archive):
             kept = await self._committed_parts()
         info = await self._create(cluster, cluster.deadline(timeout), replicas)
+        if tasks is not None:
+            await tasks.create_queue(info)
         with backup.reading(self._logs, source or backup.archive):
-            return await self._send(cluster, info, kept, timeout)
+            records = await self._send(cluster, info, kept, timeout)
+        if tasks is not None:
+            await tasks.finish(info)
+        return records
+
+    async def read_tasks(self, session: Session) -> TaskRestore | None:
+        """Return None if the topic had no tasks. Raises `BackupDamaged`."""
+        tasks = await asyncio.to_thread(read_tasks, self._saved, self._source)
+        return None if tasks is None else TaskRestore(session, tasks, self._saved.backup.name)
 
     async def _send(
         self, cluster: ClusterClient, info: TopicInfo, kept: list[CommittedPart], timeout: float

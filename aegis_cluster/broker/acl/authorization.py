@@ -274,6 +274,8 @@ class Authorization:
         caller = client.caller
         allowed = self._allowed
         for on in needs:
+            if on.or_on_queue is not None:
+                on = on._replace(instead=(Permission(on.or_on_queue, Kind.QUEUE, of.name),))
             for name in on.names(of):
                 if isinstance(name, str | int) and (
                     on.for_any or (caller, on.operation, on.kind, name) not in allowed

@@ -63,6 +63,7 @@ class ResourcePermission(NamedTuple):
 
     instead: each of these will do, too.
     for_any: some resource of the kind is enough.
+    or_on_queue: this operation on the request's queue will do, too.
     """
 
     operation: Operation
@@ -70,6 +71,7 @@ class ResourcePermission(NamedTuple):
     names: Names
     instead: tuple[Permission, ...] = ()
     for_any: bool = False
+    or_on_queue: Operation | None = None
 
 
 class RequestPermissions(NamedTuple):
@@ -125,6 +127,23 @@ def _queue(
     operation: Operation, on_topic: Operation = READ
 ) -> tuple[ResourcePermission, ResourcePermission]:
     return _on(operation, Kind.QUEUE, "name"), _topic(on_topic, "topic")
+
+
+def _only_if(
+    applies: Callable[[Any], object], *needs: ResourcePermission
+) -> tuple[ResourcePermission, ...]:
+    def limited(names: Names) -> Names:
+        return lambda request: names(request) if applies(request) else ()
+
+    return tuple(need._replace(names=limited(need.names)) for need in needs)
+
+
+def _needs_consumer(request: subscriptions.OpenSubscription) -> bool:
+    """Whether it does more than to look at a queue, pause it or set its limits."""
+    others = (
+        rule for rule in subscriptions.QueueSettings.__struct_fields__ if rule not in _CONTROLS
+    )
+    return request.mode != "look" and (bool(request.definition) or any(map(request.sets, others)))
 
 
 # `without_reader` drops the entry of its topics that names the user.
@@ -202,6 +221,10 @@ _AS_CLUSTER: Final = RequestPermissions((_cluster(Operation.CLUSTER_ACTION),))
 """The permission for what only gateways and backups ask."""
 _SEE_QUOTAS: Final = RequestPermissions((_cluster(Operation.DESCRIBE_CONFIGS),))
 _CONSUME: Final = RequestPermissions(_queue(READ))
+_CONTROLS: Final = ("paused", "limit", "limit_per_key", "rate_limit", "rate_limit_per_key")
+_REPAIR: Final = (_topic(WRITE, "topic")._replace(or_on_queue=ALTER), *_queue(READ))
+"""The needs for dropping or repeating messages. In a queue with tasks, the handler insists on
+`write`, as for a single task."""
 
 REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     # ---- topics
@@ -313,12 +336,13 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     # ---- queues
     subscriptions.OpenSubscription: RequestPermissions(
         (
-            *_queue(READ),
-            ResourcePermission(ALTER, Kind.QUEUE, lambda r: [r.name] if r.mode == "update" else []),
+            *_only_if(_needs_consumer, *_queue(READ)),
+            *_only_if(lambda r: r.mode == "update", _on(ALTER, Kind.QUEUE, "name")),
+            *_only_if(lambda r: not _needs_consumer(r), *_queue(DESCRIBE, DESCRIBE)),
             ResourcePermission(WRITE, Kind.TOPIC, _dead_letter),
         ),
         audits=lambda r: r.mode == "update",
-        reply_filter=reply_filters.dead_letter,
+        reply_filter=reply_filters.dead_letters,
     ),
     subscriptions.PollSubscription: RequestPermissions(
         _queue(READ), reply_filter=reply_filters.dead_letter, waits=True
@@ -329,17 +353,24 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
         _queue(READ), producer=lambda r: r.producer
     ),
     subscriptions.LeaveSubscription: _CONSUME,
-    subscription_admin.ListParked: _CONSUME,
-    subscription_admin.ReplayParked: RequestPermissions(_queue(READ), is_audited=True),
+    subscription_admin.ListParked: RequestPermissions(_queue(DESCRIBE)),
+    subscription_admin.ReplayParked: RequestPermissions(_REPAIR, is_audited=True),
     subscription_admin.ReplayLetters: RequestPermissions(
-        (*_queue(READ), _topic(READ, "log")), is_audited=True, producer=_republisher
+        (
+            *_only_if(lambda r: r.number, *_REPAIR),
+            *_only_if(lambda r: not r.number, *_queue(DESCRIBE)),
+            _topic(READ, "log"),
+        ),
+        is_audited=True,
+        producer=_republisher,
     ),
-    subscription_admin.DismissParked: RequestPermissions(_queue(READ), is_audited=True),
+    subscription_admin.DismissParked: RequestPermissions(_REPAIR, is_audited=True),
     subscription_admin.DismissLetters: RequestPermissions(
-        (*_queue(READ), _topic(READ, "log")), is_audited=True
+        (*_only_if(lambda r: not r.is_release, _REPAIR[0]), *_queue(READ), _topic(READ, "log")),
+        is_audited=True,
     ),
-    subscription_admin.PurgeSubscription: RequestPermissions(_queue(READ), is_audited=True),
-    subscription_admin.ResetSubscription: RequestPermissions(_queue(READ), is_audited=True),
+    subscription_admin.PurgeSubscription: RequestPermissions(_REPAIR, is_audited=True),
+    subscription_admin.ResetSubscription: RequestPermissions(_REPAIR, is_audited=True),
     subscription_admin.DescribeSubscription: RequestPermissions(
         (
             ResourcePermission(
@@ -350,7 +381,7 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
             ),
             _topic(DESCRIBE, "topic"),
         ),
-        reply_filter=reply_filters.dead_letter,
+        reply_filter=reply_filters.dead_letters,
     ),
     subscription_admin.DeleteSubscription: RequestPermissions(
         _queue(DELETE, DESCRIBE), is_audited=True

@@ -105,6 +105,13 @@ def dead_letter(
         reply.rules.dead_letter = HIDDEN_TOPIC
 
 
+def dead_letters(
+    visibility: Visibility, reply: subscriptions.OpenReply | subscription_admin.SubscriptionState
+) -> None:
+    dead_letter(visibility, reply)
+    reply.former_dead_letters = tuple(filter(visibility.topic, reply.former_dead_letters))
+
+
 def queues(visibility: Visibility, reply: subscription_admin.ListedSubscriptions) -> None:
     reply.subscriptions = tuple(
         row

@@ -194,19 +194,30 @@ class Timetable:
             except CorruptRecord as error:
                 raise IndexDamaged("it was made from other frames") from error
         with self._changing() as db:
-            offset = done.offset
-            for position, header in iter_frames(chunk.data):
-                payload = frame_payload(chunk.data, header, position)
-                if header.kind is FrameKind.DATA:
-                    self._apply(db, header, payload, frame_annotation(chunk.data, header, position))
-                    batch = batch_header(payload)
-                    offset = batch.base_offset + batch.last_offset_delta + 1
-                elif header.kind is FrameKind.POSITION:  # an annotation without records
-                    self._time_is(db, decode_note(payload))
-            self._drop_replaced(db)
+            header, offset = self._apply_frames(db, chunk.data, done.offset)
             progress = (chunk.last, header.chain, offset)
             db.execute("UPDATE progress SET frame = ?, chain = ?, offset = ?", progress)
         return chunk.last
+
+    def add_frames(self, frames: bytes) -> None:
+        """Read the next frames of a log that is in a backup."""
+        with self._changing() as db:
+            self._apply_frames(db, frames, 0)
+
+    def _apply_frames(
+        self, db: sqlite3.Connection, frames: bytes, offset: int
+    ) -> tuple[FrameHeader, int]:
+        """Return the header of the last frame, and the offset after it."""
+        for position, header in iter_frames(frames):
+            payload = frame_payload(frames, header, position)
+            if header.kind is FrameKind.DATA:
+                self._apply(db, header, payload, frame_annotation(frames, header, position))
+                batch = batch_header(payload)
+                offset = batch.base_offset + batch.last_offset_delta + 1
+            elif header.kind is FrameKind.POSITION:  # an annotation without records
+                self._time_is(db, decode_note(payload))
+        self._drop_replaced(db)
+        return header, offset
 
     def leave_out(self, is_deleted: Callable[[LogId], bool]) -> None:
         """Store no more messages for these targets. Raises `HoldsDeleted`.

@@ -124,6 +124,14 @@ class Configure(Command, frozen=True, tag="configure"):
         return self.key, self.rules.stored
 
 
+class Define(Command, frozen=True, tag="define"):
+    """Store what the queue's code declares, and the queue's earlier dead letter topics."""
+
+    key: Key
+    definition: str
+    former_dead_letters: tuple[str, ...]
+
+
 class Reset(Command, frozen=True, tag="reset"):
     """Restart at other offsets, and forget all deliveries, acknowledgements and parked messages.
 
@@ -448,6 +456,7 @@ transaction publishes again."""
 
 Change = (
     Configure
+    | Define
     | Reset
     | RecordDelivery
     | Settle

@@ -30,14 +30,21 @@ from aegis_cluster.broker.subscriptions.commands import (
     REPLAYED,
     Configure,
     Create,
+    Define,
+    DeliveredRange,
     Drop,
     Key,
     MarkLettersResolved,
+    OffsetRun,
+    Park,
+    RecordDelivery,
     Reset,
     Rules,
+    Settle,
     key_of,
 )
 from aegis_cluster.broker.subscriptions.live import LiveSubscription, LiveSubscriptions
+from aegis_cluster.broker.subscriptions.locks import REJOIN_MS
 from aegis_cluster.broker.subscriptions.subscription import created
 from aegis_cluster.errors import (
     ConfigError,
@@ -47,7 +54,11 @@ from aegis_cluster.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from aegis_cluster.limits import ACK_TIMEOUT_MS_MAX
+from aegis_cluster.limits import (
+    ACK_TIMEOUT_MS_MAX,
+    SUBSCRIPTION_FORMER_DEAD_LETTERS_KEPT,
+    SUBSCRIPTION_REASON_CHARS_MAX,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
@@ -65,8 +76,6 @@ to no delay."""
 ORPHANS_EVERY_MS: Final = 10 * 60_000
 """The subscription of a deleted topic stays for this time at least, so that its consumers learn the
 reason, and a program can still delete it."""
-REJOIN_MS: Final = 5_000
-"""The time for running consumers to find a new coordinator. The log does not list consumers."""
 
 logger = logging.getLogger(__name__)
 
@@ -107,18 +116,14 @@ class SubscriptionCoordinator(LiveSubscriptions):
     # ---- requests
 
     def look(self, exchange: Exchange, key: Key) -> None:
-        """Reply [token, rules, periods] of a subscription. Raises `SubscriptionNotFound`."""
+        """Reply `OpenReply`. Raises `SubscriptionNotFound`."""
         live = self.known(key)
-        state = live.state
-        fields = [
-            state.token,
-            list(state.rules.stored),
-            *([state.periods] if state.periods else []),
-        ]
-        live.answer(exchange, fields, is_proposer=False)
+        live.answer(exchange, _opened(live.state, live.state.periods), is_proposer=False)
 
-    def create(self, exchange: Exchange, command: Create, *, given: bool) -> None:
-        """Create a subscription unless it exists. Replies [token, rules].
+    def create(
+        self, exchange: Exchange, command: Create, *, given: bool, definition: str = ""
+    ) -> None:
+        """Create a subscription unless it exists. Replies `OpenReply`.
 
         given: an existing one must have the same rules, or the request is refused with
             `ConfigError`.
@@ -135,13 +140,22 @@ class SubscriptionCoordinator(LiveSubscriptions):
             command = self._with_all_logs(command)
             live = self._load_live(created(command))
             past = periods.at_creation(command, left, self.partition.time.now())
-            live.append([command, *self._if_finalized(past)])
+            defined = self._defined(live.state, command.rules, definition)
+            live.append([command, *self._if_finalized(past), *defined])
             self._note_new(live)
         elif given and live.state.rules._replace(paused=command.rules.paused) != command.rules:
             self.refuse_on_commit(live.index, exchange, _other_rules(live.state, command.rules))
             return
-        state = live.state
-        live.answer(exchange, [state.token, list(state.rules.stored)], is_proposer=live.index > 0)
+        live.answer(exchange, _opened(live.state), is_proposer=live.index > 0)
+
+    def _defined(self, state: Subscription, rules: Rules, definition: str) -> list[Define]:
+        """Return the command that goes with new rules, if one is needed."""
+        former = [topic for topic in state.dead_letter_topics if topic != rules.dead_letter]
+        kept = tuple(former[-SUBSCRIPTION_FORMER_DEAD_LETTERS_KEPT:])
+        is_known = (definition, kept) == (state.definition, state.former_dead_letters)
+        if is_known or not versions.supports_feature(versions.QUEUE_DEFINITIONS, self.release()):
+            return []
+        return [Define(state.key, definition, kept)]
 
     def _note_new(self, live: LiveSubscription) -> None:
         if self.now_ms < self._rejoined_ms:
@@ -176,19 +190,30 @@ class SubscriptionCoordinator(LiveSubscriptions):
         others = tuple((log, 0) for log in self.logs_of(command.key.topic) if log not in named)
         return msgspec.structs.replace(command, starts=command.starts + others)
 
-    def configure(self, exchange: Exchange, key: Key, rules: Rules) -> None:
-        """Change the rules of a subscription. They also apply to delivered messages."""
+    def configure(
+        self, exchange: Exchange, key: Key, rules: Rules, definition: str | None = ""
+    ) -> None:
+        """Change the rules of a subscription. They also apply to delivered messages.
+
+        definition: "" keeps the present one. None: the client is of an earlier release.
+        """
         live = self.known(key)
         before = live.state.rules
-        if before != rules:  # programs send their rules at every start
-            live.append([Configure(key, rules)])
+        # An earlier release's worker must not be taken for an operator, whose changes would stay.
+        is_outdated = definition is None and before._replace(paused=rules.paused) != rules
+        definition = "" if is_outdated else definition or live.state.definition
+        defined = self._defined(live.state, rules, definition)
+        if before == rules and defined:
+            live.append(defined)
+        elif before != rules:  # programs send their rules at every start
+            live.append([Configure(key, rules), *defined])
             if before._replace(paused=rules.paused, keep_unfinished=rules.keep_unfinished) == rules:
                 live.delivery_epoch = (
                     self._next_delivery_epoch()
                 )  # so that consumers give back what they have read ahead
             else:
                 self.restart_dispatch(live)
-        live.answer(exchange, [live.state.token, list(rules.stored)])
+        live.answer(exchange, _opened(live.state))
         live.serve()
 
     def reset(self, exchange: Exchange, request: subscription_admin.ResetSubscription) -> None:
@@ -212,7 +237,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         command = Reset(key, request.token, pairs(request.starts), keeps_others)
         past = periods.at_reset(live.state, command, self.partition.time.now())
         with self._restarting_tasks(key):
-            live.append([command, *self._if_finalized(past)])
+            live.append([command, *self._if_finalized(past), *_restored_progress(request)])
             self.restart_dispatch(live)
         self._note_new(live)
         live.answer(exchange, [])
@@ -414,6 +439,31 @@ class SubscriptionCoordinator(LiveSubscriptions):
 def pairs(starts: Iterable[messages.StartOffset]) -> tuple[tuple[LogId, int], ...]:
     """Return offsets in logs as commands hold them."""
     return tuple((start.log, start.offset) for start in starts)
+
+
+def _opened(state: Subscription, past: tuple[messages.Period, ...] = ()) -> list[object]:
+    """Return the fields of an `OpenReply`, without the empty ones at its end."""
+    fields = [past, state.definition, state.former_dead_letters]
+    while fields and not fields[-1]:
+        fields.pop()
+    return [state.token, list(state.rules.stored), *fields]
+
+
+def _restored_progress(
+    request: subscription_admin.ResetSubscription,
+) -> list[RecordDelivery | Settle]:
+    key = key_of(request)
+    failed = {(row.log, row.offset): row.reason for row in request.parked}
+    runs = tuple(DeliveredRange(log, offset, offset + 1) for log, offset in failed)
+    parked = tuple(
+        Park(*position, reason[:SUBSCRIPTION_REASON_CHARS_MAX])
+        for position, reason in failed.items()
+    )
+    done = tuple(OffsetRun(*run) for run in request.finished if run.first < run.end)
+    commands: list[RecordDelivery | Settle] = []
+    if parked:
+        commands += [RecordDelivery(key, runs), Settle(key, parked=parked)]
+    return [*commands, Settle(key, done=done)] if done else commands
 
 
 def _not_found(key: Key) -> SubscriptionNotFound:

@@ -28,6 +28,7 @@ of offsets.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from itertools import islice
@@ -51,7 +52,7 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_READY_MAX,
     SUBSCRIPTION_UNSETTLED_MAX,
 )
-from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetter, DeliveredRun
+from aegis_cluster.wire.messages.subscriptions import DECLINED, NO_RESULT, DeadLetter, DeliveredRun
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.progress import Delivery, SentRange
@@ -99,6 +100,8 @@ class Dispatcher:
         """The number of messages whose dead letters a consumer is writing."""
         self._unanswered: set[tuple[LogId, int]] = set()
         """Messages whose last attempt has ended without an answer from their consumer."""
+        self._deferred: dict[tuple[LogId, int], str] = {}
+        """Messages that were postponed or declined after their last attempt, with the reasons."""
         for log, progress in sorted(state.progress.items()):
             for offset in sorted(progress.open):
                 self._take_up(log, offset, now_ms, log_ms, locked_until_ms)
@@ -159,6 +162,35 @@ class Dispatcher:
         and are ready again take no capacity, so that the limit never blocks them."""
         return max(0, SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._unwritten))
 
+    def postponed(self) -> int:
+        """Count the delayed and spilled messages that do not wait because of a failure."""
+        of = self.state.of
+        spilled = sum(offset in of(log).spilled for log, offset in self._deferred)
+        return spilled + sum(
+            (log, offset) in self._deferred or not of(log).open[offset].tries
+            for _, log, offset in self._delayed
+        )
+
+    def declined(self) -> Counter[str]:
+        """Count the messages that workers cannot take, by the reason."""
+        return Counter(
+            reason.removeprefix(DECLINED)
+            for position, reason in self._deferred.items()
+            if reason.startswith(DECLINED) and not self.locks.get(*position)
+        )
+
+    def _is_declined(self, log: LogId, offset: int) -> bool:
+        return self._deferred.get((log, offset), "").startswith(DECLINED)
+
+    def offer_declined(self) -> None:
+        """End the delays of declined messages, because a new consumer may be able to take them."""
+        if not self._deferred:
+            return
+        for _, log, offset in sorted(due for due in self._delayed if self._is_declined(*due[1:])):
+            self._ready.again(log, offset, self.state.of(log).open[offset].key)
+        self._delayed = [due for due in self._delayed if not self._is_declined(*due[1:])]
+        heapify(self._delayed)
+
     def consumers_are(self, names: Iterable[str]) -> None:
         self._ready.consumers_are(names)
 
@@ -195,6 +227,11 @@ class Dispatcher:
             if delivery.alone:
                 left = 0 if handed else min(left, 1)
             middle = min(delivery.end, delivery.first + left)
+            # A declined message returns so often that it would reach every consumer that dies.
+            if self._deferred and any(
+                self._is_declined(delivery.log, offset) for offset in range(delivery.first, middle)
+            ):
+                middle = delivery.first
             left = 0 if delivery.alone else left - (middle - delivery.first)
             if middle > delivery.first:
                 self.locks.add(delivery.log, range(delivery.first, middle), seen)
@@ -345,6 +382,14 @@ class Dispatcher:
         self._ready.free(log, offset, key)
         if self._unanswered:
             self._unanswered.discard((log, offset))
+        if self._deferred:
+            self._deferred.pop((log, offset), None)
+
+    def defer(self, log: LogId, offsets: Iterable[int], reason: str) -> None:
+        """Note why a consumer gives these messages back without using an attempt."""
+        for offset in offsets:
+            if len(self._deferred) < SUBSCRIPTION_UNSETTLED_MAX or (log, offset) in self._deferred:
+                self._deferred[log, offset] = reason
 
     def relabel(self, log: LogId, offset: int, label: int) -> None:
         """Give a key to a held message that had none. The command follows."""
@@ -381,6 +426,7 @@ class Dispatcher:
         self._unlock(log, offset)
         if counted:
             self._unanswered.discard((log, offset))
+            self._deferred.pop((log, offset), None)
         if counted and (is_final or self._is_used_up(delivery)):
             parked = self._give_up(log, offset, delivery, now_ms, error)
             return parked or DelayedRetry(log, offset, log_ms, 0)
@@ -428,6 +474,7 @@ class Dispatcher:
             self._delayed = [due for due in self._delayed if due[1] != log or due[2] >= below]
             heapify(self._delayed)
         for offset in gone:
+            self._deferred.pop((log, offset), None)
             self._unanswered.discard((log, offset))
             self._ready.free(log, offset, self.state.of(log).open[offset].key)
         return gone
@@ -464,8 +511,9 @@ class Dispatcher:
         return taken
 
     def idle_in_ms(self, now_ms: int) -> float:
-        """Return the time until the next delay ends."""
-        return self._delayed[0][0] - now_ms if self._delayed else math.inf
+        """Return the time until the next delay ends, except those of declined messages."""
+        ends = (due[0] for due in self._delayed if not self._is_declined(*due[1:]))
+        return min(ends, default=math.inf) - now_ms
 
     @property
     def due_ms(self) -> float:
@@ -511,6 +559,7 @@ class Dispatcher:
             yield self.failed(log, offset, counted=False, delay_ms=0, now_ms=now_ms, log_ms=log_ms)
             return
         self._unlock(log, offset)
+        self._deferred.pop((log, offset), None)
         if lock.dead_letter:
             self._unwritten[log, offset] = None
         elif self._is_used_up(delivery):

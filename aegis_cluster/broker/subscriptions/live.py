@@ -229,6 +229,8 @@ class LiveSubscription:
 
     def poll(self, exchange: Exchange, poll: messages.PollSubscription) -> None:
         """Answer a poll once there are messages or changes, or after half of its time."""
+        if self.manager is not None and self.manager.table.inherited:
+            self._inherit_finished(self.manager)
         consumer = self.heard(poll, exchange.client.key)
         consumer.refuse_poll(NotReady(OUTDATED))
         if poll.number == consumer.poll.number and consumer.last is not None:
@@ -294,12 +296,16 @@ class LiveSubscription:
     def _renew_names(
         self, exchange: Exchange, request: messages.ReportMessages, lookup: Lookup | None
     ) -> None:
-        """Keep the names of tasks that begin after their topic's retention."""
+        """Keep the names of tasks that begin after their topic's retention, or whose dead letters
+        are being written."""
         log = request.log
         if self.manager is not None and lookup is not None:
             machine = self.manager.machine(self.deliveries, lookup)
             for offset, name in request.names:
-                if self.dispatcher.locks.get(log, offset) is not None:
+                lock = self.dispatcher.locks.get(log, offset)
+                if lock is not None and lock.dead_letter:
+                    machine.keep_failed_name((log, offset), name, self.deliveries.failure_kept_ms)
+                elif lock is not None:
                     machine.renew_name((log, offset), name)
             self.coordinator.apply_effects(self.manager, machine.effects)
         scan_from = self.dispatcher.scan.next_offset(log)
@@ -453,6 +459,7 @@ class LiveSubscription:
         """Note a poll. Raises `NotReady` for one that a newer poll has overtaken."""
         if poll.consumer not in self.consumers:
             self.consumers.join(poll, self.now_ms)
+            self.dispatcher.offer_declined()
             self.consumers_changed()
         consumer = self.consumers[poll.consumer]
         if poll.number < consumer.poll.number:
@@ -591,6 +598,7 @@ class LiveSubscription:
             machine = manager.machine(deliveries)
             given_up = finish_deliveries(machine, deliveries, tasks.released, command, answers)
             tasks.released = []
+            manager.runs.count(answers.marks, machine.effects.records)
         if not versions.supports_feature(versions.DEAD_LETTER_STATES, self.coordinator.release()):
             for failure in failures:  # only this coordinator knows them
                 self.state.apply(failure, 0)

@@ -15,6 +15,8 @@ DEADLINES_KEPT: Final = 10_000
 """The number of deadlines above which those of released locks are removed."""
 UNKNOWN_CONSUMER: Final = ""
 """Stands for an unknown consumer, which got its messages from an earlier coordinator."""
+REJOIN_MS: Final = 5_000
+"""The time for running consumers to find a new coordinator. The log does not list consumers."""
 
 
 @dataclass(slots=True, eq=False)

@@ -37,7 +37,8 @@ def at_creation(
 
 
 def at_reset(state: Subscription, command: Reset, now_ms: int) -> MarkLettersResolved | None:
-    if not (state.periods or state.rules.dead_letter):
+    # Without a `result_ttl`, a task's outcome is stored only if it may replace an earlier one.
+    if not (state.periods or state.rules.dead_letter or not state.rules.result_ttl_ms):
         return None
     # `keeps_others`: the reset affects only the logs that it names.
     logs = dict(command.starts) if command.keeps_others else state.progress

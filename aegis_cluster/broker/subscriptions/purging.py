@@ -6,7 +6,9 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.subscriptions.commands import OffsetRun
+from aegis_cluster.broker.subscriptions.locks import REJOIN_MS, UNKNOWN_CONSUMER
 from aegis_cluster.broker.subscriptions.ranges import Ranges
+from aegis_cluster.errors import NotReady
 from aegis_cluster.wire.task_header import is_task
 
 if TYPE_CHECKING:
@@ -51,14 +53,24 @@ def count_waiting(
 
 
 def prefetched_tasks(
-    state: Subscription, dispatcher: Dispatcher, ends: Mapping[LogId, int]
+    state: Subscription, dispatcher: Dispatcher, ends: Mapping[LogId, int], now_ms: int
 ) -> list[tuple[LogId, int]]:
-    """Return the tasks below these ends that workers have fetched, but not begun (`unseen`)."""
-    return [
-        (log, offset)
-        for log, end in sorted(ends.items())
-        for offset, delivery in state.of(log).open.items()
-        # `key` packs the hash of the message's key with its task options.
-        if offset < end and is_task(delivery.key)
-        if (lock := dispatcher.locks.get(log, offset)) is not None and lock.unseen
-    ]
+    """Return the tasks below these ends that are locked, although no worker has begun them.
+
+    A new coordinator locks all tasks that its predecessor has delivered, even if the reply was
+    lost. Raises `NotReady` while a worker may yet say that it runs one of these.
+    """
+    found = []
+    for log, end in sorted(ends.items()):
+        for offset, delivery in state.of(log).open.items():
+            lock = dispatcher.locks.get(log, offset)
+            if lock is None or offset >= end or not is_task(delivery.key):
+                continue
+            is_unclaimed = lock.consumer == UNKNOWN_CONSUMER and not (
+                lock.dead_letter or delivery.at_ms
+            )
+            if is_unclaimed and now_ms < lock.deadline_ms - state.rules.ack_timeout_ms + REJOIN_MS:
+                raise NotReady(f"The workers of {state.key} have yet to say which tasks they run.")
+            if is_unclaimed or lock.unseen:
+                found.append((log, offset))
+    return found

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
 from aegis_cluster.broker.subscriptions import purging
@@ -33,6 +33,7 @@ from aegis_cluster.broker.subscriptions.replaying import replay_letters
 from aegis_cluster.broker.subscriptions.tasks.sweep import sweep
 from aegis_cluster.errors import NotReady, Refused
 from aegis_cluster.ids import LogId, ProducerId
+from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages import subscription_admin
 from aegis_cluster.wire.messages.tasks import State, key_at
 
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
     from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
     from aegis_cluster.broker.subscriptions.tasks.store import RowStore
+    from aegis_cluster.security.acl.authorizer import Authorizer
+    from aegis_cluster.wire.messages.subscriptions import SubscriptionRequest
     from aegis_cluster.wire.messages.tasks import Position, ResolveTask
 
     Step = Callable[[LiveSubscription, Lookup | None], None]
@@ -56,8 +59,22 @@ ERRORS_BYTES: Final = 5 * 2**20
 class FailedMessageRequests:
     """Handles these requests for the coordinators of one shard."""
 
-    def __init__(self, store: RowStore) -> None:
+    def __init__(self, store: RowStore, authorizer: Authorizer) -> None:
         self._store = store
+        self._authorizer = authorizer
+
+    def _queue_to_change(
+        self,
+        coordinator: SubscriptionCoordinator,
+        exchange: Exchange,
+        request: SubscriptionRequest[Any],
+    ) -> LiveSubscription:
+        """Return the queue. To change many tasks takes the permission for changing one."""
+        live = coordinator.known(key_of(request))
+        if live.manager is not None:
+            need = Permission(Operation.WRITE, Kind.TOPIC, request.topic)
+            self._authorizer.require(exchange.client.caller, request.api.name, need)
+        return live
 
     def purge(
         self,
@@ -66,7 +83,7 @@ class FailedMessageRequests:
         request: subscription_admin.PurgeSubscription,
     ) -> None:
         """Settle the waiting messages below the request's offsets. Replies `Replayed`."""
-        live = coordinator.known(key_of(request))
+        live = self._queue_to_change(coordinator, exchange, request)
         ends = {end.log: end.offset for end in request.ends}
         if not ends.keys() <= live.logs.keys():
             raise NotReady(f"This node does not know all partitions of {request.topic} (yet).")
@@ -87,9 +104,8 @@ class FailedMessageRequests:
             live.append(commands)
         else:
             machine = live.manager.machine(live.deliveries)
-            count += machine.purge(
-                runs, purging.prefetched_tasks(live.state, live.dispatcher, ends)
-            )
+            prefetched = purging.prefetched_tasks(live.state, live.dispatcher, ends, live.now_ms)
+            count += machine.purge(runs, prefetched)
             live.coordinator.apply_effects(live.manager, machine.effects, commands)
         coordinator.restart_dispatch(live)
         for log, end in ends.items():
@@ -104,6 +120,7 @@ class FailedMessageRequests:
         exchange: Exchange,
         request: subscription_admin.ResetSubscription,
     ) -> None:
+        self._queue_to_change(coordinator, exchange, request)
         coordinator.reset(exchange, request)
         self._notify_watchers(coordinator.known(key_of(request)))
 
@@ -121,7 +138,7 @@ class FailedMessageRequests:
         request: subscription_admin.ReplayParked | subscription_admin.DismissParked,
     ) -> None:
         """Deliver parked messages again, or drop them. Replies `Replayed`."""
-        live = coordinator.known(key_of(request))
+        live = self._queue_to_change(coordinator, exchange, request)
         dismisses = isinstance(request, subscription_admin.DismissParked)
         if request.messages is None:
             left = [(log, offset) for log, offset, _ in live.state.parked_after(LogId(0), -1)]
@@ -137,7 +154,11 @@ class FailedMessageRequests:
         def finish(chosen: list[Position], live: LiveSubscription, lookup: Lookup | None) -> None:
             nonlocal count
             parked = [position for position in chosen if _is_parked(live, position)]
+            # A renamed queue may have resolved some, before this one has got its tasks back.
+            resolved = {at for at in parked if _is_resolved(lookup, at)}
+            parked = [position for position in parked if position not in resolved]
             count += len(parked)
+            _resolve_parked(live, lookup, sorted(resolved), dismisses=True)
             _resolve_parked(live, lookup, parked, dismisses=dismisses)
             if left:
                 begin(live)
@@ -156,11 +177,17 @@ class FailedMessageRequests:
         """Deliver the messages of dead letters again, or drop them. Replies `FreshLetters`."""
         key = key_of(request)
         dismisses = isinstance(request, subscription_admin.DismissLetters)
-        originals = [
-            (letter.original.log, letter.original.offset)
+        is_release = isinstance(request, subscription_admin.DismissLetters) and request.is_release
+        if request.number and not is_release:
+            live = self._queue_to_change(coordinator, exchange, request)
+        else:
+            live = coordinator.known(key)
+        originals = {
+            letter.offset: (start.log, start.offset)
             for letter in request.letters
-            if letter.original is not None and request.number
-        ]
+            if (start := letter.original or letter.task) is not None
+            if request.number or _was_resolved_directly(live, (start.log, start.offset))
+        }
         if request.number and not versions.supports_feature(
             versions.DEAD_LETTER_STATES, coordinator.release()
         ):
@@ -173,7 +200,13 @@ class FailedMessageRequests:
                     exchange, producer, request.epoch, f"subscription {key}"
                 ):
                     return
-            offsets, commands, reopened = replay_letters(live, request)
+            obsolete = {
+                letter.offset
+                for letter in request.letters
+                if letter.offset in originals
+                and _is_obsolete(live, lookup, originals[letter.offset], letter.deliveries)
+            }
+            offsets, commands, reopened = replay_letters(live, request, obsolete)
             if commands and dismisses:
                 fresh = (letter.original for letter in request.letters if letter.offset in offsets)
                 failed = [(start.log, start.offset) for start in fresh if start is not None]
@@ -183,7 +216,7 @@ class FailedMessageRequests:
             live.answer(exchange, [offsets], is_proposer=bool(commands))
             live.serve()
 
-        self._with_records(exchange, coordinator.known(key), originals, decide)
+        self._with_records(exchange, live, originals.values(), decide)
 
     def resolve_task(
         self, exchange: Exchange, live: LiveSubscription, request: ResolveTask
@@ -195,15 +228,16 @@ class FailedMessageRequests:
             if live.manager is None or lookup is None:
                 raise NotReady("The states of the tasks have moved.")
             status = live.manager.machine(live.deliveries, lookup).status(key_at(*position))
+            noted = [Settle(live.state.key, request.session, 1)] if request.session else []
             if status.state is not State.FAILED or status.attempts != request.attempts:
-                live.answer(exchange, [False])  # an earlier copy of the request has done it
+                live.answer(exchange, [False, request.session in live.state.settled])
                 return
             has_letter = _is_settled(live, position) and not request.lacks_letter
             if _is_parked(live, position):
-                _resolve_parked(live, lookup, [position], dismisses=request.dismisses)
+                _resolve_parked(live, lookup, [position], noted, dismisses=request.dismisses)
             elif not has_letter:
-                _resolve_without_letter(live, lookup, position, request)
-            live.answer(exchange, [has_letter])
+                _resolve_without_letter(live, lookup, position, request, noted)
+            live.answer(exchange, [has_letter, not has_letter])
             live.serve()
 
         self._with_records(exchange, live, [position], decide)
@@ -241,8 +275,36 @@ def _is_settled(live: LiveSubscription, position: Position) -> bool:
     return bool(progress and progress.is_settled(position[1])) and not _is_parked(live, position)
 
 
+def _is_resolved(lookup: Lookup | None, position: Position) -> bool:
+    """Whether a task is known to have succeeded, or to be dismissed, since its failure."""
+    records = lookup and lookup.records_of(key_at(*position))
+    outcome = records.outcome if records else None
+    return outcome is not None and outcome.state in (State.SUCCEEDED, State.CANCELLED)
+
+
+def _was_resolved_directly(live: LiveSubscription, position: Position) -> bool:
+    return position[1] in live.state.taken_back.get(position[0], ())
+
+
+def _is_obsolete(
+    live: LiveSubscription, lookup: Lookup | None, position: Position, deliveries: int
+) -> bool:
+    """Whether a dead letter is about a failure that its task no longer has."""
+    if not _was_resolved_directly(live, position):
+        return _is_resolved(lookup, position)
+    if live.manager is None:
+        return True
+    status = live.manager.machine(live.deliveries, lookup).status(key_at(*position))
+    return (status.state, status.attempts) != (State.FAILED, deliveries)
+
+
 def _resolve_parked(
-    live: LiveSubscription, lookup: Lookup | None, parked: Sequence[Position], *, dismisses: bool
+    live: LiveSubscription,
+    lookup: Lookup | None,
+    parked: Sequence[Position],
+    noted: Sequence[Settle] = (),
+    *,
+    dismisses: bool,
 ) -> None:
     if not parked:
         return
@@ -250,20 +312,27 @@ def _resolve_parked(
     replay = Replay(key, live.log_ms, tuple(parked))
     if dismisses:
         done = tuple(OffsetRun(log, offset, offset + 1) for log, offset in parked)
-        _dismiss(live, lookup, parked, [replay, Settle(key, done=done)])
+        _dismiss(live, lookup, parked, [replay, Settle(key, done=done), *noted])
     else:
-        _revive(live, lookup, parked, [replay])
+        _revive(live, lookup, parked, [replay, *noted])
 
 
 def _resolve_without_letter(
-    live: LiveSubscription, lookup: Lookup, position: Position, request: ResolveTask
+    live: LiveSubscription,
+    lookup: Lookup,
+    position: Position,
+    request: ResolveTask,
+    noted: Sequence[Settle],
 ) -> None:
-    """Resolve a task whose dead letter is not written yet, or is gone."""
+    """Resolve a task whose dead letter is not written yet, or becomes obsolete."""
     key = live.state.key
     log, offset = position
     if live.dispatcher.locks.get(log, offset) or live.state.transaction_of(log, offset):
         raise NotReady("The dead letter of the task is being written.")
-    commands: list[SubscriptionCommand] = [Settle(key, done=(OffsetRun(log, offset, offset + 1),))]
+    run = OffsetRun(log, offset, offset + 1)
+    commands: list[SubscriptionCommand] = [Settle(key, done=(run,)), *noted]
+    if live.state.dead_letter_topics:
+        commands.append(RedeliverDeadLetters(key, live.log_ms, (run,), ()))
     # The key's hash and the task's options, packed into one integer.
     label = live.label_of(request.key_hash, request.digest, request.options)
     if live.dispatcher.needs_dead_letter(log, offset):

@@ -10,6 +10,7 @@ The rule it protects: a letter is replayed once, however often and by whomever i
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.broker.subscriptions.commands import (
@@ -46,8 +47,12 @@ class Replay(NamedTuple):
     reopened: tuple[Reopened, ...] = ()
 
 
-def replay_letters(live: LiveSubscription, request: ReplayLetters | DismissLetters) -> Replay:
+def replay_letters(
+    live: LiveSubscription, request: ReplayLetters | DismissLetters, obsolete: Collection[int] = ()
+) -> Replay:
     """Decide on a request. Dismissed letters count as replayed, but no message is opened.
+
+    obsolete: the offsets of the letters whose tasks were resolved in another way.
 
     Raises `NotReady`, and `Throttled` while many messages are unsettled.
     """
@@ -60,7 +65,8 @@ def replay_letters(live: LiveSubscription, request: ReplayLetters | DismissLette
         old = {run.first for run in before.refused}
         return Replay([letter.offset for letter in letters if letter.offset not in old])
     taken_back = state.taken_back.get(log, Ranges())
-    fresh = [letter for letter in letters if letter.offset not in taken_back]
+    old = {n.offset for n in letters if n.offset in taken_back or n.offset in obsolete}
+    fresh = [letter for letter in letters if letter.offset not in old]
     offsets = [letter.offset for letter in fresh]
     if not request.number or not fresh:
         return Replay(offsets)
@@ -77,7 +83,7 @@ def replay_letters(live: LiveSubscription, request: ReplayLetters | DismissLette
     republished = {letter.offset for letter in gone}
     spans += [(n.first, n.offset + (n.offset not in republished)) for n in fresh]
     covered = tuple(OffsetRun(log, *span) for span in Ranges(s for s in spans if s[0] < s[1]))
-    stale = tuple(OffsetRun(log, n.offset, n.offset + 1) for n in letters if n.offset in taken_back)
+    stale = tuple(OffsetRun(log, offset, offset + 1) for offset in sorted(old))
     commands: list[Change] = [
         RedeliverDeadLetters(state.key, live.log_ms, covered, reopened),
         Settle(state.key, request.session, request.number, refused=stale),

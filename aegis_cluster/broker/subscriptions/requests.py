@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 KEY_BYTES: Final = 4
+REASONS_LISTED: Final = 10
 LOGS_KEPT_MS: Final = 60_000
 
 
@@ -63,7 +64,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         self._logs: dict[str, tuple[TopicInfo, dict[LogId, int]]] = {}
         """The results of `_logs_of`, which each report and tick asks for."""
         self.store = RowStore(env)
-        self.repairs = FailedMessageRequests(self.store)
+        self.repairs = FailedMessageRequests(self.store, env.authorizer)
         env.registry.register(
             jobs=[(LOGS_KEPT_MS, self._logs.clear)],
             on_metadata=self._topics_changed,
@@ -147,17 +148,20 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         )
         if request.rules is not None and request.rules.needs_controls and not has_controls:
             raise NotReady("This node has not heard yet that the cluster is finalized.")
+        definition = request.definition if isinstance(request.definition, str) else None
         # "look" needs an existing subscription, and "have" creates a missing one.
         match request.mode, rules:
             case "look", _:
                 coordinator.look(exchange, key)
             case "have", messages.StoredQueueSettings():
                 command = Create(key, request.token, rules, pairs(request.starts))
-                coordinator.create(exchange, command, given=request.given)
+                coordinator.create(
+                    exchange, command, given=request.given, definition=definition or ""
+                )
             case "update", messages.StoredQueueSettings():
                 changes = {n: value for n, value in rules._asdict().items() if request.sets(n)}
                 present = coordinator.known(key).state.rules
-                coordinator.configure(exchange, key, present._replace(**changes))
+                coordinator.configure(exchange, key, present._replace(**changes), definition)
             case _:
                 raise PeerViolation(f"To {request.mode} a subscription takes its options.")
 
@@ -185,6 +189,10 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             versions.SHARE_GROUPS, release
         ):
             raise NotReady("This node does not know yet that the cluster is finalized.")
+        logs = self._logs_of(request.topic)
+        named = {run.log for run in request.finished} | {row.log for row in request.parked}
+        if not named <= logs.keys():
+            raise NotReady(f"This node does not know all partitions of {request.topic} (yet).")
         self.repairs.reset(coordinator, exchange, request)
 
     def _report(self, exchange: Exchange, request: messages.ReportMessages) -> None:
@@ -240,13 +248,18 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             coordinator=self._env.context.me.node,
             progress=tuple(_progress(live, state, dict(request.log_starts))),
             consumers=tuple(_consumers(live)),
-            counts=subscription_admin.Counts(known.ready, known.held, delayed, known.dead_letters),
+            counts=subscription_admin.Counts(
+                known.ready, known.held, delayed, known.dead_letters, known.postponed()
+            ),
             skipped=live.state.skipped,
             limits=tuple(limits),
             running=tuple(_running(live, request.running)) if request.running else (),
             # The offsets of dead letters that have nothing left to replay.
             taken_back=sum(ranges.count for ranges in state.taken_back.values()),
             has_tasks=live.manager is not None,
+            former_dead_letters=state.former_dead_letters,
+            declined=tuple(known.declined().most_common(REASONS_LISTED)),
+            functions=() if live.manager is None else live.manager.runs.counted(),
         )
 
     def _parked(

@@ -81,6 +81,8 @@ def settle(
                     dispatcher.settled(log, offset)
                     outcome.parked.append(Park(log, offset, mark.reason))
             case _:
+                if mark.kind == RELEASE and mark.reason:
+                    dispatcher.defer(log, held, mark.reason)
                 for offset in held:
                     _give_back(dispatcher, mark, offset, outcome, now_ms=now_ms, log_ms=log_ms)
                 if mark.reason and mark.kind != RELEASE:

@@ -22,6 +22,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     ClearSpillSets,
     Configure,
     Create,
+    Define,
     Key,
     MarkLettersResolved,
     OffsetRun,
@@ -78,6 +79,8 @@ class Subscription:
     """One subscription. `commands.Create` describes its initial values."""
 
     __slots__ = (
+        "definition",
+        "former_dead_letters",
         "key",
         "key_ids",
         "parked",
@@ -97,6 +100,8 @@ class Subscription:
         self.key = key
         self.token = token
         self.rules = rules
+        self.definition = ""
+        self.former_dead_letters: tuple[str, ...] = ()
         self.transactions: dict[ProducerId, DeadLetterTransaction] = {}
         """Open transactions that write its dead letters."""
         self.progress: dict[LogId, LogProgress] = {}
@@ -109,7 +114,8 @@ class Subscription:
         self.parked = 0
         """The number of parked messages."""
         self.taken_back: dict[LogId, Ranges] = {}
-        """For the logs of dead letters, the offsets that have nothing to replay any more."""
+        """For the logs of dead letters, the offsets that have nothing to replay any more. For the
+        queue's own logs, the tasks that were resolved without their dead letters."""
         self.periods: tuple[Period, ...] = ()
         # Collision-free ids of message keys, for per-key limits.
         self.key_ids = KeyIds()
@@ -123,6 +129,8 @@ class Subscription:
                 transaction.epoch, dict(transaction.letters)
             )
         duplicate.progress = {log: progress.copy() for log, progress in self.progress.items()}
+        duplicate.definition = self.definition
+        duplicate.former_dead_letters = self.former_dead_letters
         duplicate.periods = self.periods
         duplicate.key_ids = self.key_ids.copy()
         duplicate.starts = (self.starts[0].copy(), self.starts[1].copy())
@@ -139,6 +147,11 @@ class Subscription:
         if progress is None:
             progress = self.progress[log] = LogProgress()
         return progress
+
+    @property
+    def dead_letter_topics(self) -> list[str]:
+        """The topics that may have its dead letters."""
+        return [topic for topic in (*self.former_dead_letters, self.rules.dead_letter) if topic]
 
     @property
     def unsettled(self) -> int:
@@ -205,6 +218,9 @@ class Subscription:
                         recent.clear()
                 if not self.rules.has_key_limits:
                     self.key_ids = KeyIds()
+            case Define():
+                self.definition = command.definition
+                self.former_dead_letters = command.former_dead_letters
             case AssignKeys():
                 self.key_ids.apply(command)
             case Reset():

@@ -19,6 +19,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     AssignKeys,
     AttemptFailure,
     Create,
+    Define,
     Drop,
     Flushed,
     InheritFromQueue,
@@ -73,6 +74,7 @@ REPLY: Final = "reply"
 STARTS: Final = "starts"  # recent starts of handlers, for rate limits
 TASK_TABLE: Final = "ledger"  # as snapshots have it since release 0.5
 KEY_IDS: Final = "key ids"
+DEFINITION: Final = "definition"
 SLICE_ROWS = 1_000
 SLICE_FAILURES: Final = 20
 
@@ -187,6 +189,9 @@ class SubscriptionTable:
             added = tuple((digest, key_id) for digest, key_id in values[0])
             self.subscriptions[Key(*key)].key_ids.apply(AssignKeys(Key(*key), added))
             return
+        if kind == DEFINITION:
+            self.apply(Define(Key(*key), values[0], tuple(values[1])), 0)
+            return
         if kind == STARTS:
             self.subscriptions[Key(*key)].starts[values[0]].extend(
                 StartCount(*r) for r in values[1]
@@ -292,6 +297,9 @@ class SubscriptionStateMachine(CommandStateMachine[SubscriptionTable]):
 def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
     for subscription in subscriptions:
         yield [SUBSCRIPTION, subscription.key, *_to_fields(subscription)]
+        defined = subscription.definition, subscription.former_dead_letters
+        if any(defined):
+            yield [DEFINITION, subscription.key, *defined]
         if subscription.periods:
             yield [REMEMBERED, subscription.key, subscription.periods, ()]
         for number, recent in enumerate(map(list, subscription.starts)):

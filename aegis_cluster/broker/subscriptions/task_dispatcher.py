@@ -376,6 +376,7 @@ class TaskDispatcher(Dispatcher):
 
     def _drop(self, log: LogId, offset: int) -> None:
         self._unanswered.discard((log, offset))
+        self._deferred.pop((log, offset), None)
         self._dropped.append(OffsetRun(log, offset, offset + 1))
 
     def take_dropped(self) -> list[OffsetRun]:

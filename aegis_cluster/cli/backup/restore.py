@@ -95,6 +95,11 @@ _DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "without_keys", "into", "embedded")
 )
 @click.option("--topic", metavar="NAME", help="Restore only this topic, into a running cluster.")
 @click.option("--as", "name", metavar="NAME", help="Its name there.  [default: its old one]")
+@click.option(
+    "--rerun-tasks",
+    is_flag=True,
+    help="Restore only its records, so that a new queue runs finished and cancelled tasks, too.",
+)
 @bootstrap_option
 @timeout_option()
 @prints_result
@@ -126,7 +131,7 @@ def restore(location: str, topic: str | None, **options: Any) -> Output:
             "is for a new cluster, not for --topic",
         )
     else:
-        _refuse(options, ("name",), "needs --topic")
+        _refuse(options, ("name", "rerun_tasks"), "needs --topic")
         if options["embedded"]:
             _refuse(options, _NODE_OPTIONS, "is for a cluster, not for --embedded")
         if _is_given("bootstrap"):
@@ -328,14 +333,18 @@ async def _one_topic(
         try:
             backup = await asyncio.to_thread(_chosen, archive, options)
             job = TopicRestore(await asyncio.to_thread(SavedCluster, backup), source, name, show)
+            tasks = None if options["rerun_tasks"] else await job.read_tasks(engine.session)
             with _cached(backup, source, job.size) as chunks:
-                records = await job.run(engine.cluster, timeout, options["replicas"], chunks)
+                records = await job.run(engine.cluster, timeout, options["replicas"], chunks, tasks)
         finally:
             archive.stop_retries()  # the loop waits for its threads, also after Ctrl-C
     what, value = _described(backup)
-    note(
-        f"{name} has no offsets of groups and no states of tasks. A queue would run all its"
-        " messages, even finished and cancelled ones, so choose where its consumers start."
-    )
+    if tasks is None:
+        note(
+            f"{name} has no offsets of groups and no states of tasks. A queue would run all its"
+            " messages, even finished and cancelled ones, so choose where its consumers start."
+        )
+    else:
+        note(*tasks.notes, f"{name} has no offsets of groups, or of further queues.")
     line = f"Restored {source} from {what} as {name}: {pluralize(records, 'record')}."
     return value | {"topic": name, "records": records}, [line]

@@ -25,6 +25,7 @@ from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.removal.commands import remove_schedule
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.monitoring.lookup import forget_schedule
+from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -63,6 +64,7 @@ async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
     Example:
       aegis schedule delete reports nightly
     """
+    await ScheduleStore(engine, topic).require(Operation.DELETE)
     if all(found.name != name for found in await _schedules(engine, topic)):
         raise CommandFailed(f"{topic} has no schedule {name!r}. `aegis schedule list` shows all.")
     await ScheduleStore(engine, topic).delete(name)

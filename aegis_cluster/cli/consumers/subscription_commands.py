@@ -17,6 +17,7 @@ import click
 
 from aegis_cluster.basics.options import UNLIMITED
 from aegis_cluster.basics.quantities import duration_text
+from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import (
     Output,
@@ -34,8 +35,10 @@ from aegis_cluster.cli.positions import hint_if_timestamp, positions_output, sta
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS, limit_in_words
 from aegis_cluster.client.subscriptions.parked import each_parked
+from aegis_cluster.client.subscriptions.purge import purge as purge_queue
 from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import is_or_are, pluralize
+from aegis_cluster.monitoring.explain.subscriptions import declined_in_words
 from aegis_cluster.wire.exact_json import exact_numbers
 
 if TYPE_CHECKING:
@@ -139,7 +142,8 @@ async def update(
 ) -> Output:
     """Change the named options of the queue NAME of TOPIC, and keep the others.
 
-    Running workers use them within a second.
+    Running workers use them within a second. They outlast restarts, until the code's values
+    change.
 
     \b
     Example:
@@ -205,6 +209,7 @@ async def purge(
     """Drop the waiting, retrying and delayed messages of the queue NAME of TOPIC.
 
     Tasks among them become cancelled. Running and failed ones stay, and workers need not stop.
+    The command fails if an open transaction keeps messages from being purged.
 
     \b
     Example:
@@ -216,7 +221,11 @@ async def purge(
         waiting = pluralize(max(0, sum(state.lag.values()) - state.held), "waiting message")
         delayed = "" if keep_delayed else ", and its delayed ones"
         confirm(f"Drop about {waiting} of the queue {name} of {topic}{delayed}?")
-    count = await handle.purge(delayed=not keep_delayed)
+    count, obstacle = await purge_queue(
+        handle.calls, lambda: engine.deadline(None), with_delayed=not keep_delayed
+    )
+    if obstacle:
+        raise CommandFailed(f"Only {pluralize(count, 'message')} could be purged. {obstacle}")
     return {"purged": count}, f"purged {count}"
 
 
@@ -320,7 +329,8 @@ def _show(state: SubscriptionDescription) -> None:
         again += f"{tries if config.max_deliveries > 1 else ''} {then}."
     counts = (
         (state.held, "with consumers"),
-        (state.delayed, "put off by nack"),
+        (state.delayed - state.postponed, "put off by nack"),
+        (state.postponed, "postponed"),
         (state.to_bury, "on the way to the dead letters"),
         (state.parked, "parked"),
     )
@@ -340,6 +350,7 @@ def _show(state: SubscriptionDescription) -> None:
         say(f"It keeps the states of tasks, and their results for {config.result_ttl or '0s'}.")
     if config.keep_unfinished:
         say("Retention by age spares its unfinished and failed messages.")
+    say(*(declined_in_words(why, count) for why, count in state.declined.items()))
     if state.lost:
         say(f"Lost to retention: {pluralize(state.lost, 'message')}, {state.skipped:,} skipped.")
     say(*(limit_in_words(name)[0] for name in state.limits), "")
@@ -364,6 +375,8 @@ def _as_json(state: SubscriptionDescription) -> dict[str, Any]:
         "keep_unfinished": config.keep_unfinished,
         "paused": state.paused,
         "has_tasks": state.has_tasks,
+        "postponed": state.postponed,
+        "declined": dict(state.declined),
         "coordinator": state.coordinator,
         "partitions": [
             {"partition": partition.partition, "position": at, "lag": state.lag.get(partition)}

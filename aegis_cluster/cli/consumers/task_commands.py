@@ -1,7 +1,8 @@
-"""`aegis task enqueue | list | show | result | cancel | retry | dismiss`."""
+"""`aegis task enqueue | list | functions | show | result | cancel | retry | dismiss`."""
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -13,11 +14,12 @@ from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, as_seconds, cluster_command, json_option
 from aegis_cluster.cli.consumers.task_json import status_to_json
 from aegis_cluster.cli.output.tables import show
-from aegis_cluster.cli.output.terminal import say, write_exact_json
+from aegis_cluster.cli.output.terminal import note, say, write_exact_json
 from aegis_cluster.client.message_json import jsonable, readable
+from aegis_cluster.client.tasks.functions import COUNTED_STATES, PER_STATE, summarize
 from aegis_cluster.client.tasks.listing import STATES
 from aegis_cluster.wire import exact_json
-from aegis_cluster.wire.task_header import PRIORITIES
+from aegis_cluster.wire.task_header import FUNCTION_HEADER, PRIORITIES
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, Task, TaskStatus
@@ -36,6 +38,7 @@ def task() -> None:
 @task.command()
 @click.argument("topic")
 @click.argument("payload", default="null")
+@click.option("--function", metavar="NAME", help="The task of a TaskQueue to call.")
 @click.option("--key", help="The key, by which limits and turns apply.")
 @click.option("--priority", type=click.Choice(PRIORITIES), help="Default: normal.")
 @click.option("--unique", metavar="NAME", help="Store nothing while a task with this name waits.")
@@ -44,18 +47,31 @@ def task() -> None:
 @_duration("--expires", help="Begin no attempt after this time.")
 @cluster_command()
 async def enqueue(
-    engine: StreamingEngine, topic: str, payload: str, id_: str | None, **options: Any
+    engine: StreamingEngine,
+    topic: str,
+    payload: str,
+    id_: str | None,
+    function: str | None,
+    **options: Any,
 ) -> Output:
     """Enqueue a task with the JSON value PAYLOAD, and print its ID.
 
+    With --function, PAYLOAD is an object with the function's arguments.
+
     \b
-    Example:
+    Examples:
+      aegis task enqueue reports '{"month": 5}' --function build
       aegis task enqueue reports '{"month": 5}' --priority high --unique may
     """
     try:
         value = exact_json.read(payload.encode())
     except ValueError as error:
         raise click.UsageError(f"PAYLOAD is not JSON: {error}. Write text as '\"text\"'.") from None
+    if function is not None:
+        value = {} if value is None else value
+        if not (function and isinstance(value, dict)):
+            raise click.UsageError("Give a function's name, and its arguments as a JSON object.")
+        options["headers"] = {FUNCTION_HEADER: function}
     handle = await engine.enqueue(topic, value, id=id_, **options)
     return {"id": handle.id, "is_new": handle.is_new}, handle.id
 
@@ -63,12 +79,20 @@ async def enqueue(
 @task.command("list")
 @click.argument("topic")
 @click.option("--state", type=click.Choice(STATES), help="Only tasks in this state.")
+@click.option("--function", metavar="NAME", help="Only the calls of this function.")
 @click.option("--count", type=click.IntRange(min=1), default=20, help="At most this many tasks.")
 @click.option("--before", metavar="ID", help="Go on after this task of the last list.")
 @cluster_command(with_json=False)
 @json_option
 async def list_command(
-    engine: StreamingEngine, topic: str, state: Any, count: int, before: str | None, as_json: bool
+    engine: StreamingEngine,
+    topic: str,
+    *,
+    state: Any,
+    function: str | None,
+    count: int,
+    before: str | None,
+    as_json: bool,
 ) -> None:
     """List the tasks of TOPIC: the delayed ones, and then the newest.
 
@@ -77,23 +101,61 @@ async def list_command(
       aegis task list reports
       aegis task list reports --state failed --json
     """
-    listed = await engine.list_tasks(topic, state, count, before=before)
+    listed = await engine.list_tasks(topic, state, count, function=function, before=before)
     if as_json:
         write_exact_json(list(map(status_to_json, listed)))
         return
     rows = [
         (
             task_status.id,
+            task_status.function or "",
             task_status.state,
             task_status.priority,
             task_status.attempts,
             _time(task_status.enqueued_at),
-            (task_status.error or "")[:ERROR_CHARS],
+            (task_status.error or "")[:ERROR_CHARS] or task_status.waiting_reason or "",
         )
         for task_status in listed
     ]
-    columns = ("id", "state", "priority", "attempts", "enqueued", "error")
-    show(columns, rows, empty=f"{topic} has no such tasks.")
+    empty = f"{topic} has no such tasks."
+    columns = ("id", "function", "state", "priority", "attempts", "enqueued", "error")
+    if not any(task_status.function for task_status in listed):
+        show(columns[:1] + columns[2:], [row[:1] + row[2:] for row in rows], empty=empty)
+    else:
+        show(columns, rows)
+
+
+@task.command()
+@click.argument("topic")
+@click.option(
+    "--count",
+    type=click.IntRange(min=1),
+    default=PER_STATE,
+    help="At most this many tasks of each state.",
+)
+@cluster_command()
+async def functions(engine: StreamingEngine, topic: str, count: int) -> Output:
+    """Count the tasks of TOPIC by function and state, and show how long their attempts took.
+
+    \b
+    Example:
+      aegis task functions reports
+    """
+    found, incomplete = await summarize(engine.session, topic, count)
+    if incomplete:
+        note(f"More than {count:,} tasks are {' and '.join(incomplete)}; --count counts more.")
+    rows = [
+        (
+            summary.function or "",
+            *summary.counts.values(),
+            _seconds(summary.median_seconds),
+            _seconds(summary.max_seconds),
+        )
+        for summary in found
+    ]
+    columns = ("function", *COUNTED_STATES, "median", "longest")
+    value = {"functions": list(map(asdict, found)), "incomplete": incomplete}
+    return value, partial(show, columns, rows, empty=f"{topic} has no tasks.")
 
 
 @task.command("show")
@@ -213,7 +275,11 @@ def _show(status: TaskStatus) -> None:
         "started": status.started_at,
         "finished": status.finished_at,
     }
-    lines = {"id": status.id, "state": status.state, "priority": status.priority}
+    lines = {"id": status.id} | ({"function": status.function} if status.function else {})
+    lines["state"] = status.state
+    if status.waiting_reason:
+        lines["reason"] = status.waiting_reason
+    lines["priority"] = status.priority
     lines["attempts"] = str(status.attempts)
     lines |= {name: _time(time) for name, time in times.items() if time}
     lines |= {name: _text(value) for name, value in values.items() if value is not None}
@@ -223,16 +289,26 @@ def _show(status: TaskStatus) -> None:
     if status.history:
         say("")
         rows = [
-            (attempt.number, attempt.worker, _time(attempt.started_at), attempt.error[:ERROR_CHARS])
+            (
+                attempt.number,
+                attempt.worker,
+                _time(attempt.started_at),
+                _seconds(attempt.seconds),
+                attempt.error[:ERROR_CHARS],
+            )
             for attempt in status.history
         ]
-        show(("attempt", "worker", "started", "error"), rows)
+        show(("attempt", "worker", "started", "took", "error"), rows)
     if status.traceback:
         say("", *status.traceback.splitlines())
 
 
 def _text(value: object) -> str:
     return exact_json.text_of(jsonable(readable(value)))
+
+
+def _seconds(seconds: float | None) -> str:
+    return "" if seconds is None else f"{seconds:,.3f}s"
 
 
 def _time(time: datetime | None) -> str:

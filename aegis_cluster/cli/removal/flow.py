@@ -48,7 +48,8 @@ def removal_command(plan: Callable[..., Awaitable[Removal]]) -> Callable[..., No
                     await asyncio.sleep(LOOK_S + GAP_S)
                     removal = await plan(engine, **given)
                 if agreed is None:
-                    _show(removal, is_preview=dry_run, err=as_json)
+                    has_acls = engine is not None and engine.cluster.metadata.has_acls
+                    _show(removal, is_preview=dry_run, has_acls=has_acls, err=as_json)
                 elif not {*removal.artifacts} <= {*agreed.artifacts}:
                     raise CommandFailed("Nothing was changed: there is more to delete by now.")
                 if removal.obstacles:
@@ -76,13 +77,15 @@ def removal_command(plan: Callable[..., Awaitable[Removal]]) -> Callable[..., No
     return dry_run_option(yes_option(with_cluster))
 
 
-def _show(removal: Removal, *, is_preview: bool, err: bool) -> None:
+def _show(removal: Removal, *, is_preview: bool, has_acls: bool, err: bool) -> None:
     if removal.artifacts:
         verb = "would delete" if is_preview or removal.obstacles else "deletes"
         lines = (f"  {artifact}" for artifact in removal.artifacts)
         say(f"Removing {removal.target} {verb}:", *lines, err=err)
     elif not removal.obstacles:
-        say(f"Nothing is left of {removal.target}.", err=err)
+        # The cluster hides what a user may not describe.
+        limit = " that this user may see" if has_acls else ""
+        say(f"Nothing is left of {removal.target}{limit}.", err=err)
     if removal.notes:
         say(*removal.notes, err=err)
 

@@ -152,6 +152,7 @@ class SubscriptionCalls:
         deadline: float,
         rules: QueueSettings | None = None,
         starts: tuple[StartOffset, ...] = (),
+        definition: str = "",
     ) -> OpenReply:
         """Get the subscription.
 
@@ -160,16 +161,28 @@ class SubscriptionCalls:
         """
         token = uuid.uuid4().hex if mode == "have" else ""
         request = OpenSubscription(*self.key, mode, token, rules, starts, given=False)
+        if definition:
+            request = replace(request, changed=(), definition=definition)
         return await self.ask(request, deadline)
 
     async def update(
-        self, before: OpenReply, wanted: QueueSettings, names: Sequence[str], deadline: float
+        self,
+        before: OpenReply,
+        wanted: QueueSettings,
+        names: Sequence[str],
+        deadline: float,
+        definition: str = "",
     ) -> OpenReply:
         """Change the named rules. The others are sent as they were, for nodes before 0.4."""
         rules = replace(before.rules, **{name: getattr(wanted, name) for name in names})
-        request = OpenSubscription(*self.key, "update", "", rules, (), True, tuple(names))
+        request = OpenSubscription(
+            *self.key, "update", "", rules, (), True, tuple(names), definition
+        )
         opened = await self.ask(request, deadline)
-        if before.rules.dead_letter and before.rules.dead_letter != rules.dead_letter:
+        is_listed = versions.supports_feature(
+            versions.QUEUE_DEFINITIONS, self.cluster.metadata.release
+        )
+        if before.rules.dead_letter not in ("", rules.dead_letter) and not is_listed:
             logger.warning(
                 "The queue %s of %s no longer lists or replays dead letters in %s. If any are left"
                 " there, make that its dead letter topic again, and replay them first.",

@@ -13,9 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.client.subscriptions import letter_headers
+from aegis_cluster.client.subscriptions.overdue import report_names
 from aegis_cluster.client.subscriptions.settling import RELEASE, SettleDecision
 from aegis_cluster.client.subscriptions.settling_transaction import WRITE_S, transact
 from aegis_cluster.client.subscriptions.task_runs import TaskRun
@@ -68,7 +71,8 @@ async def write_dead_letters(
     partitions = {letter.partition for letter in letters}
     settle = partial(_settle_within, session, letters, deadline)
     try:
-        # The token is the subscription's id, which changes at a reset.
+        if session.has_tasks:
+            await _keep_names(session, dead_letters, deadline)
         await transact(session.calls, session.opened.token, info, partitions, settle, deadline)
     except AegisError as error:
         session.settle_soon(RELEASE, [letter.original.lock for letter in letters])
@@ -81,6 +85,16 @@ async def write_dead_letters(
         if original.error == NO_RESULT:  # so no worker has logged it
             partition = session.loader.partition_of(original.lock.log)
             session.notices.abandoned(partition, original.lock.offset, info.name)
+
+
+async def _keep_names(
+    session: SubscriptionSession, dead_letters: Sequence[PendingLetter], deadline: float
+) -> None:
+    """Let the IDs of failed tasks stay known, although retention may remove their messages."""
+    in_order = sorted(dead_letters, key=attrgetter("lock"))
+    for log, of_log in groupby(in_order, key=attrgetter("lock.log")):
+        records = [letter.record for letter in of_log if letter.record is not None]
+        await report_names(session.calls, session.key, log, records, deadline)
 
 
 def _park(session: SubscriptionSession, original: PendingLetter, why: str) -> None:

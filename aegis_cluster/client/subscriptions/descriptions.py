@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Literal, TypedDict
@@ -74,7 +74,8 @@ class PersistentConfig(Options):
     lost: what to do if retention has removed messages that are not settled: `"raise"`
         (`OffsetOutOfRange`, again and again until they are skipped) or `"skip"`, with a warning.
     on_mismatch: what to do if the subscription exists with other options than the given ones:
-        `"raise"` (`ConfigError`) or `"update"`, which changes them.
+        `"raise"` (`ConfigError`) or `"update"`, which changes them. An option that an operator has
+        changed is no mismatch, and stays until the value given here changes.
     skip_cancelled: if another queue keeps the states of the topic's tasks, ask for the state
         of each task when it is fetched, and leave out cancelled ones.
 
@@ -96,6 +97,7 @@ class PersistentConfig(Options):
     rate_limit, rate_limit_per_key: the most attempts that begin in any span of a period, such as
         `"100/m"`. Messages without a key count only for the whole queue.
     result_ttl: how long the results of tasks are kept; None: only who waits already gets them.
+        Failures are kept until they are resolved.
     keep_unfinished: retention by age deletes no message that is unfinished or parked, and no dead
         letter that was neither replayed nor dismissed. `"if_new"`: true for a subscription that is
         created now, if the cluster can store that; an existing one stays as it is.
@@ -241,6 +243,9 @@ class SubscriptionDescription:
         `"consumers"`, `"paused"`, or that of an option such as `"rate_limit"`.
     has_tasks: it keeps the states of its topic's tasks.
     paused: see `PersistentSubscription.pause`.
+    postponed: those of `delayed` that do not wait because of a failure.
+    declined: the number of tasks that wait for a worker with other code, by the reason.
+    former_dead_letters: earlier dead letter topics, whose letters it still lists and replays.
     """
 
     topic: str
@@ -261,6 +266,9 @@ class SubscriptionDescription:
     limits: tuple[str, ...] = ()
     has_tasks: bool = False
     paused: bool = False
+    postponed: int = 0
+    declined: Mapping[str, int] = field(default_factory=dict)
+    former_dead_letters: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,6 +325,9 @@ async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDes
         limits=state.limits,
         has_tasks=state.has_tasks,
         paused=state.rules.paused,
+        postponed=state.counts.postponed,
+        declined=dict(state.declined),
+        former_dead_letters=state.former_dead_letters,
     )
 
 

@@ -12,6 +12,7 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_TRACE_CHARS_MAX,
 )
 
+_CALLING_PACKAGES: Final = ("aegis_cluster", "asyncio", "contextlib")
 _GAP: Final = "\n  … left out …\n"
 
 
@@ -26,6 +27,17 @@ def texts_of(reason: str | BaseException) -> tuple[str, str]:
         half = (SUBSCRIPTION_TRACE_CHARS_MAX - len(_GAP)) // 2
         trace = trace[:half] + _GAP + trace[-half:]
     return in_one_line(reason)[:SUBSCRIPTION_REASON_CHARS_MAX], trace
+
+
+def begin_in_users_code(error: BaseException) -> None:
+    """Remove the frames by which a worker has called a handler, unless no others are left."""
+    entry = error.__traceback__
+    while entry is not None:
+        package = str(entry.tb_frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in _CALLING_PACKAGES:
+            error.__traceback__ = entry
+            return
+        entry = entry.tb_next
 
 
 def format_traceback(error: BaseException) -> str:

@@ -13,13 +13,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
-from aegis_cluster.client.subscriptions.failures import in_one_line
+from aegis_cluster.client.subscriptions.failures import begin_in_users_code, in_one_line
 from aegis_cluster.client.subscriptions.job_terms import (
     JobOptions,
     Limits,
     retry_delay_s,
 )
 from aegis_cluster.client.subscriptions.settling import ACK, RESULTS_BYTES, Result
+from aegis_cluster.client.subscriptions.task_runs import counted_function
 from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.errors import AegisError, ConfigError, LockLost
 
@@ -71,9 +72,8 @@ class JobOutcomes:
         self._forget = forget
         self._loop = asyncio.get_running_loop()
         self._settling = Tasks(on_failure)
-        self._done: list[MessageLock] = []
-        """The locks to acknowledge together in the next turn of the event loop."""
-        self._results: list[Result] = []
+        self._done: dict[str, tuple[list[MessageLock], list[Result]]] = {}
+        """By function, what to acknowledge together in the next turn of the event loop."""
         self._results_bytes = 0
 
     def fail_soon(self, job: Job, error: BaseException) -> None:
@@ -86,10 +86,18 @@ class JobOutcomes:
         """Stop sending failures and delays."""
         self._settling.cancel()
 
-    def acknowledge_soon(self, job: Job) -> None:
+    def decline(self, job: Job, why: str) -> None:
+        self.consumer.decline(job.message.lock, why)
+        self._forget([job.message.lock])
+
+    def acknowledge_soon(self, job: Job, result: bytes | None = None) -> None:
         if not self._done:
             self._loop.call_soon(self.acknowledge)
-        self._done.append(job.message.lock)
+        lock: MessageLock = job.message.lock
+        locks, results = self._done.setdefault(counted_function(job.message), ([], []))
+        locks.append(lock)
+        if result is not None:
+            results.append((lock.log, lock.offset, result))
 
     def acknowledge_with_result(self, job: Job) -> None:
         try:
@@ -100,10 +108,8 @@ class JobOutcomes:
             return
         if self._results_bytes + len(result) > RESULTS_BYTES:
             self.acknowledge()
-        lock: MessageLock = job.message.lock
-        self._results.append((lock.log, lock.offset, result))
         self._results_bytes += len(result)
-        self.acknowledge_soon(job)
+        self.acknowledge_soon(job, result)
 
     def settle(
         self, decision: SettleDecision, locks: list[MessageLock], results: Sequence[Result] = ()
@@ -112,13 +118,12 @@ class JobOutcomes:
         return self.consumer.settling.settle(decision, locks, deadline, results=results)
 
     def acknowledge(self) -> None:
-        locks = self._done
-        self._done = []
-        results = self._results
-        self._results = []
+        done = self._done
+        self._done = {}
         self._results_bytes = 0
-        if locks:
-            self.settle(ACK, locks, results).add_done_callback(partial(self._acknowledged, locks))
+        for function, (locks, results) in done.items():
+            settled = self.settle(ACK._replace(function=function), locks, results)
+            settled.add_done_callback(partial(self._acknowledged, locks))
 
     def _acknowledged(self, locks: list[MessageLock], result: asyncio.Future[None]) -> None:
         self._forget(locks)
@@ -131,6 +136,7 @@ class JobOutcomes:
         message = job.message
         terms = self._terms(job)
         count = message.delivery_count
+        begin_in_users_code(error)
         why = in_one_line(error)
         log_failure(
             job, count, terms._replace(max_deliveries=count) if is_final else terms, why, error

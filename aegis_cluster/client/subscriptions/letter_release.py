@@ -40,7 +40,8 @@ async def release_letters(
     letters = DeadLetters(calls, lambda: cluster.now() + TIMEOUT_S)
     released: dict[LogId, int] = {}
     searched_at = None
-    while opened.rules.keep_unfinished and (topic := opened.rules.dead_letter):
+    topic = "".join(opened.former_dead_letters[-1:])
+    while opened.rules.keep_unfinished and (topic := opened.rules.dead_letter or topic):
         await asyncio.sleep(CHECK_S)
         # `HIDDEN_TOPIC` replaces a name that ACLs hide from this user.
         is_readable = topic != HIDDEN_TOPIC and topic not in cluster.metadata.unreadable

@@ -53,6 +53,10 @@ TRY_S: Final = 0.25
 LONG_TRY_EVERY: Final = 8
 """One in so many of these attempts gets the usual time, because the network may be slow."""
 
+Screen = Callable[[Any, bool], str]
+"""A function that says why the program cannot take a message, or returns "". If the flag is false,
+it may leave costly checks to the handler."""
+
 
 class PendingLetter(NamedTuple):
     """A message to write to the dead letter topic.
@@ -89,6 +93,7 @@ class MessageLoader:
         find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None,
         settle_soon: Callable[[SettleDecision, Sequence[MessageLock]], None],
         lose: Callable[[Sequence[MessageLock]], None],
+        decline: Callable[[MessageLock, str], None],
     ) -> None:
         self._calls = calls
         self._opened = opened
@@ -98,6 +103,8 @@ class MessageLoader:
         self._notices = notices
         self._settle_soon = settle_soon
         self._lose = lose
+        self._decline = decline
+        self.screen: Screen | None = None
         self._loop = asyncio.get_running_loop()
         self._find_cancelled = find_cancelled
         """A function that returns the offsets to leave out, while another queue keeps the states of
@@ -159,6 +166,8 @@ class MessageLoader:
                 message.tries = run.tries
         if has_tasks:
             locks, messages = self._with_tasks(run, records, locks, messages)
+        if self.screen is not None:
+            locks, messages = self._screened(self.screen, messages)
         # For an `unseen` run, the coordinator has yet to hear that the program gets it.
         announced = 0 if run.unseen else len(locks)
         since = max(since, self.extended_at)
@@ -202,6 +211,20 @@ class MessageLoader:
         self._held.settled(expired, self._loop.time())  # so that more are fetched at once
         self._settle_soon(EXPIRE, expired)
         return kept, left
+
+    def _screened(
+        self, screen: Screen, messages: Sequence[Any]
+    ) -> tuple[list[MessageLock], list[Any]]:
+        rules = self._opened.rules
+        # A message that reaches its handler uses up a start.
+        is_thorough = bool(rules.rate_limit or rules.rate_limit_per_key)
+        taken = []
+        for message in messages:
+            if why := screen(message, is_thorough):
+                self._decline(message.lock, why)
+            else:
+                taken.append(message)
+        return [message.lock for message in taken], taken
 
     def _without_keys(self, run: DeliveredRun, records: Sequence[Record]) -> list[Record]:
         """Return the records without a key, and give the others back with theirs. The coordinator

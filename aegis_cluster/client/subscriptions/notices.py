@@ -139,6 +139,10 @@ class ConsumerWarnings:
             f" {error}. The subscription {self._name} makes it a dead letter, or parks it.",
         )
 
+    def declined(self, why: str) -> None:
+        text = f"A task of the {self._label} waits for a worker with other code, because {why}."
+        self._warning.warn("declined", text)
+
     def abandoned(self, partition: int, offset: int, dead_letter: str) -> None:
         """Report a dead letter whose last attempt has ended without a result."""
         job = f"{self._topic}/{partition}/{offset}"

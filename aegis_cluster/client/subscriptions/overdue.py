@@ -34,10 +34,20 @@ async def renew_names(
     if info is None or info.settings.retention_ms is None:
         return
     oldest_ms = now_ms() - info.settings.retention_ms
-    headers = ((r.offset, header_in(r.headers)) for r in records if r.timestamp_ms < oldest_ms)
-    # A task header's `terms` are its name, expiry, time limit and retry delay.
-    names = [(offset, header.terms.name) for offset, header in headers if header]
-    names = [entry for entry in names if entry[1]]
+    old = [record for record in records if record.timestamp_ms < oldest_ms]
+    await report_names(calls, key, log, old, deadline)
+
+
+async def report_names(
+    calls: SubscriptionCalls,
+    key: ConsumerKey,
+    log: LogId,
+    records: Sequence[Record],
+    deadline: float,
+) -> None:
+    """Have the coordinator keep the names of these locked messages, whose offsets have to rise."""
+    headers = ((record.offset, header_in(record.headers)) for record in records)
+    names = [(at, header.terms.name) for at, header in headers if header and header.terms.name]
     for start in range(0, len(names), TASKS_AT_ONCE_MAX // 2):
         part = tuple(names[start : start + TASKS_AT_ONCE_MAX // 2])
         span = part[0][0], part[-1][0] + 1

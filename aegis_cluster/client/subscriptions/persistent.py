@@ -15,7 +15,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 
-from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
 from aegis_cluster.basics.options import check_names, invalid_option, parse_options, text
@@ -33,9 +32,9 @@ from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.dead_letters import write_dead_letters
+from aegis_cluster.client.subscriptions.definitions import DeclaredQueue, describe_type
 from aegis_cluster.client.subscriptions.delays import check_delay, delay_ms_of
 from aegis_cluster.client.subscriptions.descriptions import (
-    IF_NEW,
     RULE_OF,
     ParkedMessage,
     PersistentChanges,
@@ -54,6 +53,7 @@ from aegis_cluster.client.subscriptions.failures import class_of, in_one_line, t
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.hooks import add_framework_hooks
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
+from aegis_cluster.client.subscriptions.opening import open_queue
 from aegis_cluster.client.subscriptions.parked import each_parked, replay_parked
 from aegis_cluster.client.subscriptions.purge import bound_tasks, purge
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
@@ -68,8 +68,8 @@ from aegis_cluster.client.subscriptions.settling import (
 )
 from aegis_cluster.client.subscriptions.task_runs import (
     cancelled_offsets,
+    counted_function,
     name_of_handler,
-    succeed_if_renamed,
 )
 from aegis_cluster.client.tasks.calls import require_tasks
 from aegis_cluster.client.tasks.results import encode_value
@@ -77,7 +77,6 @@ from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
 from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.errors import (
     AegisError,
-    ConfigError,
     LockLost,
     Misuse,
     SubscriptionNotFound,
@@ -96,9 +95,11 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.outputs import OutputTopics
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.read.typed import TypedDecoder
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
+    from aegis_cluster.client.subscriptions.loader import Screen
     from aegis_cluster.client.subscriptions.task_runs import TaskRun
     from aegis_cluster.wire.messages.subscriptions import OpenReply
     from aegis_cluster.wire.records import Record
@@ -182,8 +183,9 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         """
         has_result = result is not None and self.task is not None
         results = [(*self.lock[:2], encode_value(result))] if has_result else ()
+        decision = ACK._replace(function=counted_function(self))
         # The acknowledgement is sent even if the caller is cancelled.
-        await asyncio.shield(self.subscription._settled(ACK, [self.lock], timeout, results))
+        await asyncio.shield(self.subscription._settled(decision, [self.lock], timeout, results))
 
     async def nack(
         self,
@@ -277,7 +279,8 @@ class PersistentSubscription(Generic[ModelT]):
         self._named = list(named or RULE_OF) if config else []
         """The options that were given: by keywords, or all by an object."""
         self._decode = from_record if typed is None else typed.message
-        self._typed = typed
+        self.typed = typed
+        """Decodes the payloads, if they have a type. It is for this package."""
         self.default_config = PersistentConfig()
         """The options if there is no `config`, for this consumer and for a subscription that it
         creates."""
@@ -286,6 +289,10 @@ class PersistentSubscription(Generic[ModelT]):
         self._closed = False
         self.runner: Runner | None = None
         self._handler_name = ""
+        self.functions: dict[str, str] | None = None
+        """The signatures of a `TaskQueue`. It is for this package."""
+        self.screen: Screen | None = None
+        """Finds the messages that the handler cannot take. It is for this package."""
         self._is_stopped_early = False
         self._ended = ""
         """Why the last `run` has ended."""
@@ -436,12 +443,13 @@ class PersistentSubscription(Generic[ModelT]):
             max_in_flight=config.max_in_flight,
             skip_lost=config.lost == "skip",
             make=self._make,
-            typed=self._typed,
+            typed=self.typed,
             write_dead_letters=write_dead_letters,
             virtual_time_ms=self._session.virtual_time_ms,
             find_cancelled=find_cancelled if config.skip_cancelled else None,
         )
         self.failure.clear()
+        consumer.loader.screen = self.screen
         consumer.on_failure = self._broke_down
         consumer.start()
         return consumer
@@ -465,26 +473,24 @@ class PersistentSubscription(Generic[ModelT]):
                     StartOffset(info.partitions[number].log_id, min(max(low, start), high))
                 )
         await self._prepare(config, deadline)
-        rules = config.rules
-        if config.keep_unfinished == IF_NEW:
-            # This must not finalize (irreversibly complete) the upgrade of a single node.
-            release = cluster.metadata.release
-            rules.keep_unfinished = versions.supports_feature(versions.QUEUE_CONTROLS, release)
-        await succeed_if_renamed(self.calls, deadline)
-        # The mode "have" creates a missing subscription.
-        opened = await self.calls.open("have", deadline, rules, tuple(starts))
-        if not (others := differing(opened.rules, config, self._named)):
-            return opened
-        why = f"Subscription {self.name} of {self.topic} exists with other options:"
-        why += f" {', '.join(others.values())}."
-        if config.on_mismatch != "update":
-            raise ConfigError(
-                f"{why} Leave them out to take it as it is, or change them with `aegis queue"
-                ' update` or on_mismatch="update".',
-                key=RULE_OF[next(iter(others))],
-            )
-        log.warning("%s They are updated.", why)
-        return await self.calls.update(opened, config.rules, [RULE_OF[n] for n in others], deadline)
+        return await open_queue(self.calls, self._declared(), tuple(starts), deadline)
+
+    def _declared(self) -> DeclaredQueue:
+        return DeclaredQueue(
+            self.topic,
+            self.name,
+            self._config or self.default_config,
+            self._named,
+            self._handler_name,
+            "" if self.typed is None else describe_type(self.typed.model.kind),
+            self.functions,
+        )
+
+    def planners(self) -> list[Planner]:
+        """Return the object by which `aegis plan` checks this subscription."""
+        from aegis_cluster.client.subscriptions.planning import QueuePlanner
+
+        return [QueuePlanner(self._declared(), self.typed and self.typed.model)]
 
     async def _prepare(self, config: PersistentConfig, deadline: float) -> None:
         """Check that the cluster can store the options, and create the topic for dead letters."""
@@ -631,11 +637,10 @@ class PersistentSubscription(Generic[ModelT]):
         if not (error or retry):
             error = "Its consumer has rejected it."
         delay_ms = 0 if delay is None else delay_ms_of(delay)
-        await self._settle_delayed(
-            SettleDecision("nack", delay_ms, error, trace, not retry, class_of(reason)),
-            messages,
-            timeout,
-        )
+        decision = SettleDecision("nack", delay_ms, error, trace, not retry, class_of(reason))
+        if isinstance(messages, LeasedMessage):
+            decision = decision._replace(function=counted_function(messages))
+        await self._settle_delayed(decision, messages, timeout)
 
     @copies_args(messages=shallow_copy)
     async def postpone(self, messages: Several, delay: Seconds, *, timeout: Timeout = None) -> None:
@@ -832,9 +837,12 @@ class PersistentSubscription(Generic[ModelT]):
         Raises `SubscriptionNotFound`.
         """
         with_delayed = arguments.instance(delayed, bool, "delayed", "give True or False")
-        return await purge(
+        purged = await purge(
             self.calls, lambda: self._session.deadline(timeout), with_delayed=with_delayed
         )
+        if purged.obstacle:
+            log.warning("%s", purged.obstacle)
+        return purged.messages
 
     async def update(
         self,
@@ -846,7 +854,8 @@ class PersistentSubscription(Generic[ModelT]):
         """Change the named options, and keep the others: `await jobs.update(max_deliveries=10)`.
         A `PersistentConfig` replaces all options, also by its defaults.
 
-        The progress stays, and consumers use the new options within a second. Raises
+        The progress stays, and consumers use the new options within a second. The values outlast
+        the restarts of workers, until their code has other ones. Raises
         `SubscriptionNotFound`, `ConfigError`, and `Misuse` without any option.
         """
         if config is None and not changes:
@@ -862,7 +871,8 @@ class PersistentSubscription(Generic[ModelT]):
         await self._prepare(wanted, deadline)
         await self.calls.update(opened, wanted.rules, [RULE_OF[n] for n in named], deadline)
         self._config = config or replace(self._config or self.default_config, **changes)
-        self._named = list(dict.fromkeys(self._named + named))
+        # The new values are an operator's, and must not be stored as those of the code.
+        self._named = [name for name in self._named if name not in named]
         by_default = RULE_OF.keys() - differing(wanted.rules, PersistentConfig(), RULE_OF)
         if config is not None and (reset := differing(opened.rules, wanted, sorted(by_default))):
             why = "update(PersistentConfig(…)) has reset %s of %s. Keywords keep the other options."

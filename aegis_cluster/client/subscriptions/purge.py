@@ -6,10 +6,9 @@ tasks, which means that it keeps their states. Opening with "look" checks that a
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
@@ -28,7 +27,12 @@ if TYPE_CHECKING:
 
 AT_ONCE: Final = 500
 
-logger = logging.getLogger(__name__)
+
+class Purged(NamedTuple):
+    """obstacle: why some messages are left; "" if none is."""
+
+    messages: int
+    obstacle: str = ""
 
 
 async def bound_tasks(calls: SubscriptionCalls, deadline: float) -> TaskClient | None:
@@ -44,7 +48,7 @@ async def bound_tasks(calls: SubscriptionCalls, deadline: float) -> TaskClient |
 
 async def purge(
     calls: SubscriptionCalls, deadline_of: Callable[[], float], *, with_delayed: bool
-) -> int:
+) -> Purged:
     """See `PersistentSubscription.purge`."""
     cluster = calls.cluster
     await cluster.refresh_partitions(calls.topic, deadline_of())
@@ -61,10 +65,11 @@ async def purge(
         queues = await listed(cluster, calls.topic, deadline_of())
         if len(queues) == 1:
             count += await _cancel_plain_messages(topic_calls, deadline_of)
-    return count + await _purge_partitions(calls, deadline_of)
+    purged = await _purge_partitions(calls, deadline_of)
+    return purged._replace(messages=count + purged.messages)
 
 
-async def _purge_partitions(calls: SubscriptionCalls, deadline_of: Callable[[], float]) -> int:
+async def _purge_partitions(calls: SubscriptionCalls, deadline_of: Callable[[], float]) -> Purged:
     offsets = await list_offsets(calls.cluster, calls.topic, deadline_of())
     partitions = calls.cluster.metadata.topic(calls.topic).partitions
     by_log = {partitions[number].log_id: bounds for number, bounds in offsets.items()}
@@ -72,12 +77,12 @@ async def _purge_partitions(calls: SubscriptionCalls, deadline_of: Callable[[], 
     starts = tuple(StartOffset(log, bounds.log_start) for log, bounds in by_log.items())
     purged = await calls.ask(PurgeSubscription(*calls.key, ends, starts), deadline_of())
     if any(bounds.last_stable_offset < bounds.high_watermark for bounds in offsets.values()):
-        logger.warning(
-            "A transaction is open in %s, so its messages and later ones were not purged. Purge"
-            " again when it has ended; `aegis txn list` shows it.",
-            calls.topic,
+        return Purged(
+            purged.count,
+            f"A transaction is open in {calls.topic}, so its messages and later ones were not"
+            " purged. Purge again when it has ended; `aegis txn list` shows it.",
         )
-    return purged.count
+    return Purged(purged.count)
 
 
 async def _cancel_plain_messages(calls: TaskClient, deadline_of: Callable[[], float]) -> int:

@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from msgspec import structs
+
 from aegis_cluster import versions
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.message import ReceivedMessage, from_ms, from_record
@@ -24,6 +26,7 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.settling_transaction import transact
+from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.user_functions import call, result_as_bool
 from aegis_cluster.errors import Forbidden, RequestTimeout
 from aegis_cluster.ids import LogId, TopicPartition
@@ -35,7 +38,7 @@ from aegis_cluster.wire.messages.subscription_admin import (
     WrittenLetter,
 )
 from aegis_cluster.wire.messages.subscriptions import StartOffset
-from aegis_cluster.wire.messages.tasks import key_at
+from aegis_cluster.wire.messages.tasks import ResolveTask, key_at
 from aegis_cluster.wire.partitioner import key_hash, partition_for
 from aegis_cluster.wire.payload import TASK_HEADER, without_wrong_headers
 from aegis_cluster.wire.task_header import ExecutionOptions, TaskHeader, header_in, key_digest
@@ -118,7 +121,17 @@ class _StoredLetter(NamedTuple):
         hashed = None if key is None else key_hash(key)
         digest = b"" if key is None or original is None else key_digest(key)
         offsets = (self.first, self.record.offset)
-        return WrittenLetter(*offsets, original, deliveries, hashed, options, digest)
+        return WrittenLetter(
+            *offsets, original, deliveries, hashed, options, digest, self.task_position
+        )
+
+    def message_headers(self, task_header: TaskHeader | None) -> list[tuple[str, bytes | None]]:
+        headers = [
+            header
+            for header in self.record.headers
+            if not header[0].startswith(letter_headers.PREFIX)
+        ]
+        return headers if task_header is None else [*headers, (TASK_HEADER, task_header.encode())]
 
     @property
     def task_position(self) -> StartOffset | None:
@@ -199,6 +212,16 @@ class DeadLetters:
                 for stored in await self._fresh(page):
                     yield stored.letter
 
+    async def with_records(self) -> AsyncGenerator[tuple[DeadLetter, Record]]:
+        """Do as `each`, and add each letter's record without the headers of a letter."""
+        async with aclosing(self._pages()) as pages:
+            async for page in pages:
+                for stored in await self._fresh(page):
+                    yield (
+                        stored.letter,
+                        stored.record._replace(headers=stored.message_headers(stored.task_header)),
+                    )
+
     async def newest_first(self) -> AsyncGenerator[DeadLetter]:
         """Do as `each`, but read the topic backwards, and only as far as the caller goes."""
         async with AsyncExitStack() as stack:
@@ -267,21 +290,27 @@ class DeadLetters:
                         await self._dismiss(page._replace(letters=outdated), ends_tasks=False)
         return dismissed
 
-    async def resolve_newest(self, where: Callable[[DeadLetter], bool], *, dismisses: bool) -> bool:
-        """Replay or dismiss the newest letter that `where` accepts. Returns whether there is one
-        that was not replayed yet, and can be."""
+    async def resolve_newest(
+        self, where: Callable[[DeadLetter], bool], *, dismisses: bool
+    ) -> bool | None:
+        """Replay or dismiss the newest letter that `where` accepts. Returns False if another
+        call has resolved it, and None if there is no such letter that could be."""
+        result = None
         for span in await self._spans():
             async with aclosing(self._pages_backwards(span)) as pages:
                 async for page in pages:
                     matching = [stored for stored in page.letters if where(stored.letter)]
-                    if matching and (fresh := await self._fresh(page._replace(letters=matching))):
+                    if not matching:
+                        continue
+                    if not (fresh := await self._fresh(page._replace(letters=matching))):
+                        result = False
+                    elif dismisses:
+                        return await self._dismiss(page._replace(letters=fresh)) > 0
+                    else:
                         replayed = Replayed()
-                        if dismisses:
-                            await self._dismiss(page._replace(letters=fresh))
-                        else:
-                            await self._replay(page._replace(letters=fresh[-1:]), replayed)
-                        return not replayed.skipped
-        return False
+                        await self._replay(page._replace(letters=fresh[-1:]), replayed)
+                        return None if replayed.skipped else replayed.count > 0
+        return result
 
     async def release_others(self, released: dict[LogId, int]) -> None:
         """Dismiss the offsets before the first letter that was not replayed, in each partition.
@@ -331,10 +360,11 @@ class DeadLetters:
     async def _spans(self) -> list[_Span]:
         # The mode "look" reads the subscription without creating it.
         opened = await self._calls.open("look", self._deadline_of())
-        topic = opened.rules.dead_letter
         self._periods = opened.periods
-        if not topic:
-            return []
+        topics = [*opened.former_dead_letters, opened.rules.dead_letter]
+        return [span for topic in topics if topic for span in await self._spans_of(topic)]
+
+    async def _spans_of(self, topic: str) -> list[_Span]:
         if topic == HIDDEN_TOPIC:
             raise Forbidden(
                 f"This user may not see the dead-letter topic of queue {self._calls.name!r}. An"
@@ -454,7 +484,10 @@ class DeadLetters:
     async def _dismiss(self, page: _LetterPage, *, ends_tasks: bool = True) -> int:
         await self._require_states()
         letters = tuple(
-            stored.written(stored.task_position if ends_tasks else None) for stored in page.letters
+            stored.written(stored.task_position)
+            if ends_tasks
+            else structs.replace(stored.written(), task=None)
+            for stored in page.letters
         )
         numbered = (self._session, next(self._numbers))
         request = DismissLetters(*self._calls.key, *numbered, page.log, page.start, letters)
@@ -521,7 +554,18 @@ class DeadLetters:
 
         partitions = {partition for partition, _ in rows.values()}
         await transact(self._calls, "replay", info, partitions, settle, self._deadline_of())
+        for stored, header in zip(page.letters, headers, strict=True):
+            if stored.record.offset in granted and header is not None and not header.terms.name:
+                await self._end_replaced(info, stored)
         return len(granted)
+
+    async def _end_replaced(self, info: TopicInfo, stored: _StoredLetter) -> None:
+        """Dismiss a failed task that runs again under another ID."""
+        position = stored.task_position
+        if position is not None and any(at.log_id == position.log for at in info.partitions):
+            fields = (position, stored.letter.delivery_count, True, True, None, b"", 0)
+            tasks = TaskClient(self._cluster, info)
+            await tasks.ask(ResolveTask, *fields, deadline=self._deadline_of())
 
     async def _keeps_task_states(self) -> bool:
         with suppress(Forbidden):  # a replay needs no permission to describe the queue
@@ -547,13 +591,9 @@ def meant_for(calls: SubscriptionCalls, records: list[Record]) -> list[Record]:
 def _as_message(
     stored: _StoredLetter, task_header: TaskHeader | None, info: TopicInfo, calls: SubscriptionCalls
 ) -> tuple[int, Row]:
-    _, time_ms, key, value, headers = stored.record
-    original_headers = [
-        header for header in headers if not header[0].startswith(letter_headers.PREFIX)
-    ]
-    original_headers.insert(0, (letter_headers.REPLAYED_FOR, "/".join(calls.key).encode()))
-    if task_header is not None:
-        original_headers.append((TASK_HEADER, task_header.encode()))
+    _, time_ms, key, value, _ = stored.record
+    replayed_for = (letter_headers.REPLAYED_FOR, "/".join(calls.key).encode())
+    original_headers = [replayed_for, *stored.message_headers(task_header)]
     count = len(info.partitions)
     partition = stored.letter.partition % count if key is None else partition_for(key, count)
     return partition, (time_ms, key, value, original_headers)

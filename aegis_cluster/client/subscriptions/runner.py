@@ -31,6 +31,7 @@ from aegis_cluster.basics.options import plain_value
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client import tracing
+from aegis_cluster.client.subscriptions.declining import Declined
 from aegis_cluster.client.subscriptions.handlers import ThreadCall, Threads
 from aegis_cluster.client.subscriptions.hooks import HOOKS, await_in_hooks, call_in_hooks
 from aegis_cluster.client.subscriptions.isolation import JobIsolation
@@ -484,6 +485,8 @@ class Runner:
             self._outcomes.fail_soon(job, self._late(job, error))
         elif isinstance(error, Postpone) and not job.is_settled:
             self._outcomes.postpone_soon(job, error.delay)
+        elif isinstance(error, Declined):
+            self._outcomes.decline(job, str(error))
         elif error is not None and self._is_aborted:
             self._outcomes.give_back(job)
         elif error is not None:

@@ -28,6 +28,7 @@ from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF
+from aegis_cluster.client.subscriptions.declining import DeclineDelays
 from aegis_cluster.client.subscriptions.holdings import (
     MOMENT_S,
     LockedMessages,
@@ -143,7 +144,9 @@ class SubscriptionSession:
             find_cancelled=find_cancelled,
             settle_soon=self.settle_soon,
             lose=self.lose,
+            decline=self.decline,
         )
+        self._decline_delays = DeclineDelays()
         self._poller = Poller(calls, self.key, self._ahead_reader)
         self._asked = 0
         """The number of messages that the program waits for."""
@@ -282,6 +285,12 @@ class SubscriptionSession:
         """Release messages that the program has got, without counting their try."""
         self._held.lost(locks)
         self.settle_soon(RELEASE, locks)
+
+    def decline(self, lock: MessageLock, why: str) -> None:
+        """Release a message that the program cannot take, without counting its try."""
+        self._held.settled([lock], self._loop.time())  # so that more are fetched at once
+        self.notices.declined(why)
+        self.settle_soon(self._decline_delays.decision(lock, why, self._loop.time()), [lock])
 
     async def until_given_back(self) -> None:
         """Wait, for a short time, until the coordinator has the messages back after `pause`."""
@@ -498,7 +507,8 @@ class SubscriptionSession:
         is_new = self._poller.note_reply(reply)
         if is_new:
             self.opened.rules = reply.rules
-            if reply.rules.keep_unfinished and reply.rules.dead_letter:
+            has_letters = reply.rules.dead_letter or self.opened.former_dead_letters
+            if reply.rules.keep_unfinished and has_letters:
                 self._tasks.once("letters", self._release_letters)
             self._held.lock_s = reply.rules.ack_timeout_ms / 1000
             # A new coordinator does not know which messages the program has, and locks may be

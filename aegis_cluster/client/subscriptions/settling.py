@@ -78,6 +78,7 @@ class SettleDecision(NamedTuple):
     is_final: no further try.
     error_class: the path of the exception's class.
     key, digest: the hash and the digest of their key, if the coordinator lacks them.
+    function: the one that these tasks call.
     """
 
     kind: str
@@ -88,6 +89,7 @@ class SettleDecision(NamedTuple):
     error_class: str = ""
     key: int | None = None
     digest: bytes = b""
+    function: str = ""
 
 
 ACK: Final = SettleDecision("ack")
@@ -332,7 +334,12 @@ async def settle_without_consumer(
 
 def most_at_once(decision: SettleDecision) -> int:
     """The number of messages that one request may settle if each needs a line of its own."""
-    chars = len(decision.reason) + len(decision.trace) + len(decision.error_class)
+    chars = (
+        len(decision.reason)
+        + len(decision.trace)
+        + len(decision.error_class)
+        + len(decision.function)
+    )
     size = LINE_BYTES + 4 * chars + len(decision.digest)
     return min(SUBSCRIPTION_IN_FLIGHT_MAX, LINES_BYTES // size)
 

@@ -15,16 +15,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from types import FunctionType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
-from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.ids import id_at, id_named
-from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
-from aegis_cluster.ids import DELAYED_TOPIC
-from aegis_cluster.wire.task_header import TaskHeader, header_in
+from aegis_cluster.errors import AegisError
+from aegis_cluster.wire.task_header import NAME_CHARS_MAX, TaskHeader, function_in, header_in
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
@@ -55,6 +53,11 @@ class TaskRun:
         if header.terms.name:
             return cls(id_named(topic, header.terms.name), header)
         return cls(id_at(topic, log, record.offset, record.timestamp_ms), header)
+
+
+def counted_function(message: Any) -> str:
+    """Return the function under which the runs of a message are counted; "" if there is none."""
+    return ((message.task and function_in(message.headers)) or "")[:NAME_CHARS_MAX]
 
 
 def headers_in(batches: Sequence[RecordColumns]) -> list[TaskHeader | None]:
@@ -89,23 +92,6 @@ def name_of_handler(handler: object) -> str:
     if isinstance(named, FunctionType) and named.__name__ == "<lambda>":
         name += repr((named.__code__.co_names, named.__code__.co_freevars))
     return hashlib.blake2b(name.encode(errors="replace"), digest_size=16).hexdigest()
-
-
-async def succeed_if_renamed(calls: SubscriptionCalls, deadline: float) -> None:
-    """Take over the tasks of a stopped queue with the same handler, if this queue is new."""
-    cluster = calls.cluster
-    if not (
-        calls.handler and versions.supports_feature(versions.SUCCESSIONS, cluster.metadata.release)
-    ):
-        return
-    if not await exists(cluster, deadline, DELAYED_TOPIC):
-        return
-    try:
-        # The mode "look" reads the subscription without creating it.
-        await calls.open("look", deadline)
-    except (SubscriptionNotFound, TopicNotFound):  # the queue of a deleted topic does not count
-        tasks = TaskClient(cluster, await cluster.topic(calls.topic, deadline))
-        await tasks.bind(calls.name, deadline, creates=False, handler=calls.handler, is_new=True)
 
 
 class TaskTableBinder:

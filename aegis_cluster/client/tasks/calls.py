@@ -140,6 +140,10 @@ class TaskClient:
             (view,) = await self._describe([key], deadline)
         return view
 
+    async def views(self, keys: Sequence[str], deadline: float) -> Sequence[TaskView]:
+        """Describe up to `TASKS_AT_ONCE_MAX` tasks. Their rows may lack large data."""
+        return await self._describe(list(keys), deadline) if keys else ()
+
     async def enqueue(self, task: NamedTask, schedule: bytes, deadline: float) -> tuple[str, bool]:
         size = ROW_BYTES + 4 * len(task.name + task.unique) + len(schedule)
         return await self._named.call((task, schedule), size, deadline)

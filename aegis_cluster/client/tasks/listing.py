@@ -6,6 +6,8 @@ The list has three sections:
 2. those in the topic, the newest first;
 3. the cancelled ones that never reached the topic, and whose time has passed.
 
+A list of failed tasks ends with those of which only a dead letter is left.
+
 The rule it protects: a task's place in this order does not depend on its state, or on other tasks.
 So a page goes on behind a task that has left the list meanwhile.
 
@@ -26,6 +28,7 @@ from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.tasks import delayed
 from aegis_cluster.client.tasks.calls import task_client_for_reading
+from aegis_cluster.client.tasks.failed import orphaned_letters
 from aegis_cluster.client.tasks.ids import id_named, parse_id
 from aegis_cluster.client.tasks.status import (
     DELAYED,
@@ -39,6 +42,7 @@ from aegis_cluster.client.tasks.topic_scan import TopicCursor, TopicScan, id_of
 from aegis_cluster.errors import RequestTimeout, TaskNotFound, UnsupportedVersion
 from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.tasks import ListRemoved, State, name_in, position_in
+from aegis_cluster.wire.task_header import function_of
 from aegis_cluster.wire.task_records import TaskRecords
 
 if TYPE_CHECKING:
@@ -77,7 +81,13 @@ class PossibleMatch(NamedTuple):
 
 
 async def list_tasks(
-    session: Session, topic: str, state: str | None, limit: int, before: str | None, deadline: float
+    session: Session,
+    topic: str,
+    state: str | None,
+    limit: int,
+    before: str | None,
+    deadline: float,
+    function: str | None = None,
 ) -> list[TaskStatus]:
     """See `engine.list_tasks`."""
     if state is not None and state not in STATES:
@@ -87,19 +97,25 @@ async def list_tasks(
     calls = await task_client_for_reading(session, topic, deadline)
     if calls is None or not await exists(session.cluster, deadline, DELAYED_TOPIC):
         return []
-    return await Listing(session, calls, state, deadline).page(before, limit)
+    return await Listing(session, calls, state, deadline, function).page(before, limit)
 
 
 class Listing:
     """One call of `list_tasks`."""
 
     def __init__(
-        self, session: Session, calls: TaskClient, state: str | None, deadline: float
+        self,
+        session: Session,
+        calls: TaskClient,
+        state: str | None,
+        deadline: float,
+        function: str | None = None,
     ) -> None:
         self._session = session
         self._calls = calls
         self._state = state
         self._deadline = deadline
+        self._function = function
 
     async def page(self, before: str | None, limit: int) -> list[TaskStatus]:
         cursors = self._calls.cursors
@@ -107,14 +123,21 @@ class Listing:
             ListCursor() if before is None else cursors.get(before) or await self._locate(before)
         )
         found: dict[str, TaskStatus] = {}
-        async with aclosing(self._candidates(cursor)) as batches:
+        async with aclosing(self._candidates(cursor, before)) as batches:
             async for batch in batches:
-                left = [candidate for candidate in batch if candidate.id != before]
+                left = [
+                    candidate
+                    for candidate in batch
+                    if candidate.id != before and self._may_call(candidate.record)
+                ]
                 while left and len(found) < limit:
-                    count = PAGE if self._state else limit - len(found)
+                    count = PAGE if self._state or self._function else limit - len(found)
                     statuses = await asyncio.gather(*map(self._status, left[:count]))
                     for candidate, status in zip(left, statuses, strict=False):
-                        is_wanted = self._state in (None, status.state)
+                        is_wanted = self._state in (None, status.state) and self._function in (
+                            None,
+                            status.function,
+                        )
                         if is_wanted and status.state != "unknown" and len(found) < limit:
                             found[status.id] = status
                             last = candidate
@@ -130,6 +153,9 @@ class Listing:
             if len(cursors) > CURSORS_KEPT:
                 del cursors[next(iter(cursors))]
         return list(found.values())
+
+    def _may_call(self, record: Record | None) -> bool:
+        return record is None or self._function in (None, function_of(record.headers))
 
     async def _status(self, candidate: PossibleMatch) -> TaskStatus:
         task = parse_id(candidate.id)
@@ -190,7 +216,9 @@ class Listing:
 
     # ---- the sections
 
-    async def _candidates(self, cursor: ListCursor) -> AsyncGenerator[Sequence[PossibleMatch]]:
+    async def _candidates(
+        self, cursor: ListCursor, before: str | None
+    ) -> AsyncGenerator[Sequence[PossibleMatch]]:
         has_removed = self._state in (None, State.CANCELLED, State.EXPIRED)
         sections = []
         if cursor.section == UPCOMING and (has_removed or self._state in (DELAYED, State.WAITING)):
@@ -198,6 +226,8 @@ class Listing:
             sections.append(self._upcoming(cursor.order, has_removed=has_removed))
         if cursor.section != PAST and self._state != DELAYED:
             sections.append(self._in_topic(cursor.in_topic))
+        if self._state == State.FAILED:
+            sections.append(self._only_in_letters(before))
         if has_removed:
             sections.append(self._past(cursor.order if cursor.section == PAST else None))
         for section in sections:
@@ -272,3 +302,11 @@ class Listing:
                     )
                     for cursor, record in batch
                 ]
+
+    async def _only_in_letters(self, before: str | None) -> AsyncGenerator[Sequence[PossibleMatch]]:
+        letters = await orphaned_letters(self._calls, self._deadline)
+        ids = list(letters)
+        yield [
+            PossibleMatch(task_id, ListCursor(PAST), letters[task_id])
+            for task_id in (ids[ids.index(before) + 1 :] if before in letters else ids)
+        ]

@@ -20,6 +20,7 @@ from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.client.tasks.unlinked import is_lost
 from aegis_cluster.errors import CorruptRecord, Forbidden
 from aegis_cluster.wire.messages.delayed import SCHEDULE
+from aegis_cluster.wire.messages.subscriptions import DECLINED
 from aegis_cluster.wire.messages.tasks import (
     FINAL_STATES,
     EndTask,
@@ -28,7 +29,7 @@ from aegis_cluster.wire.messages.tasks import (
     position_in,
 )
 from aegis_cluster.wire.records import Record
-from aegis_cluster.wire.task_header import PRIORITIES, TaskHeader, header_in
+from aegis_cluster.wire.task_header import PRIORITIES, TaskHeader, function_of, header_in
 from aegis_cluster.wire.task_records import REMOVED, Failure, TaskRecords
 
 if TYPE_CHECKING:
@@ -72,6 +73,13 @@ class TaskAttempt:
     traceback: str = ""
     error_class: str = ""
 
+    @property
+    def seconds(self) -> float | None:
+        """How long it has run; None while it runs, or if its start is not known."""
+        if self.started_at is None or self.ended_at is None:
+            return None
+        return max(0.0, (self.ended_at - self.started_at).total_seconds())
+
 
 @dataclass(frozen=True, slots=True)
 class TaskStatus:
@@ -83,6 +91,8 @@ class TaskStatus:
     error, traceback: of the last attempt that has failed, unless the task has succeeded.
     payload, key, headers: those of its message, for as long as the topic keeps that.
     history: the attempts, at most the last hundred.
+    function: the name of the function that it calls, if its message has one.
+    waiting_reason: why a worker has given it back without an attempt, while it waits.
     """
 
     id: str
@@ -102,6 +112,8 @@ class TaskStatus:
     started_at: datetime | None = None
     finished_at: datetime | None = None
     history: tuple[TaskAttempt, ...] = ()
+    function: str | None = None
+    waiting_reason: str | None = None
 
     @property
     def is_final(self) -> bool:
@@ -265,7 +277,20 @@ def status_of(task_id: str, sighting: TaskLookup, time_ms: int) -> TaskStatus:
         started_at=history[0].started_at if history else None,
         finished_at=from_ms(outcome.time_ms) if outcome else None,
         history=history,
+        function=record and function_of(record.headers),
+        waiting_reason=_waiting_reason(view, records),
     )
+
+
+def _waiting_reason(view: TaskView, records: TaskRecords) -> str | None:
+    deferral = records.deferral
+    if deferral is None or view.state not in AWAITING_ATTEMPT:
+        return None
+    if any(attempt.time_ms > deferral.time_ms for attempt in records.attempts):
+        return None
+    if not deferral.reason.startswith(DECLINED):
+        return "Its handler has postponed it."
+    return f"It waits for a worker with other code, because {deferral.reason[len(DECLINED) :]}."
 
 
 def why_expired(view: TaskView) -> str:

@@ -16,6 +16,7 @@ from aegis_cluster.http.metrics.text import Metric
 from aegis_cluster.monitoring.model import STATES
 from aegis_cluster.monitoring.states import summary_of
 from aegis_cluster.wire.messages.reports import GROUP_BASED_KINDS
+from aegis_cluster.wire.messages.subscription_admin import RUN_TIME_BOUNDS_MS
 
 if TYPE_CHECKING:
     from aegis_cluster.monitoring.consumer_collector import ConsumerList
@@ -60,7 +61,15 @@ def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
         if last := consumer.last_error:
             error.add(last.age_seconds, **labels, error=last.type)
         if counts := consumer.tasks:
-            for name in ("waiting", "running", "delayed", "parked", "dead"):
+            for name in (
+                "waiting",
+                "running",
+                "delayed",
+                "postponed",
+                "declined",
+                "parked",
+                "dead",
+            ):
                 if (count := getattr(counts, name)) is not None:
                     tasks.add(count, **labels, state=name)
             if counts.oldest_seconds is not None:
@@ -71,6 +80,22 @@ def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
     listed.add(int(found.unknown is None))
     yield from (state, processes, lag, lag_s, unknown, overtaken, error, tasks, oldest, used)
     yield listed
+    yield from _function_metrics(found)
+
+
+def _function_metrics(found: ConsumerList) -> Iterator[Metric]:
+    attempts = Metric(
+        "aegis_task_attempts_total", "Attempts that have ended, by function and result.", "counter"
+    )
+    seconds = Metric("aegis_task_run_seconds", "Run times of attempts, by function.", "histogram")
+    bounds = [bound_ms / 1000 for bound_ms in RUN_TIME_BOUNDS_MS]
+    for observed in found.observed:
+        for runs in observed.functions:
+            labels = {**_resources(observed.consumer_id), "function": runs.function}
+            for result in ("succeeded", "retried", "failed"):
+                attempts.add(getattr(runs, result), **labels, result=result)
+            seconds.add_histogram(bounds, runs.buckets, runs.total_ms / 1000, **labels)
+    yield from (attempts, seconds)
 
 
 def _resources(consumer_id: ConsumerIdentity) -> dict[str, str]:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final
+
+_SUFFIX: Final = "__suffix__"
+"""Among the labels of a sample, the end of its name."""
 
 MEDIA_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -13,7 +17,7 @@ MEDIA_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 class Metric:
     """A metric with its samples.
 
-    kind: "gauge" or "counter".
+    kind: "gauge", "counter" or "histogram".
     """
 
     name: str
@@ -23,6 +27,15 @@ class Metric:
 
     def add(self, value: float, **labels: object) -> None:
         self.samples.append(({name: str(label) for name, label in labels.items()}, value))
+
+    def add_histogram(
+        self, bounds: Sequence[float], counts: Sequence[int], total: float, **labels: object
+    ) -> None:
+        """counts: of the values up to each bound and above the one before, and of all others."""
+        for bound, count in zip((*bounds, "+Inf"), accumulate(counts), strict=True):
+            self.add(count, **labels, le=bound, **{_SUFFIX: "_bucket"})
+        self.add(total, **labels, **{_SUFFIX: "_sum"})
+        self.add(sum(counts), **labels, **{_SUFFIX: "_count"})
 
 
 def render(metrics: Iterable[Metric]) -> str:
@@ -39,7 +52,8 @@ def head_of(metric: Metric) -> str:
 
 
 def line_of(metric: Metric, labels: dict[str, str], value: float) -> str:
-    return f"{metric.name}{_labels(labels)} {value}\n"
+    own = {name: label for name, label in labels.items() if name != _SUFFIX}
+    return f"{metric.name}{labels.get(_SUFFIX, '')}{_labels(own)} {value}\n"
 
 
 def _labels(labels: dict[str, str]) -> str:

@@ -15,7 +15,8 @@ from aegis_cluster.http.ui.shapes import Content, Coordinates, Shown
 
 
 class QueueRow(Struct):
-    """A persistent subscription, and the numbers of its messages. `unknown`: why one is null."""
+    """A persistent subscription, and the numbers of its messages. `unknown`: why one is null.
+    `postponed`: those of `delayed` that do not wait because of a failure."""
 
     topic: str
     name: str
@@ -29,6 +30,7 @@ class QueueRow(Struct):
     dead_letters: int | None = None
     unknown: str | None = None
     paused: bool = False
+    postponed: int | None = None
 
 
 class Queues(Struct):
@@ -168,12 +170,15 @@ class TaskAttempt(Struct):
     started_at: datetime | None
     ended_at: datetime | None
     error: str
+    seconds: float | None = None
 
 
 class TaskRow(Struct, kw_only=True):
     """A task. `key`, `payload`, `progress` and `result` are JSON text, which is cut if long."""
 
     id: str
+    function: str | None
+    waiting_reason: str | None
     state: str
     attempts: int
     priority: str
@@ -195,6 +200,23 @@ class TaskList(Struct):
     """The delayed ones first, and then the newest."""
 
     tasks: list[TaskRow]
+
+
+class TaskFunction(Struct):
+    """The tasks of one function by state, and the run times of their attempts."""
+
+    function: str | None
+    counts: dict[str, int]
+    median_seconds: float | None
+    max_seconds: float | None
+
+
+class TaskFunctions(Struct):
+    """`incomplete`: the states that have more than the `per_state` tasks that were counted."""
+
+    functions: list[TaskFunction]
+    incomplete: list[str]
+    per_state: int
 
 
 class Cancel(Struct, forbid_unknown_fields=True):

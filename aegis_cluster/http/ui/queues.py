@@ -114,8 +114,9 @@ def _row(queue: SubscriptionDescription) -> queue_shapes.QueueRow:
         queue.ready,
         queue.held,
         queue.delayed,
-        queue.config.dead_letter,
+        queue.config.dead_letter or next(reversed(queue.former_dead_letters), None),
         paused=queue.paused,
+        postponed=queue.postponed,
     )
 
 
@@ -174,12 +175,12 @@ async def running(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Running
 
 
 async def pause(watch: ClusterMonitor, call: HttpCall) -> Response:
-    handle = _handle(call, Operation.READ)
+    handle = _handle(call, Operation.DESCRIBE)
     return await done(handle.pause(), handle.name, "paused")
 
 
 async def resume(watch: ClusterMonitor, call: HttpCall) -> Response:
-    handle = _handle(call, Operation.READ)
+    handle = _handle(call, Operation.DESCRIBE)
     return await done(handle.resume(), handle.name, "resumed")
 
 
@@ -261,9 +262,13 @@ async def _content_of(letter: DeadLetter) -> ReceivedMessage:
 async def _reads_letters(call: HttpCall, handle: PersistentSubscription) -> bool:
     """Whether the user may read all dead letters that the queue has."""
     # "look" opens an existing queue without changing its settings (rules).
-    topic = (await handle.calls.open("look", call.engine.deadline(None))).rules.dead_letter
+    opened = await handle.calls.open("look", call.engine.deadline(None))
     permits = request_access(call.request).permits
-    return not topic or (topic != HIDDEN_TOPIC and permits(Operation.READ, Kind.TOPIC, topic))
+    return all(
+        topic != HIDDEN_TOPIC and permits(Operation.READ, Kind.TOPIC, topic)
+        for topic in (opened.rules.dead_letter, *opened.former_dead_letters)
+        if topic
+    )
 
 
 async def _chosen(

@@ -75,6 +75,7 @@ _PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = PARAMETERS | {
     "until": (_TEXT, "Only before this time, or so long ago."),
     "id": (_TEXT, "Only the task with this ID."),
     "state": (_TEXT | {"enum": list(STATES)}, "Only tasks in this state."),
+    "function": (_TEXT, "Only the calls of this function."),
     "before": (_TEXT, "The ID of the last task of the previous page."),
     "first": (_COUNT, "Only so many of the oldest."),
     "last": (_COUNT, "Only this many of the newest."),
@@ -92,6 +93,7 @@ _SEE_QUEUE, _READ_QUEUE, _ALTER_QUEUE = (
 )
 _SEE_NODES: Final = RoutePermission(Operation.DESCRIBE)
 _ANY: Final = AccessLevel.TO_USERS
+_REPAIRING: Final = "and `write` on the topic; without tasks, `alter` on the queue will do."
 _RESET: Final = "/groups/{group}/reset"
 _QUEUE: Final = "/queues/{topic}/{queue}"
 
@@ -205,20 +207,20 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
         ),
         row(
             "pause", f"POST {_QUEUE}/pause", _ALTER_QUEUE, queues.pause,
-            "Pause a queue. It also needs `read` on the queue and its topic.", shapes.Done,
+            "Pause a queue. It also needs `describe` on its topic.", shapes.Done,
         ),
         row(
             "resume", f"POST {_QUEUE}/resume", _ALTER_QUEUE, queues.resume,
-            "Resume a queue. It also needs `read` on the queue and its topic.", shapes.Done,
+            "Resume a queue. It also needs `describe` on its topic.", shapes.Done,
         ),
         row(
             "purge", f"POST {_QUEUE}/purge", _READ_QUEUE, queues.purge,
-            "Drop the messages that wait. It also needs `read` on the topic, and `write` for"
-            " delayed ones.", queue_shapes.Affected, (), queue_shapes.Purge,
+            f"Drop the messages that wait. It also needs `read` on the topic, {_REPAIRING}",
+            queue_shapes.Affected, (), queue_shapes.Purge,
         ),
         row(
             # A parked message has failed, and stays in its queue for a replay.
-            "dead", f"GET {_QUEUE}/dead", _READ_QUEUE, queues.dead,
+            "dead", f"GET {_QUEUE}/dead", _SEE_QUEUE, queues.dead,
             "Parked messages and dead letters. It also needs `read` on their topics.",
             queue_shapes.Letters, (*_PAGE, "sort"),
         ),
@@ -230,7 +232,11 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
         row(
             "tasks", "GET /tasks/{topic}", _READ, tasks.listed,
             "A page of a topic's tasks, or one of them.", queue_shapes.TaskList,
-            ("id", "state", "before", "limit"),
+            ("id", "state", "function", "before", "limit"),
+        ),
+        row(
+            "task_functions", "GET /tasks/{topic}/functions", _READ, tasks.functions,
+            "The counts and run times of a topic's tasks, by function.", queue_shapes.TaskFunctions,
         ),
         row(
             "cancel_task", "POST /tasks/{topic}/cancel", _WRITE, tasks.cancel,
@@ -267,12 +273,12 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
         ),
         row(
             "replay", f"POST {_QUEUE}/replay", _READ_QUEUE, queues.replay,
-            "Deliver them again, each once. It also needs `read` on their topics.",
+            f"Deliver them again, each once. It also needs `read` on their topics, {_REPAIRING}",
             queue_shapes.Replayed, (), queue_shapes.Replay, stores=True,
         ),
         row(
             "dismiss", f"POST {_QUEUE}/dismiss", _READ_QUEUE, queues.dismiss,
-            "Give up parked messages and dead letters. It also needs `read` on their topics.",
+            f"Give up failed messages. It also needs `read` on their topics, {_REPAIRING}",
             queue_shapes.Affected, (), queue_shapes.Replay,
         ),
         row(

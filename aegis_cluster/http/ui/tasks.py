@@ -6,9 +6,11 @@ They act with the user's client (engine), and not through the shared status cach
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.message_json import jsonable, readable
+from aegis_cluster.client.tasks.functions import PER_STATE, summarize
 from aegis_cluster.client.tasks.listing import STATES
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.http.data.calls import answer, problem_of
@@ -35,9 +37,19 @@ async def listed(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskList
         return queue_shapes.TaskList([_row(await call.engine.task(task_id).status())])
     state: Any = call.choice("state", *STATES) if asked.get("state") else None
     found = await call.engine.list_tasks(
-        topic, state, count(call), before=asked.get("before") or None
+        topic,
+        state,
+        count(call),
+        function=asked.get("function") or None,
+        before=asked.get("before") or None,
     )
     return queue_shapes.TaskList(list(map(_row, found)))
+
+
+async def functions(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskFunctions:
+    found, incomplete = await summarize(call.engine.session, call.topic_name)
+    rows = [queue_shapes.TaskFunction(**asdict(summary)) for summary in found]
+    return queue_shapes.TaskFunctions(rows, incomplete, PER_STATE)
 
 
 async def cancel(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Cancelled | Response:
@@ -77,7 +89,12 @@ def _check_id(call: HttpCall, task_id: str) -> None:
 def _row(status: TaskStatus) -> queue_shapes.TaskRow:
     attempts = [
         queue_shapes.TaskAttempt(
-            attempt.number, attempt.worker, attempt.started_at, attempt.ended_at, attempt.error
+            attempt.number,
+            attempt.worker,
+            attempt.started_at,
+            attempt.ended_at,
+            attempt.error,
+            attempt.seconds,
         )
         for attempt in status.history
     ]

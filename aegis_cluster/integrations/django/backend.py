@@ -53,6 +53,7 @@ from aegis_cluster.integrations.topics import ensure_topic
 from aegis_cluster.sync.engine import portal_and_engine
 from aegis_cluster.sync.lazy_engine import LazyEngine
 from aegis_cluster.wire.payload import decode_payload
+from aegis_cluster.wire.task_header import FUNCTION_HEADER
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
@@ -249,6 +250,7 @@ class TaskBackend(BaseTaskBackend):
                 msgspec.to_builtins(record),
                 id=name,
                 at=run_after,
+                headers={FUNCTION_HEADER: record.task},
                 **terms,
             )
             record.id = handle.id
@@ -269,6 +271,7 @@ class TaskBackend(BaseTaskBackend):
             msgspec.to_builtins(record),
             id=secrets.token_urlsafe(ID_BYTES),
             at=record.run_after,
+            headers={FUNCTION_HEADER: record.task},
             **terms,
         )
         record.id = planned.id

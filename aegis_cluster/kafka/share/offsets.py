@@ -37,7 +37,7 @@ from aegis_cluster.kafka.messages.share import (
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share import queues
 from aegis_cluster.kafka.topic_ids import topic_id
-from aegis_cluster.security.acl.model import Kind, Operation
+from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.subscription_admin import ResetSubscription
 from aegis_cluster.wire.messages.subscriptions import GATEWAY_PREFIX, StartOffset
 from aegis_cluster.wire.protocol import NUMBER_MAX
@@ -147,7 +147,7 @@ async def alter(
         await queues.check_group(gateway, group)
         infos = await _existing(gateway, set(names) - refused)
         for name in infos:
-            await queues.check_permission(gateway, access, Operation.READ, name, group)
+            await queues.check_reset(gateway, access, name, group)
         await _change_topics(gateway, group, added=infos)
         for row in request.topics:
             moved = await _move(gateway, group, infos.get(row.topic_name), row)

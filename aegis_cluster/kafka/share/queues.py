@@ -112,6 +112,16 @@ async def check_permission(
                 access.require_also(Permission(operation, Kind.QUEUE, group), reported_as)
 
 
+async def check_reset(gateway: Gateway, access: Access, topic: str, group: str) -> None:
+    """Do as `check_permission`, with the permissions that a native client needs for a reset."""
+    await check_permission(gateway, access, Operation.READ, topic, group)
+    state = await state_of(gateway, topic, group) if access.is_checked else None
+    if state is None or (not state.has_tasks and state.token.startswith(GATEWAY_PREFIX)):
+        return
+    if state.has_tasks or not access.has(Operation.ALTER, Kind.QUEUE, group):
+        access.require_also(Permission(Operation.WRITE, Kind.TOPIC, topic), Kind.TOPIC)
+
+
 async def configured(
     gateway: Gateway, topic: str, group: str, configs: Mapping[str, str]
 ) -> OpenReply:

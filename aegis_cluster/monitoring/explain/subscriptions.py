@@ -68,6 +68,7 @@ def explain_subscription(observed: ObservedSubscription) -> list[Finding]:
         *without_leader(observed.partitions),
         *_limits(observed),
         *_lost(observed),
+        *_declined(observed.state),
         *_behind_transactions(observed),
         *_without_consumers(observed),
         *_busy(observed),
@@ -98,6 +99,20 @@ def _limits(observed: ObservedSubscription) -> Iterator[Finding]:
         text = f"The {observed.label} is held back: {what}"
         # Concurrency and rate limits that the user has configured do not count as blocking.
         yield Finding(f"limit_{name}", text, do, blocks=name not in LIMIT_OPTIONS)
+
+
+def declined_in_words(why: str, count: int) -> str:
+    return f"{pluralize(count, 'task', 'wait')} for a worker with other code, because {why}."
+
+
+def _declined(state: SubscriptionDescription) -> Iterator[Finding]:
+    for why, count in state.declined.items():
+        yield blocking_finding(
+            "declined",
+            declined_in_words(why, count),
+            "Deploy a worker that can run them, or cancel them. `aegis task list"
+            f" {state.topic} --state waiting` shows them.",
+        )
 
 
 def _lost(observed: ObservedSubscription) -> Iterator[Finding]:
@@ -147,11 +162,13 @@ def _busy(observed: ObservedSubscription) -> Iterator[Finding]:
 
 
 def _waiting(state: SubscriptionDescription) -> Iterator[Finding]:
-    if state.delayed:
+    if retrying := state.delayed - state.postponed:
         yield Finding(
             "delayed",
-            f"{pluralize(state.delayed, 'message', 'wait')} for the delay that a nack asked for.",
+            f"{pluralize(retrying, 'message', 'wait')} for the delay that a nack asked for.",
         )
+    if (postponed := state.postponed - sum(state.declined.values())) > 0:
+        yield Finding("postponed", f"Handlers have postponed {pluralize(postponed, 'message')}.")
     if state.to_bury:
         yield Finding(
             "to_bury",

@@ -83,6 +83,17 @@ def consumer(
     ]
 
 
+def viewer(
+    topics: Sequence[str], queues: Sequence[str] = (), dead_letters: Sequence[str] = ()
+) -> list[Permission]:
+    """A viewer sees messages, tasks and failures, and can neither take nor change any."""
+    return [
+        *_each([READ], Kind.TOPIC, [*topics, *dead_letters]),
+        *_each([READ], Kind.SUBJECT, _subjects(topics)),
+        *_each([Operation.DESCRIBE], Kind.QUEUE, queues or [ANY]),
+    ]
+
+
 def processor(
     application_id: str,
     sources: Sequence[str],
@@ -147,6 +158,7 @@ def operator() -> list[Permission]:
         OPERATE,  # change nodes and move replicas
         Permission(Operation.ALTER_CONFIGS, Kind.CLUSTER),
         *_each([Operation.ALTER, Operation.ALTER_CONFIGS], Kind.TOPIC, [ANY]),
+        Permission(Operation.ALTER, Kind.QUEUE, ANY),  # pause queues, and set their limits
     ]
 
 
@@ -177,6 +189,11 @@ PRESETS: Final = {
         "a consumer of --topic, by --group or --queue",
         ("topic", "group", "queue", "dead_letter"),
     ),
+    "viewer": Preset(
+        viewer,
+        "looking at the messages, tasks and failures of --topic",
+        ("topic", "queue", "dead_letter"),
+    ),
     "processor": Preset(
         processor, "a processor of --topic", ("topic", "output", "dead_letter"), "APPLICATION_ID"
     ),
@@ -186,7 +203,9 @@ PRESETS: Final = {
     "registry": Preset(registry, "registering any schema without HTTP"),
     "backup": Preset(backup, "backups, which read everything"),
     "monitor": Preset(monitor, "status, lags and metrics, without messages"),
-    "operator": Preset(operator, "a monitor that also changes nodes, topic settings and quotas"),
+    "operator": Preset(
+        operator, "a monitor that also changes nodes, topic settings and quotas, and pauses queues"
+    ),
     "admin": Preset(admin, "full access"),
 }
 

@@ -30,6 +30,7 @@ from aegis_cluster.wire.messages.subscriptions import (
     KeyDigest,
     KeyHash,
     QueueSettings,
+    Range,
     StartOffset,
     SubscriptionRequest,
 )
@@ -37,6 +38,7 @@ from aegis_cluster.wire.protocol import Api
 from aegis_cluster.wire.task_header import DELIVERIES_MAX
 
 RUNNING_LISTED_MAX: Final = 10_000
+RUN_TIME_BOUNDS_MS: Final = (10, 50, 250, 1_000, 5_000, 15_000, 60_000, 300_000, 1_800_000)
 
 
 class PartitionProgress(Message):
@@ -81,12 +83,32 @@ class ConsumerState(Message):
 
 
 class Counts(Message):
-    """Numbers of messages by state."""
+    """Numbers of messages by state.
+
+    postponed: those of `delayed` that do not wait because of a failure.
+    """
 
     ready: Number
     held: Number
     delayed: Number
     dead_letters: Number
+    postponed: Number = 0
+
+
+class FunctionRuns(Message):
+    """The attempts at one function's tasks that a coordinator has seen end.
+
+    retried, failed: the failures after which another attempt follows, or none.
+    buckets: the attempts by the first of `RUN_TIME_BOUNDS_MS` that they have not exceeded. The
+        last one has the others.
+    """
+
+    function: Text
+    buckets: list[Number]
+    succeeded: Number = 0
+    retried: Number = 0
+    failed: Number = 0
+    total_ms: Number = 0
 
 
 class RunningMessage(Message):
@@ -111,6 +133,7 @@ class SubscriptionState(Message):
     running: the oldest first.
     taken_back: grows with each replay of dead letters. Nodes before release 0.4 send neither.
     has_tasks: the queue keeps the states of its topic's tasks.
+    declined: the most frequent reasons why workers cannot take waiting tasks, with their counts.
     """
 
     token: Text
@@ -124,6 +147,9 @@ class SubscriptionState(Message):
     running: tuple[RunningMessage, ...] | None = None
     taken_back: Number | None = None
     has_tasks: bool = False
+    former_dead_letters: tuple[TopicName, ...] = ()
+    declined: tuple[tuple[Text, Number], ...] = ()
+    functions: tuple[FunctionRuns, ...] = ()
 
 
 class DescribeSubscription(SubscriptionRequest[SubscriptionState]):
@@ -220,6 +246,7 @@ class WrittenLetter(Message):
     original: its message; None if the topic no longer has that.
     key, digest: the hash and the digest of its key; see `task_header`.
     options: its packed priority and `max_deliveries`, if it is a task.
+    task: where its message was, if it is a task, even if the topic no longer has that.
     """
 
     first: Number
@@ -229,6 +256,7 @@ class WrittenLetter(Message):
     key: KeyHash | None
     options: TaskOptions = 0
     digest: KeyDigest = b""
+    task: StartOffset | None = None
 
 
 class FreshLetters(Message):
@@ -274,17 +302,28 @@ class DismissLetters(SubscriptionRequest[FreshLetters]):
     start: Number
     letters: Annotated[tuple[WrittenLetter, ...], Meta(max_length=SUBSCRIPTION_DEAD_LETTERS_MAX)]
 
+    @property
+    def is_release(self) -> bool:
+        """Whether it is a worker's note that the queue has no letter below `start`."""
+        return all(
+            letter.offset < self.start and letter.original is None for letter in self.letters
+        )
+
 
 class ResetSubscription(SubscriptionRequest[EmptyReply]):
     """Resets a queue.
 
     keeps_others: logs without a start stay as they are; see `versions.SHARE_GROUPS`.
+    finished, parked: later messages that are not delivered, as a backup has them; see
+        `versions.QUEUE_DEFINITIONS`.
     """
 
     api = Api.SUBSCRIPTION_RESET
     token: IdempotencyToken
     starts: tuple[StartOffset, ...]
     keeps_others: bool | UnsetType = UNSET
+    finished: tuple[Range, ...] = ()
+    parked: tuple[Parked, ...] = ()
 
 
 class DeleteSubscription(SubscriptionRequest[EmptyReply]):

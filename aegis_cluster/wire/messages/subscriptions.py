@@ -18,6 +18,7 @@ from aegis_cluster.limits import (
     ACK_TIMEOUT_MS_MIN,
     NACK_DELAY_MS_MAX,
     SUBSCRIPTION_DEAD_LETTERS_MAX,
+    SUBSCRIPTION_DEFINITION_CHARS_MAX,
     SUBSCRIPTION_IN_FLIGHT_MAX,
     SUBSCRIPTION_REASON_CHARS_MAX,
     SUBSCRIPTION_REPORT_OFFSETS_MAX,
@@ -49,6 +50,8 @@ R = TypeVar("R", bound=Message)
 Wanted = Annotated[int, Meta(ge=0, le=SUBSCRIPTION_IN_FLIGHT_MAX)]
 KeyHash = Annotated[int, Meta(ge=0, le=2**31)]
 KeyDigest = Annotated[bytes, Meta(max_length=KEY_DIGEST_BYTES)]
+DefinitionText = Annotated[str, Meta(max_length=SUBSCRIPTION_DEFINITION_CHARS_MAX)]
+"""A program's declaration of its queue. Only clients read it."""
 
 GATEWAY_PREFIX: Final = "kafka/"
 """Begins the names of a gateway's consumers, and the tokens of the queues that one has created."""
@@ -183,11 +186,14 @@ class OpenReply(Message):
 
     token: differs from that of an earlier subscription of the same name.
     periods: the last ones, the oldest first; only for `look`.
+    former_dead_letters: its earlier dead letter topics.
     """
 
     token: Text
     rules: QueueSettings
     periods: tuple[Period, ...] = ()
+    definition: DefinitionText = ""
+    former_dead_letters: tuple[TopicName, ...] = ()
 
 
 class OpenSubscription(SubscriptionRequest[OpenReply]):
@@ -196,6 +202,8 @@ class OpenSubscription(SubscriptionRequest[OpenReply]):
     mode: `look` fails if it is missing, `have` creates it, `update` changes its rules.
     given: refuse an existing subscription that has other rules.
     changed: the rules that `update` changes; by default all that release 0.4 has.
+    definition: stored with the new or changed rules; "" keeps the present one. Clients before
+        release 0.7 send none.
     """
 
     api = Api.SUBSCRIPTION_OPEN
@@ -205,6 +213,7 @@ class OpenSubscription(SubscriptionRequest[OpenReply]):
     starts: tuple[StartOffset, ...]
     given: bool
     changed: tuple[ShortText, ...] | UnsetType = UNSET
+    definition: DefinitionText | UnsetType = UNSET
 
     def sets(self, rule: str) -> bool:
         """Whether the request's value of this rule may be stored."""
@@ -408,6 +417,8 @@ EXPIRED_REASON: Final = "expired"
 """The reason for tasks that have expired."""
 POSTPONED: Final = "postponed"
 """The reason of a `release` by a handler, whose start counts for rate limits."""
+DECLINED: Final = "declined: "
+"""Begins the reason of a `release` by a worker whose code cannot take the call."""
 CANCELLATION_SEEN: Final = "cancelled"
 """The reason of an `extend` for cancelled tasks that are being interrupted."""
 
@@ -421,6 +432,7 @@ class SettleRange(Message):
     is_final: they get no further try.
     error_class: the path of the exception's class.
     key, digest: the hash and the digest of their key; see `DeliveredRun.lacks_keys`.
+    function: the one that these tasks call, by which their runs are counted.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A(ack|nack|release|extend|park)\Z")]
@@ -435,6 +447,7 @@ class SettleRange(Message):
     error_class: Name = ""
     key: KeyHash | None = None
     digest: KeyDigest = b""
+    function: Name = ""
 
 
 class SettleReply(Message):

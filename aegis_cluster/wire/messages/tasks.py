@@ -327,15 +327,18 @@ class Resolved(Message):
     """The reply to `ResolveTask`.
 
     has_letter: nothing was done, because the task has to be resolved with its dead letter.
+    is_done: false if another request has resolved the task. Nodes before release 0.7 do not say.
     """
 
     has_letter: bool
+    is_done: bool = True
 
 
 class ResolveTask(TaskRequest[Resolved]):
     """Retry or dismiss a task, if it has failed after so many attempts.
 
-    lacks_letter: the client has found no dead letter of it.
+    lacks_letter: resolve it without its dead letter. From release 0.7 on, that is obsolete then.
+    session: identifies the request, so that a repeat is recognised.
     key_hash, digest, options: the hash and digest of its message's key, and its packed priority and
     `max_deliveries`.
     """
@@ -348,6 +351,7 @@ class ResolveTask(TaskRequest[Resolved]):
     key_hash: KeyHash | None
     digest: KeyDigest
     options: TaskOptions
+    session: ShortText = ""
 
 
 class Candidates(Message):

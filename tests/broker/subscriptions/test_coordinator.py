@@ -291,7 +291,7 @@ def test_a_message_is_parked_after_its_last_try_and_a_replay_grants_new_tries() 
     model.fail_over()
     assert model.report(1, 1) == 1, "the position has moved past the parked message"
     exchange = Exchange()
-    FailedMessageRequests(store=None).resolve_parked(
+    FailedMessageRequests(store=None, authorizer=None).resolve_parked(
         model.coordinator, exchange, ReplayParked(*KEY, None)
     )
     model.partition.commit()

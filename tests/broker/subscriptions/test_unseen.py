@@ -155,7 +155,7 @@ def test_a_replay_keeps_the_delivery_count_and_grants_all_tries_again() -> None:
     assert handed(model, "a") == {0: (1, False)}
     assert accepted(model, "a", "nack", 0, 2)
     assert parked(model) == [0]
-    FailedMessageRequests(store=None).resolve_parked(
+    FailedMessageRequests(store=None, authorizer=None).resolve_parked(
         model.coordinator, Exchange(), ReplayParked(*KEY, None)
     )
     assert handed(model, "a")[0][0] > 1

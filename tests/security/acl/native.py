@@ -20,6 +20,7 @@ AS_CLUSTER = (need("cluster_action", "cluster"),)
 READ, WRITE = need("read", "topic", "t"), need("write", "topic", "t")
 SEE = need("describe", "topic", "t")
 GROUP, QUEUE = need("read", "group", "g"), need("read", "queue", "s")
+SEE_QUEUE = need("describe", "queue", "s")
 ID = need("write", "transactional_id", "x")
 RULES = [30_000, 5, "dead", "round_robin", False]
 
@@ -40,6 +41,11 @@ def cases(log):
     def each(names, *needs, **more):
         return [case(Api[name], *needs, **more) for name in names.split()]
 
+    def repair(api, fields=None):
+        """`alter` does only while the queue has no tasks."""
+        return case(api, QUEUE, READ, WRITE, fields=fields, or_last=need("alter", "queue", "s"))
+
+    plain, letter = [30_000, 5, "", "round_robin", False], [0, 0, [log, 0], 1, None]
     data, creating = [batch(b"x")], (need("create", "cluster"),)
     queue = ["t", "s"]
     resolving = [False, False, None, b"", 2]
@@ -109,7 +115,14 @@ def cases(log):
         case(Api.REPORT_FORGET, need("alter", "topic", "t")),
         case(Api.REPORT_LIST),
         case(Api.LEASE, need("read", "group", "job")),
-        case(Api.SUBSCRIPTION_OPEN, QUEUE, READ),
+        case(Api.SUBSCRIPTION_OPEN, SEE_QUEUE, SEE, note="to look"),
+        case(Api.SUBSCRIPTION_OPEN, QUEUE, READ, fields=[*queue, "have", "k", plain, [], False]),
+        case(
+            Api.SUBSCRIPTION_OPEN,
+            *(need("alter", "queue", "s"), SEE),
+            fields=[*queue, "update", "", plain, [], False, ["paused"]],
+            note="to pause it",
+        ),
         case(
             Api.SUBSCRIPTION_OPEN,
             *(QUEUE, READ, need("alter", "queue", "s"), need("write", "topic", "dead")),
@@ -117,11 +130,27 @@ def cases(log):
             note="to update it",
         ),
         *each("SUBSCRIPTION_POLL SUBSCRIPTION_REPORT SUBSCRIPTION_LEAVE", QUEUE, READ),
-        *each("SUBSCRIPTION_PARKED SUBSCRIPTION_REPLAY", QUEUE, READ),
+        case(Api.SUBSCRIPTION_PARKED, SEE_QUEUE, READ),
+        repair(Api.SUBSCRIPTION_REPLAY),
         case(Api.SUBSCRIPTION_SETTLE, QUEUE, READ, fields=[*queue, "k", "c", 1, []]),
         case(Api.SUBSCRIPTION_DEAD_LETTERS, QUEUE, READ, fields=[*queue, "k", "c", 1, 0, []]),
-        case(Api.SUBSCRIPTION_RESET, QUEUE, READ, fields=[*queue, "k", []]),
-        case(Api.SUBSCRIPTION_REPLAY_LETTERS, QUEUE, READ, fields=[*queue, "k", 0, log, 0, []]),
+        repair(Api.SUBSCRIPTION_RESET, [*queue, "k", []]),
+        repair(Api.SUBSCRIPTION_REPLAY_LETTERS, [*queue, "k", 1, log, 0, []]),
+        case(
+            Api.SUBSCRIPTION_REPLAY_LETTERS,
+            *(SEE_QUEUE, READ),
+            fields=[*queue, "k", 0, log, 0, []],
+            note="to look",
+        ),
+        repair(Api.SUBSCRIPTION_DISMISS),
+        repair(Api.SUBSCRIPTION_PURGE),
+        repair(Api.SUBSCRIPTION_DISMISS_LETTERS, [*queue, "k", 1, log, 0, [letter]]),
+        case(
+            Api.SUBSCRIPTION_DISMISS_LETTERS,
+            *(QUEUE, READ),
+            fields=[*queue, "k", 0, log, 0, []],
+            note="to release none",
+        ),
         case(Api.TASK_USE, WRITE),
         *each("TASK_ENQUEUE TASK_VALUES", WRITE, parts=tasks),
         *each("TASK_DESCRIBE TASK_WATCH", READ),
@@ -129,9 +158,7 @@ def cases(log):
         *each("TASK_END TASK_CANCEL", WRITE, READ),
         case(Api.TASK_RESOLVE, WRITE, READ, fields=["t", "", log, [log, 0], 1, *resolving]),
         *each("TASK_LIST TASK_OUTCOMES TASK_REMOVED", READ),
-        *each("SUBSCRIPTION_DISMISS SUBSCRIPTION_PURGE", QUEUE, READ),
-        case(Api.SUBSCRIPTION_DISMISS_LETTERS, QUEUE, READ, fields=[*queue, "k", 0, log, 0, []]),
-        case(Api.SUBSCRIPTION_DESCRIBE, need("describe", "queue", "s"), SEE),
+        case(Api.SUBSCRIPTION_DESCRIBE, SEE_QUEUE, SEE),
         case(Api.SUBSCRIPTION_DELETE, need("delete", "queue", "s"), SEE),
         *each("TRANSACTION_INIT TRANSACTION_END TRANSACTION_ABORT TRANSACTION_RELEASE", ID),
         case(Api.TRANSACTION_JOIN, ID, WRITE),

@@ -22,13 +22,18 @@ def need(operation, kind, *name):
 
 class Case(NamedTuple):
     """request: whatever the protocol sends. instead: each would do in the place of all needs.
-    is_for_users: False if no rule allows it."""
+    is_for_users: False if no rule allows it. or_last: would do in the place of the last need."""
 
     name: str
     request: Any
     needs: tuple[Permission, ...] = ()
     instead: tuple[Permission, ...] = ()
     is_for_users: bool = True
+    or_last: Permission | None = None
+
+    def substitutes(self, missing):
+        is_last = self.or_last is not None and missing == self.needs[-1]
+        return (*self.instead, *[self.or_last] * is_last)
 
 
 class Row(NamedTuple):
@@ -47,6 +52,8 @@ def rows(case):
         yield Row("all rights", _denied(case, None), False)
     if case.needs:
         yield Row("the exact right", [_rule(wanted) for wanted in case.needs], True)
+    if case.or_last is not None:
+        yield Row(f"{case.or_last}", [*map(_rule, (*case.needs[:-1], case.or_last))], True)
     for other in case.instead:
         yield Row(f"only {other}", [_rule(other)], True)
 
@@ -60,7 +67,7 @@ def _all_but(case, missing):
     resources = [(kind, name) for kind in _KINDS[:-1] for name in sorted(names)]
     enough = {
         Permission(operation, *wanted[1:])
-        for wanted in (missing, *case.instead)
+        for wanted in (missing, *case.substitutes(missing))
         for operation in (wanted.operation, *IMPLIED_BY.get(wanted.operation, ()))
     }
     return [
@@ -74,7 +81,7 @@ def _all_but(case, missing):
 def _denied(case, missing):
     rules = [_rule(Permission(Operation.ALL, kind, "*")) for kind in _KINDS[:-1]]
     rules.append(_rule(Permission(Operation.ALL, Kind.CLUSTER)))
-    denied = () if missing is None else (missing, *case.instead)
+    denied = () if missing is None else (missing, *case.substitutes(missing))
     return rules + [_rule(wanted, Effect.DENY) for wanted in denied]
 
 

@@ -16,5 +16,6 @@ With I/O:
 
 - `manager`: a table in use, for whose machine `live` writes. `watchers`: the clients that wait.
 - `store`: flushes rows to disk, and looks them up. `transfer`: moves a table to its queue.
+- `run_counts`: the attempts and run times of each function.
 - `sweep`: notices what has happened to messages elsewhere. `requests`: checks and routes requests.
 """

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from aegis_cluster.broker.subscriptions.commands import AttemptFailure as LetterFailure
 from aegis_cluster.broker.subscriptions.commands import RecordFailure
 from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETTLED, TaskSnapshot
+from aegis_cluster.limits import TASK_FAILURE_KEPT_MS, TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT
 from aegis_cluster.wire.messages.subscriptions import (
     COMPACTED_AWAY,
     EXPIRED_REASON,
@@ -27,7 +28,7 @@ from aegis_cluster.wire.messages.subscriptions import (
 )
 from aegis_cluster.wire.messages.tasks import State, key_at
 from aegis_cluster.wire.task_header import is_task
-from aegis_cluster.wire.task_records import REMOVED, Attempt, Failure, Outcome
+from aegis_cluster.wire.task_records import REMOVED, Attempt, Deferral, Failure, Outcome
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Settle
@@ -59,6 +60,13 @@ class Deliveries:
     @property
     def result_ttl_ms(self) -> int:
         return self.state.rules.result_ttl_ms
+
+    @property
+    def failure_kept_ms(self) -> int:
+        """How long a failure is kept if nobody resolves it."""
+        rules = self.state.rules
+        limit_ms = TASK_KEPT_MS_MAX if rules.keep_unfinished else TASK_FAILURE_KEPT_MS
+        return max(limit_ms, rules.result_ttl_ms)
 
     @property
     def has_lost(self) -> bool:
@@ -139,17 +147,21 @@ def finish_deliveries(
         key = key_at(log, offset)
         attempts = progress.deliveries(offset)
         worker, started_ms = ("", 0) if lock is None else workers[lock]
-        result: Outcome | Attempt | None = None
+        ran = (attempts, worker, started_ms)
+        result: Outcome | Attempt | Deferral | None = None
         if mark is not None and mark.kind == "ack":
             ended = State.EXPIRED if mark.reason else State.SUCCEEDED
             attempts -= bool(mark.reason)
             is_removed = mark.reason in (LOST, COMPACTED_AWAY)
             value = REMOVED if is_removed else answers.results.get(position, b"")
             result = Outcome(key, now_ms, keep_ms, ended, attempts, worker, started_ms, value)
+            # Even without a `result_ttl`, it has to reach the disk to replace an earlier failure.
+            if progress.is_replayed(offset) or state.periods:
+                result.keep_ms = max(1, keep_ms)
         elif position in parked or dispatcher.needs_dead_letter(log, offset):
             error = dispatcher.failure_of(log, offset).error
             why = _failure(mark, error or parked.get(position)).encode()
-            result = Outcome(key, now_ms, keep_ms, State.FAILED, attempts, worker, started_ms, why)
+            result = Outcome(key, now_ms, queue.failure_kept_ms, State.FAILED, *ran, why)
             if position not in parked and not (mark and mark.reason):
                 failure = LetterFailure(error if mark is None else "")
                 failures.append(RecordFailure(state.key, log, (offset,), failure))
@@ -157,7 +169,9 @@ def finish_deliveries(
         elif mark.kind == "nack" if mark else lock and not lock.unseen and not delivery.at_ms:
             until_ms = keep_ms + (mark.delay_ms if mark else 0)
             why = _failure(mark, NO_RESULT).encode()
-            result = Attempt(key, now_ms, until_ms, attempts, worker, started_ms, why)
+            result = Attempt(key, now_ms, until_ms, *ran, why)
+        elif mark is not None and mark.kind == "release" and mark.reason:
+            result = Deferral(key, now_ms, mark.delay_ms + TASK_RESULT_MS_DEFAULT, mark.reason)
         machine.conclude(position, result)
     return failures
 

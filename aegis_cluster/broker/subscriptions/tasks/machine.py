@@ -52,6 +52,8 @@ from aegis_cluster.wire.task_records import (
     NO_RECORDS,
     REMOVED,
     Attempt,
+    Deferral,
+    FailedName,
     Outcome,
     Placement,
     Progress,
@@ -151,7 +153,10 @@ class TaskMachine:
         status = self._status_at(position, records.outcome)
         # The queue has no count for a delivery that waits on disk, or that was purged.
         if status.state in (State.RETRYING, State.CANCELLED) and not status.attempts:
-            return status._replace(attempts=max((a.number for a in records.attempts), default=0))
+            attempts = max((attempt.number for attempt in records.attempts), default=0)
+            if status.state is State.RETRYING and records.deferral and not attempts:
+                return status._replace(state=State.WAITING)
+            return status._replace(attempts=attempts)
         return status
 
     def is_unfinished(self, key: str) -> bool:
@@ -315,6 +320,9 @@ class TaskMachine:
             usual_ms = TASK_RESULT_MS_DEFAULT if submission is None else submission.keep_ms
             keep_ms = self._name_kept_ms(usual_ms)  # the task may be older than its queue
             self.effects.records.append(Placement(key, self.now_ms, keep_ms, target))
+            if records.placement is not None:  # the failure of its first message is resolved
+                earlier = Outcome(records.placement.target, self.now_ms, 1, State.EXPIRED)
+                self.effects.records.append(earlier)
         elif records.placement.target != target:
             return
         if (claimed := self._claims.find(key)) is not None:
@@ -337,6 +345,28 @@ class TaskMachine:
             )
         if is_due:
             self.effects.records.append(Placement(key, self.now_ms, keep_ms, target))
+
+    def keep_failed_name(self, position: Position, name: str, keep_ms: int) -> None:
+        """Keep the name of a failed task, whose dead letter may outlive its message."""
+        key = key_named(name)
+        target = key_at(*position)
+        known = self._records(key).placement
+        if known is not None and known.target == target and known.keep_ms < keep_ms:
+            until_ms = self.now_ms + known.keep_ms - self._age_of(known.time_ms)
+            self.effects.records += [
+                Placement(key, self.now_ms, keep_ms, target),
+                FailedName(target, self.now_ms, keep_ms, key, until_ms),
+            ]
+
+    def _release_failed_name(self, key: str) -> None:
+        if (name := self._records(key).failed_name) is not None:
+            keep_ms = max(
+                name.until_ms - self.now_ms, self._name_kept_ms(2 * TASK_RESULT_MS_DEFAULT)
+            )
+            self.effects.records += [
+                Placement(name.name_key, self.now_ms, keep_ms, key),
+                FailedName(key, self.now_ms, 1, name.name_key, name.until_ms),
+            ]
 
     def _is_republished(self, placement: Placement, position: Position) -> bool:
         """Whether a task has a second message, made from the dead letter of its first."""
@@ -370,7 +400,7 @@ class TaskMachine:
             keep_ms = max(self._result_ttl_ms, TASK_RESULT_MS_DEFAULT)
             self.effects.records.append(Progress(key_at(*position), self.now_ms, keep_ms, value))
 
-    def conclude(self, position: Position, result: Outcome | Attempt | None) -> None:
+    def conclude(self, position: Position, result: Outcome | Attempt | Deferral | None) -> None:
         """Note that a worker no longer has a task.
 
         result: None if the worker has not begun the task.
@@ -468,6 +498,7 @@ class TaskMachine:
         its unique name, and its expiry no longer applies."""
         if self._table.size < TASK_UNFLUSHED_BYTES_MAX:  # a replay does not wait for a history
             self._keep_last_attempt(key_at(*position))
+        self._release_failed_name(key_at(*position))
         name = self._records(key_at(*position)).unique_name
         if name is None or self._table.is_cancelled(*position):
             return
@@ -485,8 +516,10 @@ class TaskMachine:
             status = self.status(key)
             if status.state is State.FAILED:
                 self._keep_last_attempt(key)
+                self._release_failed_name(key)
                 ended = (State.CANCELLED, status.attempts)
-                outcome = Outcome(key, self.now_ms, self._result_ttl_ms, *ended)
+                # Even without a `result_ttl`, it has to reach the disk to replace the failure.
+                outcome = Outcome(key, self.now_ms, max(1, self._result_ttl_ms), *ended)
                 self.effects.records.append(outcome)
                 self._forbid(position)
                 self._ended[key] = TaskSnapshot(*ended, implied=outcome)

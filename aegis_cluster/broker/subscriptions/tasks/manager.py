@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.broker.subscriptions.commands import TaskChanges, TaskCommand, TaskTableState
 from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
 from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
+from aegis_cluster.broker.subscriptions.tasks.run_counts import RunCounts
 from aegis_cluster.broker.subscriptions.tasks.watchers import Watchers
 from aegis_cluster.ids import NO_INDEX
 from aegis_cluster.wire.messages.tasks import EndTaskReply, State, TaskView, is_value, position_in
@@ -63,6 +64,7 @@ class TaskManager:
         """Whether a request has come since the last sweep."""
         self.log_starts: dict[LogId, int] = {}
         """The first offsets of the topic's logs, as the sweeps have last heard them."""
+        self.runs = RunCounts()
         self.watchers = Watchers(self.answer)
         self._ending: list[tuple[Exchange, TaskView, int]] = []
         """The requests that wait until a worker has heard of a cancellation, with their time."""

@@ -107,6 +107,11 @@ class TaskTable:
     def topic(self) -> str:
         return self.ownership.key.topic
 
+    @property
+    def is_current(self) -> bool:
+        """Whether it has the tasks, even if it is about to pass them on."""
+        return self.ownership.state in (TaskTableState.HERE, TaskTableState.LEAVING)
+
     def all_rows(self) -> list[TaskRow]:
         return list(chain.from_iterable(self.rows.values()))
 

@@ -170,7 +170,8 @@ export function queue(page, topic, name) {
     if (queue.paused !== wasPaused) fill(actions, controls(queue, () => summary.reload()));
     wasPaused = queue.paused;
     return figures(["Workers", number(queue.consumers)], ["Unsettled", number(queue.lag)], ["In work", number(queue.held)],
-      ["Waiting for a retry", number(queue.delayed)], ["Parked", number(queue.parked), queue.parked ? "warn" : ""],
+      ["Waiting for a retry", number(queue.delayed - queue.postponed)], ["Postponed", number(queue.postponed)],
+      ["Parked", number(queue.parked), queue.parked ? "warn" : ""],
       ["Dead letters", deadCount(queue), queue.dead_letters ? "bad" : ""]);
   }, 1000);
   const tab = page.query.get("tab");

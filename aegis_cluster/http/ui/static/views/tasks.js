@@ -2,10 +2,10 @@
 
 import { api, json, post, withQuery } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { count, number } from "../lib/format.js";
+import { count, duration, number } from "../lib/format.js";
 import { openable } from "../lib/messages.js";
 import {
-  badge, block, button, choice, command, dialog, empty, facts, filter, heading, link, listing, live, muted, noneYet, table, to, topicLink, when,
+  badge, block, button, choice, command, dialog, empty, facts, filter, heading, link, listing, live, muted, noneYet, notice, table, tabs, to, topicLink, when,
 } from "../lib/parts.js";
 
 const PAGE_SIZE = 50;
@@ -15,6 +15,7 @@ const UNFINISHED = ["delayed", "waiting", "running", "retrying"];
 const title = (state) => state[0].toUpperCase() + state.slice(1);
 const line = (text) => text && h("span.mono", text.replace(/\s+/g, " ").slice(0, 200));
 const part = (label, text) => text && h("div", h("p.label", label), block(text));
+const took = (seconds) => (seconds == null ? "" : seconds < 1 ? `${Math.round(seconds * 1000)} ms` : duration(seconds));
 
 export function tasks(page) {
   const open = (event) => {
@@ -70,9 +71,10 @@ export function taskList(page, topic) {
 
   const details = (task) => [
     facts([
-      ["ID", task.id], ["Key", task.key], ["Priority", task.priority],
+      ["ID", task.id], ["Function", task.function], ["Key", task.key], ["Priority", task.priority],
       ...["enqueued", "due", "expires", "started", "finished"].filter((name) => task[`${name}_at`]).map((name) => [title(name), h("span", when(task[`${name}_at`]))]),
     ]),
+    task.waiting_reason && notice(task.waiting_reason, "warn"),
     part("Payload", task.payload),
     part("Progress", task.progress),
     part("Result", task.result),
@@ -81,6 +83,7 @@ export function taskList(page, topic) {
       ["Attempt", (row) => number(row.number), "number.tight"],
       ["Worker", (row) => row.worker || muted("unknown"), "wrap"],
       ["Started", (row) => row.started_at && when(row.started_at), "wide"],
+      ["Took", (row) => took(row.seconds), "number.tight"],
       ["Error", (row) => row.error, "wrap"],
     ], task.history),
     UNFINISHED.includes(task.state) && h("div.actions", button("Cancel this task", () => cancel(task))),
@@ -100,11 +103,12 @@ export function taskList(page, topic) {
     return [
       openable("Tasks", [
         ["ID", (row) => row.id.slice(topic.length + 1), "mono.tight"],
+        ...(tasks.some((row) => row.function) ? [["Function", (row) => row.function, "key"]] : []),
         ["State", (row) => badge(title(row.state), TONES[row.state]), "tight"],
         ["Enqueued", (row) => row.enqueued_at && when(row.enqueued_at), "tight.wide"],
         ["Attempts", (row) => number(row.attempts), "number.tight.wide"],
         ["Payload", (row) => line(row.payload), "rest.half.wide"],
-        ["Result, error or progress", (row) => line(row.result ?? row.error ?? row.progress), "rest.half"],
+        ["Result, error or progress", (row) => line(row.result ?? row.error ?? row.waiting_reason ?? row.progress), "rest.half"],
       ], tasks, details),
       h("footer", muted(count(tasks.length, "task")), h("div.actions",
         page.query.get("before") && button("Newest", () => change({ before: null })),
@@ -115,17 +119,45 @@ export function taskList(page, topic) {
   const load = (signal) => {
     const wanted = page.query.get("q")?.trim();
     const id = wanted && (wanted.startsWith(`${topic}:`) ? wanted : `${topic}:${wanted}`);
-    return json(withQuery(api`/tasks/${topic}`, { id, state: page.query.get("state"), before: page.query.get("before"), limit: PAGE_SIZE }), { signal });
+    return json(withQuery(api`/tasks/${topic}`, { id, state: page.query.get("state"), function: page.query.get("function"), before: page.query.get("before"), limit: PAGE_SIZE }), { signal });
   };
   const list = live(page, load, draw);
   const states = [["", "All states"], ...Object.keys(TONES).map((state) => [state, title(state)])];
+  const functionInput = h("input", {
+    type: "search", placeholder: "Function", "aria-label": "Function", value: page.query.get("function"),
+    onchange: ({ target }) => change({ function: target.value.trim() || null, before: null }),
+  });
   return h("section.card",
     h("header", filter(page, "Find a task by its ID", list.reload),
-      h("div.actions", choice("State", states, page.query.get("state") ?? "", (state) => change({ state, before: null })), button("Refresh", list.reload),
+      h("div.actions", functionInput, choice("State", states, page.query.get("state") ?? "", (state) => change({ state, before: null })), button("Refresh", list.reload),
         button("Cancel by key", cancelKey))),
     list);
 }
 
+/** The counts and run times of each function, with links to its tasks. */
+function functions(page, topic) {
+  const tasksLink = (row, text, state) =>
+    row.function == null ? text : link(withQuery(to`/tasks/${topic}`, { function: row.function, state }), text);
+  const draw = ({ functions, incomplete, per_state }) => {
+    if (!functions.length) return empty("No tasks", "Functions appear here once they have tasks.");
+    const counts = Object.keys(functions[0].counts).map((state) =>
+      [title(state), (row) => (row.counts[state] ? tasksLink(row, number(row.counts[state]), state) : muted("0")), "number"]);
+    return [
+      incomplete.length > 0 && notice(`More than ${number(per_state)} tasks are ${incomplete.join(" and ")}. Only so many of each state are counted.`, "warn"),
+      table("Functions", [
+        ["Function", (row) => tasksLink(row, row.function ?? muted("none")), "wrap"],
+        ...counts,
+        ["Median run time", (row) => took(row.median_seconds), "number"],
+        ["Longest", (row) => took(row.max_seconds), "number"],
+      ], functions),
+    ];
+  };
+  const list = live(page, api`/tasks/${topic}/functions`, draw);
+  return h("section.card", h("header", h("div.actions", button("Refresh", list.reload))), list);
+}
+
 export function tasksOf(page, topic) {
-  return [heading(topic, { under: [link(to`/tasks`, "Tasks"), " / ", topicLink(topic)] }), taskList(page, topic)];
+  return [heading(topic, { under: [link(to`/tasks`, "Tasks"), " / ", topicLink(topic)] }),
+    tabs(page, [["tasks", "Tasks"], ["functions", "Functions"]]),
+    (page.query.get("tab") === "functions" ? functions : taskList)(page, topic)];
 }

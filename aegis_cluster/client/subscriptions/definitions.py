@@ -1,0 +1,176 @@
+"""Compares the options that a program declares for its queue with the stored ones.
+
+The rule it protects: a restart is no deployment. The queue stores the values that the code had at
+its last start, and a start changes only the options whose values in the code are new.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from aegis_cluster.client.subscriptions.descriptions import (
+    RULE_OF,
+    PersistentConfig,
+    binding,
+    config_from,
+    differing,
+)
+from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.limits import SUBSCRIPTION_DEFINITION_CHARS_MAX
+
+if TYPE_CHECKING:
+    from aegis_cluster.wire.messages.subscriptions import OpenReply, QueueSettings
+
+_ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]*")
+"""In the text of a validator within an annotation. It differs from one process to the next."""
+
+
+class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The stored definition of a queue.
+
+    options: those that the code has named, as `_comparable` returns them.
+    handler: see `name_of_handler`.
+    functions: the signatures of a `TaskQueue`.
+    """
+
+    options: dict[str, Any] = {}
+    handler: str = ""
+    payload_type: str = ""
+    functions: dict[str, str] | None = None
+
+    @classmethod
+    def of(cls, opened: OpenReply) -> QueueDefinition:
+        with suppress(ValueError):
+            return msgspec.json.decode(opened.definition, type=cls)
+        return cls()
+
+    def encode(self) -> str:
+        text = msgspec.json.encode(self, order="sorted").decode()
+        if len(text) <= SUBSCRIPTION_DEFINITION_CHARS_MAX or not self.functions:
+            return text
+        names = dict.fromkeys(self.functions, "") if any(self.functions.values()) else None
+        return replace(self, functions=names).encode()
+
+
+class OptionChanges(NamedTuple):
+    """The effect of a start on a queue that exists.
+
+    changed, overridden: the options whose stored values differ from the code's, each with a text.
+        The code has a new value for the former, and an operator has changed the latter.
+    left_behind: texts about the options that the code has set, and names no longer.
+    error: why the start is refused.
+    """
+
+    changed: dict[str, str]
+    overridden: dict[str, str]
+    left_behind: list[str]
+    error: ConfigError | None
+
+    @property
+    def warnings(self) -> list[str]:
+        kept = (
+            f"{text}, because an operator has changed it. That stays until `aegis queue update`"
+            " changes it again, or the code has another value."
+            for text in self.overridden.values()
+        )
+        return [*kept, *self.left_behind]
+
+
+@dataclass(frozen=True, slots=True)
+class DeclaredQueue:
+    """A queue as a program declares it.
+
+    named: the options that were given.
+    """
+
+    topic: str
+    name: str
+    config: PersistentConfig
+    named: Sequence[str]
+    handler: str = ""
+    payload_type: str = ""
+    functions: Mapping[str, str] | None = None
+
+    @property
+    def stored_options(self) -> list[str]:
+        return [name for name in binding(self.config, self.named) if name in RULE_OF]
+
+    def definition(self, before: QueueDefinition) -> QueueDefinition:
+        """Return the definition to store. It keeps what only other programs declare."""
+        rules = self.config.rules
+        options = {name: _comparable(rules, name) for name in self.stored_options}
+        if not self.handler:
+            return replace(before, options=before.options | options)
+        functions = None if self.functions is None else dict(self.functions)
+        return QueueDefinition(before.options | options, self.handler, self.payload_type, functions)
+
+    def compare(self, stored: QueueSettings, before: QueueDefinition) -> OptionChanges:
+        rules = self.config.rules
+        others = differing(stored, self.config, self.named)
+        overridden = {
+            name: text
+            for name, text in others.items()
+            if before.options.get(name) == _comparable(rules, name)
+        }
+        changed = {name: text for name, text in others.items() if name not in overridden}
+        if self.config.on_mismatch == "update":
+            return OptionChanges(changed, overridden, self._left_behind(stored, before), None)
+        error = ConfigError(
+            f"{self.mismatch_in_words(changed)} Leave them out to take it as it is, or change them"
+            ' with `aegis queue update` or on_mismatch="update".',
+            key=RULE_OF.get(next(iter(changed), "")),
+        )
+        return OptionChanges(changed, overridden, [], error if changed else None)
+
+    def mismatch_in_words(self, changed: Mapping[str, str]) -> str:
+        options = ", ".join(changed.values())
+        return f"Subscription {self.name} of {self.topic} exists with other options: {options}."
+
+    def _left_behind(self, stored: QueueSettings, before: QueueDefinition) -> list[str]:
+        usual = PersistentConfig()
+        return [
+            f"The code no longer names {name}, so it stays {getattr(config_from(stored), name)}."
+            f" Pass {name}={getattr(usual, name)!r} to reset it."
+            for name in differing(stored, usual, before.options)
+            if name not in self.named and before.options[name] == _comparable(stored, name)
+        ]
+
+    def inherited_from(self, predecessor: OpenReply) -> dict[str, Any]:
+        """Return the pause and the limits that stay when the queue is renamed."""
+        stored = predecessor.rules
+        changed = self.compare(stored, QueueDefinition.of(predecessor)).changed
+        kept = [name for name in LIMIT_OPTIONS if name not in changed]
+        return {name: getattr(stored, name) for name in (*kept, "paused")}
+
+
+def describe_type(kind: Any) -> str:
+    """Return the name of a type, with the fields of its models and the values of its enums."""
+    from aegis_cluster.wire.models import hints, kinds  # few programs need these
+
+    details = []
+    for part in hints.all_parts(kind):
+        if hints.has_fields(part):
+            fields = hints.declared_fields(part).items()
+            listed = ", ".join(f"{key}: {kinds.name_of(field.kind)}" for key, field in fields)
+            details.append(f"{kinds.name_of(part)}({listed})")
+        elif isinstance(part, type) and issubclass(part, Enum):
+            details.append(f"{part.__name__}{[member.value for member in part]}")
+    name = kinds.name_of(kind)
+    return _ADDRESS.sub("", f"{name} with {', '.join(details)}" if details else name)
+
+
+def _comparable(rules: QueueSettings, option: str) -> Any:
+    value = getattr(rules, RULE_OF[option])
+    if option == "dead_letter":  # who may see the queue need not be allowed to see that topic
+        return hashlib.blake2b(value.encode(), digest_size=8).hexdigest()
+    return value

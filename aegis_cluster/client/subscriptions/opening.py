@@ -1,0 +1,68 @@
+"""Opens a queue for a program: creates it, or brings its stored options up to date."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from aegis_cluster import versions
+from aegis_cluster.client.subscriptions.definitions import QueueDefinition
+from aegis_cluster.client.subscriptions.descriptions import IF_NEW, RULE_OF
+from aegis_cluster.client.subscriptions.renaming import take_over
+from aegis_cluster.errors import Forbidden
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
+    from aegis_cluster.client.subscriptions.definitions import DeclaredQueue
+    from aegis_cluster.wire.messages.subscriptions import OpenReply, StartOffset
+
+log = logging.getLogger("aegis_cluster.client.subscriptions.persistent")
+
+
+async def open_queue(
+    calls: SubscriptionCalls,
+    declared: DeclaredQueue,
+    starts: tuple[StartOffset, ...],
+    deadline: float,
+) -> OpenReply:
+    """Open the queue. Raises `ConfigError` if the start is refused.
+
+    starts: where a new queue begins.
+    """
+    release = calls.cluster.metadata.release
+    rules = declared.config.rules
+    if declared.config.keep_unfinished == IF_NEW:
+        # This must not finalize (irreversibly complete) the upgrade of a single node.
+        rules.keep_unfinished = versions.supports_feature(versions.QUEUE_CONTROLS, release)
+    predecessor = await take_over(calls.cluster, declared, deadline)
+    inherited = {} if predecessor is None else declared.inherited_from(predecessor)
+    rules = replace(rules, **inherited)
+
+    def changed_definition(before: QueueDefinition) -> str:
+        after = declared.definition(before)
+        is_stored = versions.supports_feature(versions.QUEUE_DEFINITIONS, release)
+        return after.encode() if is_stored and after.encode() != before.encode() else ""
+
+    first = changed_definition(QueueDefinition())
+    opened = await calls.open("have", deadline, rules, starts, first)
+    before = QueueDefinition.of(opened)
+    changes = declared.compare(opened.rules, before)
+    changed = {name: text for name, text in changes.changed.items() if name not in inherited}
+    if changed and changes.error is not None:
+        raise changes.error
+    if changed:
+        log.warning("%s They are updated.", declared.mismatch_in_words(changed))
+    for warning in changes.warnings:
+        log.warning("Subscription %s of %s: %s", declared.name, declared.topic, warning)
+    names = [RULE_OF[name] for name in changed]
+    names += [name for name, value in inherited.items() if getattr(opened.rules, name) != value]
+    definition = changed_definition(before)
+    if names:
+        return await calls.update(opened, rules, names, deadline, definition)
+    if definition:
+        with suppress(Forbidden):  # a worker need not be allowed to change its queue
+            return await calls.update(opened, rules, [], deadline, definition)
+    return opened
