@@ -191,12 +191,15 @@ class TaskRestore:
         parked = []
         for old, new in zip(self._tasks.source.partitions, topic.partitions, strict=True):
             done = self._finished_in(old.log_id)
-            start = done.next_missing(0)
+            failed = self._failed_in(old.log_id)
+            start = min([done.next_missing(0), *failed])
             starts.append(StartOffset(new.log_id, start))
-            finished += [Range(new.log_id, first, end) for first, end in done if first > start]
+            finished += [
+                Range(new.log_id, max(first, start), end) for first, end in done if end > start
+            ]
             parked += [
                 Parked(new.partition, new.log_id, offset, 1, reason, 0)
-                for offset, reason in self._failed_in(old.log_id).items()
+                for offset, reason in failed.items()
             ]
         for row in parked:
             row.reason = row.reason[: REASONS_CHARS // len(parked)]

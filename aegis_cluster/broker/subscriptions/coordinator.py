@@ -452,14 +452,24 @@ def _opened(state: Subscription, past: tuple[messages.Period, ...] = ()) -> list
 def _restored_progress(
     request: subscription_admin.ResetSubscription,
 ) -> list[RecordDelivery | Settle]:
+    """Leave out the rows that are before their log's start, or in a log without one."""
     key = key_of(request)
-    failed = {(row.log, row.offset): row.reason for row in request.parked}
+    starts = dict(pairs(request.starts))
+    failed = {
+        (row.log, row.offset): row.reason
+        for row in request.parked
+        if row.log in starts and row.offset >= starts[row.log]
+    }
     runs = tuple(DeliveredRange(log, offset, offset + 1) for log, offset in failed)
     parked = tuple(
         Park(*position, reason[:SUBSCRIPTION_REASON_CHARS_MAX])
         for position, reason in failed.items()
     )
-    done = tuple(OffsetRun(*run) for run in request.finished if run.first < run.end)
+    done = tuple(
+        OffsetRun(*run)
+        for run in request.finished
+        if run.log in starts and starts[run.log] <= run.first < run.end
+    )
     commands: list[RecordDelivery | Settle] = []
     if parked:
         commands += [RecordDelivery(key, runs), Settle(key, parked=parked)]
