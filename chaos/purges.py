@@ -22,13 +22,15 @@ if TYPE_CHECKING:
 
 TOPIC: Final = "tasks"
 QUEUE: Final = "workers"
+LOADING_S: Final = 10
 OPTIONS: Final[tuple[dict[str, Any], ...]] = ({}, {}, {"unique": "u"}, {"delay": 0.2}, {"delay": 2})
 
 
 class Purges(Workload):
     """A purge cancels each task that was stored before it, unless the task has begun.
 
-    A task may be on its way to a worker during one purge, but not during two.
+    A task may be on its way to a worker during one purge. It outlives a second one only if that
+    worker still waits for its message, and begins it as soon as it can.
     """
 
     fault_kinds = ()
@@ -38,7 +40,7 @@ class Purges(Workload):
         await engine.persistent_subscription(TOPIC, QUEUE).create()
         self._has_worker = self.rng.random() < 0.75
         self._unfinished: dict[str, None] = {}
-        self._begun: set[str | None] = set()
+        self._begun: dict[str | None, int] = {}
         self._outlived: Counter[str] = Counter()
 
     def begin(self) -> None:
@@ -48,7 +50,7 @@ class Purges(Workload):
         self.keep("client-operator", self._operate)
 
     async def _handle(self, job: LeasedMessage) -> None:
-        self._begun.add(job.task_id)
+        self._begun.setdefault(job.task_id, job.delivery_count)
         await asyncio.sleep(job.payload)
 
     async def _enqueue(self, engine: StreamingEngine) -> None:
@@ -80,10 +82,18 @@ class Purges(Workload):
                 continue
             self._unfinished[status.id] = None
             self._outlived[status.id] += 1
-            if (count := self._outlived[status.id]) > self._has_worker:
+            count = self._outlived[status.id]
+            if count > self._has_worker and not await self._begins_soon(status.id):
                 self.report_violation(
                     f"task {status.id} has not begun, and is {status.state} after {count} purges"
                 )
+
+    async def _begins_soon(self, task_id: str) -> bool:
+        for _ in range(LOADING_S * 10):
+            if task_id in self._begun:
+                return self._begun[task_id] == 1
+            await asyncio.sleep(0.1)
+        return False
 
     async def finish(self, engine: StreamingEngine) -> None:
         await self.until(

@@ -128,6 +128,28 @@ def test_a_task_is_found_by_its_id_and_cancelled(page, engine):
     see(page, "in build")  # the traceback
 
 
+def test_tasks_are_shown_and_filtered_by_function(page, engine):
+    engine.create_topic("billing")
+    with engine.persistent_subscription("billing", "billers") as queue:
+        engine.enqueue("billing", {}, headers={"function": "charge"})
+        next(queue).ack()
+    for function in ("charge", "refund", MARKUP):
+        engine.enqueue("billing", {}, headers={"function": function})
+    page.add_init_script(path=AXE)
+    page.goto("tasks/billing?state=waiting")
+    see(page, "refund")
+    assert faults_of(page) == []
+    page.get_by_label("Function", exact=True).fill("charge")
+    page.keyboard.press("Enter")
+    page.locator("main").get_by_text("refund").wait_for(state="detached")
+    see(page, "1 task")
+    page.goto("tasks/billing?tab=functions")
+    for text in ("charge", "refund", MARKUP):
+        see(page, text)
+    assert faults_of(page) == []
+    engine.delete_topic("billing")
+
+
 def test_a_queue_is_paused_repaired_and_purged(page, engine):
     engine.create_topic("exports")
     with engine.persistent_subscription("exports", "exporters") as queue:

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from aegis_cluster import Background, Schedule, Scheduler, StreamingEngine, Worker
+from aegis_cluster import Background, Schedule, Scheduler, StreamingEngine, TaskQueue, Worker
 from aegis_cluster.client.subscriptions import replay
 from tests.http.test_dashboard import FAILING, ask, look, until
 
@@ -174,5 +174,30 @@ def test_tasks_are_shown_to_readers_and_cancelled_by_writers():
         assert await ask(writer, "POST /tasks/jobs/cancel", cancel) == {"cancelled": True}
         for task_id, state in ((waiting.id, "cancelled"), ("jobs:other", "unknown")):
             assert (await ask(reader, f"/tasks/jobs?id={task_id}"))["tasks"][0]["state"] == state
+
+    look(test)
+
+
+def test_a_viewer_sees_functions_and_the_metrics_count_their_attempts():
+    async def test(site, admin):
+        tasks = TaskQueue("jobs", "q", engine=site.engine, max_deliveries=1)
+
+        @tasks.task
+        async def divide(by: int) -> float:
+            return 1 / by
+
+        viewer = await site.user("viewer", "read topic jobs", "describe queue q")
+        await site.allow("admin", "all queue *")
+        async with Background(site.engine, tasks):
+            for by in (1, 1, 0):
+                await (await divide.enqueue(by)).wait()
+        (row,) = (await ask(viewer, "/tasks/jobs/functions"))["functions"]
+        assert (row["function"], row["counts"]["succeeded"]) == ("divide", 2)
+        assert (await ask(viewer, "/tasks/jobs?state=failed&function=other"))["tasks"] == []
+        assert len((await ask(viewer, f"{QUEUE}/dead"))["letters"]) == 1
+        await asyncio.sleep(15)
+        lines = (await admin("GET /metrics")).text.splitlines()
+        attempts = [line for line in lines if line.startswith("aegis_task_attempts_total")]
+        assert sorted(line[-1] for line in attempts if 'function="divide"' in line)[-2:] == [*"12"]
 
     look(test)

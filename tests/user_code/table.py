@@ -55,7 +55,7 @@ EXEMPT = {
         PersistentSubscription.is_cancelled PersistentSubscription.note_progress
         PersistentSubscription.name_handler
         ProcessorSettings.of Producer.send_row Schedule.enqueue Topology.behind
-        TaskQueue.provide
+        TaskQueue.provide TaskFunction.message_for
         Topology.carries_rows Topology.fed_by Topology.repartition_topic Topology.view_topic
     """,
     "It is not async, uses its argument before it returns, and keeps nothing of it.": """
