@@ -640,6 +640,9 @@ TASK_FUNCTIONS: Final = FormatFeature(
     7,
     is_passed_over=True,
 )
+VIEW_CHECKS: Final = FormatFeature(
+    "the progress of views", "requests of waiters to check the source, and their answers", 7, True
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

@@ -15,9 +15,16 @@ import msgspec
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import Offset, from_ms, now_ms
-from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceUnavailable, TopicNotFound
+from aegis_cluster.errors import (
+    Forbidden,
+    ProcessingFailed,
+    RequestTimeout,
+    SourceUnavailable,
+    TopicNotFound,
+)
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.common.progress_records import (
+    KEY_OF_REQUEST,
     ViewProgress,
     decoded,
     key_of_query,
@@ -165,11 +172,25 @@ class MaterializedView:
                 await anext(news)
             for topic in topics:
                 logs = await self._logs(topic)
+                request = await self._request_check(place, logs) if self._is_feed(topic) else 0
                 awaited.append(f"the connector of {topic}")
                 ends = await self._ends(topic, seconds)
                 awaited.append(f"the worker that reads {topic}")
                 shown = await self._shown(place, logs)
-                await _until_shown(news, logs, ends, shown, place, begun_ms)
+                await _until_shown(news, logs, ends, shown, place, begun_ms, request)
+
+    async def _request_check(
+        self, place: _ProgressLocation, logs: Mapping[TopicPartition, int]
+    ) -> int:
+        """Ask the workers to check what no feed reports. Return the request's number, or 0."""
+        shown = await self._shown(place, logs)
+        if shown and all(entry.confirmed is None for entry in shown.values()):
+            return 0
+        try:
+            receipt = await self._engine.publish(place.partition.topic, b"", key=KEY_OF_REQUEST)
+        except Forbidden:  # the regular check follows within seconds
+            return 0
+        return receipt.offset + 1
 
     async def _ends(self, topic: str, seconds: float) -> dict[TopicPartition, int]:
         """Return the offsets before which a topic has all that is committed now."""
@@ -269,8 +290,12 @@ async def _until_shown(
     shown: dict[TopicPartition, ViewProgress],
     place: _ProgressLocation,
     begun_ms: int,
+    request: int,
 ) -> None:
     partitions = {key_of_task(partition): partition for partition in logs}
+
+    def is_confirmed(entry: ViewProgress) -> bool:
+        return entry.confirmed is None or entry.confirmed >= request
 
     def is_behind(partition: TopicPartition) -> bool:
         if (now := shown.get(partition)) is None:
@@ -280,14 +305,14 @@ async def _until_shown(
         # A migration can make a view fail without any further record.
         has_failed_here = bool(now.error) and now.failed_at == now.offset
         is_short = now.offset < ends[partition] or now.generation < place.rebuilt
-        return is_old or has_failed_here or is_short
+        return is_old or has_failed_here or is_short or not is_confirmed(now)
 
     while any(map(is_behind, logs)):
         # The view is known to fail up to the offset `failed_at`, in the generation `failed_in`.
         for failed in (
             entry for at, entry in shown.items() if entry.error and entry.failed_at >= ends[at]
         ):
-            if failed.failed_in >= place.rebuilt:
+            if failed.failed_in >= place.rebuilt and is_confirmed(failed):
                 raise ProcessingFailed(failed.error, step=place.name)
         message = await anext(news)
         partition = partitions.get(str(message.key))

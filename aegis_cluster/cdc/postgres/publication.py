@@ -108,7 +108,7 @@ class Publication:
         listed = ", ".join(f"ONLY {table.quoted}" for table in tables)
         self._ask(f"SET lock_timeout = {PUBLISH_MS}")
         self._ask(
-            f"CREATE PUBLICATION {self.quoted} FOR TABLE {listed};"
+            f"CREATE PUBLICATION {self.quoted} {listed and f'FOR TABLE {listed}'};"
             f" COMMENT ON PUBLICATION {self.quoted} IS '{_CREATED}'"
         )
         self.adopted = None

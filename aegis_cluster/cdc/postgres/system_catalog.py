@@ -241,6 +241,11 @@ class SystemCatalog:
         present |= {table for schema, table in names if schema == "public"}
         return sorted(set(self._wanted.named) - present)
 
+    @property
+    def may_be_empty(self) -> bool:
+        """Whether the feed is for views, which may read only tables that cannot be captured."""
+        return self._wanted.descendants
+
     def nothing(self, missing: Sequence[str]) -> SourceError:
         """Return the error for a database without a table to capture."""
         if not missing:

@@ -82,7 +82,7 @@ class TableWatch:
         if self._number is not None:
             if missing:
                 log.warning("%s has no table %s yet.", system_catalog.database, ", ".join(missing))
-        elif missing or not tables:
+        elif missing or not (tables or system_catalog.may_be_empty):
             raise system_catalog.nothing(missing)
         else:
             publication.create(tables.values())

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.cdc.configuration import source_at
-from aegis_cluster.errors import ConfigError
+from aegis_cluster.errors import ConfigError, SourceError
 from aegis_cluster.query.calls import require
 from aegis_cluster.schemas.catalog import POSTGRES
 
@@ -35,8 +35,8 @@ class KeptView(NamedTuple):
     indexes: Sequence[ViewIndex]
 
     @property
-    def key(self) -> tuple[str, ...] | None:
-        return next(filter(None, (index.unique_columns for index in self.indexes)), None)
+    def unique_columns(self) -> list[tuple[str, ...]]:
+        return [index.unique_columns for index in self.indexes if index.unique_columns]
 
 
 @dataclass(frozen=True)
@@ -104,6 +104,25 @@ class GivenViews:
         except ConfigError as error:
             raise ConfigError(f"{self.file}: {error}") from error
 
+    def _key_of(self, view: KeptView) -> tuple[str, ...] | None:
+        """Return the columns of a unique index, unless that would allow several nulls in them."""
+        from aegis_cluster.stream.views.dialects.source_query import session_at
+
+        if self.dialect != "source" or not view.unique_columns:
+            return next(iter(view.unique_columns), None)
+        with session_at(self.source) as session:
+            try:
+                with session.explained():
+                    outline = session.outline(view.whole_query)
+            except SourceError:  # adding the view reports that
+                return None
+        names = {column.name for column in outline.columns}
+        for columns in view.unique_columns:
+            is_grouped = bool(outline.key) and {*outline.key} <= {*columns}
+            if is_grouped or {*columns} & names <= outline.not_null:
+                return columns
+        return None
+
     def add(
         self, view: KeptView, processor: StreamProcessor, feed: str, refresh: Seconds | None
     ) -> Table:
@@ -119,7 +138,7 @@ class GivenViews:
                 view.query if is_of_source else within(view.name, view.query, database, feed),
                 name=view.name,
                 feed=feed,
-                key=view.key,
+                key=self._key_of(view),
                 refresh=refresh,
                 dialect=self.dialect,
                 source=self.source if is_of_source else None,

@@ -156,6 +156,8 @@ class ViewsProgram(Program):
                 f"The views read a table {shared[0]}. If the target is the source's database, do"
                 " not delete those rows: give the view another name."
             )
+        if "key=" in error:
+            return "Here, a view's key is its unique index in the file."
         if "on_error=" in error:
             return "Here, that is --on-error."
         if any(option in error for option in ("keep_rows=", "missing_ok=")):

@@ -6,12 +6,15 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
+
+KEY_OF_REQUEST: Final = "request"
+"""The key of the records by which waiters ask the workers to check their sources."""
 
 
 class ViewProgress(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -27,6 +30,8 @@ class ViewProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     failed_at, failed_in: the offset up to which it is known to fail, and the generation.
     is_computed, current_ms: whether the source database runs the view's query, and the time as of
     which that result is current.
+    confirmed: the last request of a waiter for which the view has checked its source's definitions
+        and the clock; None if it answers no requests.
     """
 
     log: int
@@ -40,6 +45,7 @@ class ViewProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     failed_in: int = 0
     is_computed: bool = False
     current_ms: int | None = None
+    confirmed: int | None = None
 
     def of_view(self, name: str) -> ViewProgress:
         return self.held.get(name) or self.others or self

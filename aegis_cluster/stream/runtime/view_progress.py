@@ -61,6 +61,7 @@ class ProgressPublisher:
         self._unsent: dict[str, Any] = {}
         self._has_news = asyncio.Event()
         self._repeat_at = 0.0
+        self._is_stopping = False
         self._last: WeakKeyDictionary[Task, ViewProgress] = WeakKeyDictionary()
         self._requests: WeakKeyDictionary[ViewStep, dict[int, ViewProgress | None]] = (
             WeakKeyDictionary()
@@ -98,7 +99,10 @@ class ProgressPublisher:
         # A settled task has sent all results, and a rebuild computes its tables again.
         is_idle = task.context.consistency.is_settled and not task.rebuild.progress.is_active
         generation = self._tasks.layout.deployment.generation
-        return ViewProgress(task.log, max(offset, read) if is_idle else offset, commit, generation)
+        offset = max(offset, read) if is_idle else offset
+        confirmed = [view.confirmed for view in task.views if view.confirmed is not None]
+        answered = None if self._is_stopping else min(confirmed, default=None)
+        return ViewProgress(task.log, offset, commit, generation, confirmed=answered)
 
     async def _with_held_views(self, task: Task, shown: ViewProgress) -> ViewProgress:
         """Let each view that has failed, or waits for its source, stay where it has come to."""
@@ -128,7 +132,11 @@ class ProgressPublisher:
         if view.error:
             failed_at = reached.offset if reached else before.failed_at
             return replace(
-                before, error=view.error, failed_at=failed_at, failed_in=shown.generation
+                before,
+                error=view.error,
+                failed_at=failed_at,
+                failed_in=shown.generation,
+                confirmed=(reached or before).confirmed,
             )
         return replace(reached or before, error="", is_computed=True, current_ms=view.current_ms)
 
@@ -149,6 +157,7 @@ class ProgressPublisher:
 
     async def finish(self, subscriber: Subscriber) -> None:
         """Publish the last offsets before a stop."""
+        self._is_stopping = True
         await self.note(subscriber)
         with suppress(AegisError):  # the next worker does it
             await self._send()

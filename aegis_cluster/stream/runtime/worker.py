@@ -187,12 +187,13 @@ class StreamWorker(BackgroundActivity):
         self._member.failure.check()
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
-        """Whether the processor runs, and reaches the databases of its sinks."""
+        """Whether the processor runs, reaches its sinks' databases, and no view has failed."""
         name = self._tasks.application_id
         ended = f"{name} has stopped." if self._member.is_stopping else ""
         outage = self._table_sinks.outage or self._tasks.database_sinks.outage
         waits = f"{name} waits for a database. {outage.why}" if outage else ""
-        return Health.of(self._member.failure.reason or ended or waits)
+        failures = " ".join(self._tasks.view_failures.values())
+        return Health.of(self._member.failure.reason or ended or waits or failures)
 
     def _as_report(self) -> Report:
         for context in (task.context for task in self._tasks.values()):
@@ -391,9 +392,11 @@ class StreamWorker(BackgroundActivity):
             yield self._shown.publish()
             # A view has an `origin` if its query is in its source database's dialect.
             if any(view.spec.origin for view in self._tasks.layout.topology.views):
+                from aegis_cluster.stream.runtime.source_watch import watch_sources
                 from aegis_cluster.stream.runtime.view_verification import verify_first_loads
 
                 yield verify_first_loads(self._tasks)
+                yield watch_sources(self._tasks.engine, self._tasks.layout.topology)
             # Editing a view does not raise the application's `revision` number, so nothing else
             # says that this worker is to be replaced.
             app = Application(self._tasks.engine, self._tasks.application_id)

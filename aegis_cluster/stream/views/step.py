@@ -133,6 +133,11 @@ class ViewStep(ResultStep):
         """When its result was last known to be the source's, if its feed does not show that."""
         return None
 
+    @property
+    def confirmed(self) -> int | None:
+        """The last request of a waiter that its last attempt includes; None if it answers none."""
+        return None
+
     def stop_computing(self) -> None:
         """End its work in the background."""
 

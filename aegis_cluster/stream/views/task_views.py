@@ -26,7 +26,6 @@ from aegis_cluster.query.shapes import Mismatch
 from aegis_cluster.stream.tables.specs import CapturedTable, TableOutput, View, ViewInput
 from aegis_cluster.stream.views.changes import completed
 from aegis_cluster.stream.views.database import ViewDatabase
-from aegis_cluster.stream.views.dialects.definition_watch import DefinitionWatch
 from aegis_cluster.stream.views.dialects.step import SourceViewStep
 from aegis_cluster.stream.views.failures import OF_THE_MACHINE, FileFailed, ViewError, explained
 from aegis_cluster.stream.views.input_log import changes_of
@@ -83,7 +82,6 @@ class TaskViews:
         self._sent_tables: list[LoggedStep] = []
         """Inputs of other tasks' views. The database has their keys, to compact their logs."""
         self._database: ViewDatabase | None = None
-        self._definition_watch: DefinitionWatch | None = None
         self._tables: dict[LoggedStep, SharedTable] = {}
         self._catalogs: object = None
         self._is_arranged = False
@@ -141,9 +139,6 @@ class TaskViews:
         """Free its memory. The file stays as it was last saved."""
         for step in self.steps:
             step.stop_computing()
-        if self._definition_watch is not None:
-            self._definition_watch.close()
-            self._definition_watch = None
         self._tables = {}
         if self._database is not None:
             # A suspended rebuild means that a backfill runs temporary copies of the views.
@@ -302,9 +297,6 @@ class TaskViews:
             is_copy = self._context.rebuild.is_suspended
             path = self.workspace.file_of(self._context.source, is_copy=is_copy)
             self._database = await self.in_thread(ViewDatabase, path, self.workspace.memory_bytes)
-        if self._definition_watch is None:
-            queries = [step.node.spec.origin for step in self.steps]
-            self._definition_watch = DefinitionWatch([*filter(None, queries)])
         database = self._database
         # Examples are the messages from which a topic's columns were inferred.
         readings = {step: await step.reading(database.examples) for step in self.steps}

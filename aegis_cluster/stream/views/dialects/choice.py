@@ -13,19 +13,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from textwrap import dedent
-from typing import Final
 
 from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.cdc.configuration import source_at
 from aegis_cluster.errors import ConfigError, SourceError
 from aegis_cluster.stream.tables.specs import NO_TABLE, ROW, View, ViewSource
 from aegis_cluster.stream.views.definitions import ViewDefinition, ViewName, mentioned, with_views
-from aegis_cluster.stream.views.dialects.source_query import SourceQuery, session_class
+from aegis_cluster.stream.views.dialects.source_query import REFRESH_MS, SourceQuery, session_class
 from aegis_cluster.stream.views.lexemes import lexemes_in
 from aegis_cluster.stream.views.statements import view_of
-
-REFRESH_MS: Final = 60_000
-"""How often a view in its source's dialect reads the clock, unless it is given an interval."""
 
 
 def view_in_dialect(

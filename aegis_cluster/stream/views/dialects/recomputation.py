@@ -20,7 +20,7 @@ from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import AegisError, SourceUnavailable
 from aegis_cluster.host import system
 from aegis_cluster.stream.views.dialects.answers import AnswerRows
-from aegis_cluster.stream.views.dialects.source_query import session_class
+from aegis_cluster.stream.views.dialects.source_query import REFRESH_MS, session_class
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.views.dialects.session import SourceSession
@@ -220,7 +220,7 @@ class Recomputation:
         if self._closed.is_set():
             return None
         kind = session_class(self._query.address)
-        interval = self._refresh_ms
+        interval = self._refresh_ms or REFRESH_MS * bool(self._query.outline.varying)
         again_at_ms = (now_ms() // interval + 1) * interval if interval else float("inf")
         with kind.explained(), closing(kind(self._query.address)) as session:
             self._session = session

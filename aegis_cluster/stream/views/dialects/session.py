@@ -27,7 +27,7 @@ class ResultColumn(NamedTuple):
     declared: its type in PostgreSQL; empty if only its values have types.
     kind: its type in DuckDB, for the view's topic; empty likewise.
     read: converts what the driver returns, except for None.
-    scale: that of MySQL's decimals.
+    scale, may_be_null: as MySQL reports them.
     """
 
     name: str
@@ -35,6 +35,7 @@ class ResultColumn(NamedTuple):
     kind: str
     read: Callable[[Any], Any] = unchanged
     scale: int = 0
+    may_be_null: bool = True
 
 
 class ViewOutline(NamedTuple):
@@ -44,6 +45,8 @@ class ViewOutline(NamedTuple):
     key: the columns that its rows are grouped by, if it returns them all.
     unfollowed: names something else that it reads, whose changes no feed reports.
     varying: names something by which it changes with the time alone.
+    definitions: changes with the settings, and with the views, functions and policies that it uses.
+    not_null: the columns that are known to have no nulls.
     """
 
     tables: tuple[str, ...]
@@ -51,6 +54,8 @@ class ViewOutline(NamedTuple):
     key: tuple[str, ...] = ()
     unfollowed: str = ""
     varying: str = ""
+    definitions: Hashable = None
+    not_null: frozenset[str] = frozenset()
 
 
 class CapturedInput(NamedTuple):
@@ -138,8 +143,7 @@ class SourceSession(ABC):
 
     @abstractmethod
     def definitions_version(self) -> Hashable:
-        """Return a value that changes with the definitions that no catalog of a feed has, such as
-        those of views."""
+        """Return a value that changes whenever the outline of any query may have changed."""
 
     @abstractmethod
     def interrupt(self) -> None:

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.views.definitions import ViewDefinition
     from aegis_cluster.stream.views.dialects.session import Translation, ViewOutline
 
+REFRESH_MS: Final = 60_000
+"""How often a view in its source's dialect reads the clock, unless it is given an interval."""
 WORDS_MAX: Final = 40_000
 """DuckDB would take too long to plan each change of a larger translation."""
 _OF_MYSQL: Final = re.compile(r"(mysql|mariadb)://")
@@ -83,7 +85,8 @@ class SourceQuery:
 
     definition: that of the view, for later ones that read it.
     objection: why its translation is not to be used, if a verification has found a reason.
-    definitions: changes when the source's own views or functions do; see `DefinitionWatch`.
+    outline: as of the last plan, with the tables that were captured at the start.
+    confirmed: the last request of a waiter after which `observe` has seen the source.
     """
 
     def __init__(self, address: str, text: str, definition: ViewDefinition) -> None:
@@ -91,28 +94,42 @@ class SourceQuery:
         self.text = text
         self.definition = definition
         self.objection = ""
+        self.confirmed = 0
         with session_at(address) as session:
             self.title = session.title
-            self.definitions = session.definitions_version()
             self.outline: ViewOutline = session.outline(text)
+        self._observed: object = _essentials(self.outline)
         self._known: tuple[object, ViewPlan] | None = None
 
     @property
     def premises(self) -> object:
-        """All that a plan depends on, beside the tables."""
-        return self.objection, self.definitions
+        """All that a plan depends on, beside the feed's catalog."""
+        return self.objection, self._observed
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the source has rejected the query when it was last observed."""
+        return isinstance(self._observed, str)
+
+    def observe(self, session: SourceSession) -> None:
+        """Update `premises`. Raises `SourceUnavailable`."""
+        try:
+            with session.explained():
+                self._observed = _essentials(session.outline(self.text))
+        except SourceUnavailable:
+            raise
+        except SourceError as error:
+            self._observed = str(error)
 
     def plan(self, view: View, catalogs: Mapping[str, Catalog]) -> ViewPlan:
         """Ask the source, unless nothing has changed since the last call. Raises `ViewError`."""
-        # A feed is a CDC topic, and its catalog has the table definitions.
         catalog = catalogs[view.feeds[0]]
-        found = [catalog.named(source.table)[:1] for source in view.sources]
-        tables = [table for some in found for table in some]
-        inputs = tables, self.premises
+        found = {source.table: _captured(catalog, source.table) for source in view.sources}
+        inputs = found, self.premises
         if self._known is None or self._known[0] != inputs:
             try:
                 with session_at(self.address) as session:
-                    plan = self._plan(session, view, catalog.connector, tables)
+                    plan = self._plan(session, view, catalog.connector, found)
             except SourceUnavailable:
                 way = f"it is checked once {self.title} answers"
                 return ViewPlan(way, self.outline.columns, is_provisional=True)
@@ -122,23 +139,29 @@ class SourceQuery:
         return self._known[1]
 
     def _plan(
-        self, session: SourceSession, view: View, connector: str, tables: Sequence[CatalogTable]
+        self,
+        session: SourceSession,
+        view: View,
+        connector: str,
+        found: Mapping[str, CatalogTable | None],
     ) -> ViewPlan:
         outline = session.outline(self.text)
         if lost := [name for name in view.key if name not in [c.name for c in outline.columns]]:
             raise ViewError(f"It has no column {lost[0]!r} for its key any more")
-        if others := sorted({*outline.tables} - {*self.outline.tables}):
-            raise ViewError(f"It now also reads {others[0]}; start it again")
-        if outline.varying and not self.outline.varying:
-            raise ViewError(f"It now also depends on {outline.varying}; start it again")
-        self.outline = self.outline._replace(unfollowed=outline.unfollowed)
+        captured = {_unqualified(name) for name, table in found.items() if table is not None}
+        others = sorted(name for name in outline.tables if _unqualified(name) not in captured)
+        unfollowed = outline.unfollowed or (others and f"{others[0]}, which its feed lacks") or ""
+        self.outline = self.outline._replace(unfollowed=unfollowed, varying=outline.varying)
         computed = f"computed by {self.title}"
-        if outline.unfollowed:
-            way = f"{computed} at any change of the database, because of {outline.unfollowed}"
+        if unfollowed:
+            way = f"{computed} at any change of the database, because of {unfollowed}"
             return ViewPlan(way, outline.columns)
+        tables = [table for table in found.values() if table is not None]
         try:
             if self.objection or not outline.tables or len(tables) < len(view.sources):
                 raise Unsupported(self.objection or "its lack of captured tables")
+            if outline.varying and not view.refresh_ms:
+                raise Unsupported(outline.varying)
             paths = (".".join(map(quoted, source.path)) for source in view.sources)
             translation = session.translate(self.text, [*map(CapturedInput, paths, tables)])
             return _translated(view, translation, connector, tables, outline.columns)
@@ -147,6 +170,27 @@ class SourceQuery:
         except RecursionError:
             reason = "its deep nesting"
         return ViewPlan(f"{computed}, because of {reason}", outline.columns)
+
+
+def _essentials(outline: ViewOutline) -> object:
+    """Return what differs between two outlines only after a migration that concerns the query."""
+    tables = frozenset(map(_unqualified, outline.tables))
+    columns = tuple((column.name, column.declared) for column in outline.columns)
+    return tables, columns, outline.unfollowed, outline.varying, outline.definitions
+
+
+def _unqualified(table: str) -> str:
+    """A table of PostgreSQL's usual schema gets that in its name once another has the same."""
+    return table.removeprefix("public.")
+
+
+def _captured(catalog: Catalog, name: str) -> CatalogTable | None:
+    """Return the table with a name, if the feed has all its rows, with their keys."""
+    found = catalog.named(name)
+    if len(found) != 1 or not catalog.key_of(found[0]):
+        return None
+    is_whole = all(part.record_key and not part.obstacle for part in catalog.parts(found[0]))
+    return found[0] if is_whole else None
 
 
 def _translated(

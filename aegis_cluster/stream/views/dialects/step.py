@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.steps import Step
     from aegis_cluster.stream.views.database import Examples
     from aegis_cluster.stream.views.dialects.answers import AnswerRows
-    from aegis_cluster.stream.views.dialects.source_query import SourceQuery
+    from aegis_cluster.stream.views.dialects.source_query import SourceQuery, ViewPlan
 
 LOG = logging.getLogger(__name__)
 FOLLOW_AGAIN_MS = 30_000
@@ -46,7 +46,9 @@ class SourceViewStep(ViewStep):
         """The failure of its translation."""
         self._follow_at_ms = 0
         self._is_provisional = False
+        self._source_plan: ViewPlan | None = None
         self._premises = self._query.premises
+        self._confirmed = 0
         self._table_outputs = outputs_to_tables(self.context.topology, self.node)
 
     def batch_for(self, follower: Step, batch: Columns) -> Columns:
@@ -62,11 +64,22 @@ class SourceViewStep(ViewStep):
 
     @property
     def is_due(self) -> bool:
-        if self._premises != self._query.premises:
+        if self._premises != self._query.premises or self._is_clock_asked:
             return True
         if self._recomputation is None:
             return super().is_due
         return self.is_outdated or self._recomputation.has_outcome
+
+    @property
+    def _is_clock_asked(self) -> bool:
+        return bool(self._query.outline.varying) and self._confirmed < self._query.confirmed
+
+    @property
+    def confirmed(self) -> int:
+        asked = self._query.confirmed  # first, since the watch sets it after the premises
+        if self._premises == self._query.premises and not self._query.outline.varying:
+            self._confirmed = asked
+        return self._confirmed
 
     @property
     def is_computed(self) -> bool:
@@ -87,10 +100,8 @@ class SourceViewStep(ViewStep):
 
     async def reading(self, examples: Examples) -> ViewReading:
         self._premises = self._query.premises
-        # Catalogs have the table definitions of CDC topics (feeds), and `refusals` the views that
-        # do not fit them.
         catalogs = self.context.catalogs or {}
-        if self.node.name in self.context.refusals or self._view.feeds[0] not in catalogs:
+        if self._view.feeds[0] not in catalogs:
             return await super().reading(examples)
         try:
             plan = await self._views.in_thread(self._query.plan, self._view, catalogs)
@@ -98,16 +109,21 @@ class SourceViewStep(ViewStep):
             return ViewReading(None, problem=str(error))
         self._is_provisional = plan.is_provisional
         self._follow_at_ms = 0
-        self.is_outdated |= plan.view is None  # a migration may change no row
+        self.is_outdated |= plan.view is None and plan is not self._source_plan
+        self._source_plan = plan
         return ViewReading(plan.view, plan.inputs)
 
     async def _settle(self) -> None:
-        # `_settle` runs at each transaction boundary of the source.
+        asked = self._query.confirmed
+        if self._is_clock_asked:
+            self.is_outdated = True
+            self._refresh_at_ms = self._retry_at_ms = 0
         has_answered = self._recomputation is not None and self._recomputation.has_outcome
         if self._premises != self._query.premises or (self._is_provisional and has_answered):
             # Have all views planned again.
             self._views.rearrange()
         await super()._settle()
+        self._confirmed = asked
 
     async def _attempt(self) -> None:
         if self._problem:

@@ -92,9 +92,11 @@ async def running(directory, source, queries, into=None, tables=None, **options)
     async with (
         StreamingEngine.open(directory / "data") as engine,
         CDCEngine(engine, source_at(source, name="shop", tables=tables)),
-        await app.start(engine),
+        await app.start(engine) as worker,
     ):
-        yield RunningViews(engine, source, into, queries)
+        views = RunningViews(engine, source, into, queries)
+        views.worker = worker
+        yield views
 
 
 async def until(is_true):
@@ -446,8 +448,8 @@ def test_a_view_notices_a_replaced_function_and_a_child_without_a_key(new_databa
             await views.commit(
                 "CREATE TABLE child () INHERITS (t)", "INSERT INTO child VALUES (5, 5)"
             )
-            with pytest.raises(ProcessingFailed, match=r"has rows in public\.child"):
-                await views.until_failed("plain")
+            await views.check()
+            assert await views.is_computed("plain")
 
     asyncio.run(work())
 

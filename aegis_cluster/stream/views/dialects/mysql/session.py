@@ -95,6 +95,11 @@ _VIEW_HASHES: Final = """
 SELECT TABLE_NAME, CRC32(VIEW_DEFINITION) FROM information_schema.VIEWS
 WHERE TABLE_SCHEMA = DATABASE()
 """
+_SETTINGS: Final = """
+SELECT @@{0}.sql_mode, @@{0}.time_zone, @@{0}.div_precision_increment, @@{0}.lc_time_names,
+    @@{0}.group_concat_max_len, @@{0}.default_week_format
+"""
+"""Selects the settings on which answers depend. A new session gets the `GLOBAL` ones."""
 _WRITERS: Final = """
 SELECT OWNER_THREAD_ID, OWNER_EVENT_ID FROM performance_schema.metadata_locks
 WHERE OBJECT_SCHEMA = DATABASE() AND LOCK_TYPE = 'SHARED_WRITE' AND OBJECT_NAME IN ({})
@@ -165,7 +170,13 @@ class MySQLSession(SourceSession):
         if any(column.name in key and column.kind == "JSON" for column in columns):
             key = ()
         return ViewOutline(
-            tuple(sorted(tables)), columns, key, unfollowed, varying and f"{varying}()"
+            tuple(sorted(tables)),
+            columns,
+            key,
+            unfollowed,
+            varying and f"{varying}()",
+            (*texts, *map(tuple, self._ask(_SETTINGS.format("SESSION")))),
+            frozenset(column.name for column in columns if not column.may_be_null),
         )
 
     def _tables_in(self, query: str) -> set[tuple[str, str]]:
@@ -301,7 +312,8 @@ class MySQLSession(SourceSession):
         return log_end(self._connection)
 
     def definitions_version(self) -> Hashable:
-        return frozenset(map(tuple, self._ask(_VIEW_HASHES)))
+        queries = _VIEW_HASHES, _SETTINGS.format("GLOBAL")
+        return frozenset(tuple(row) for query in queries for row in self._ask(query))
 
     def answer(self, query: str) -> SourceAnswer:
         with self._connection.cursor() as cursor:
@@ -314,9 +326,11 @@ class _Locked(Exception):
 
 
 def _column(description: Sequence[Any]) -> ResultColumn:
-    name, code, _, _, _, scale, _ = description
+    name, code, _, _, _, scale, may_be_null = description
     declared, kind, read = _COLUMNS.get(code, ("", "", unchanged))
-    return ResultColumn(name, declared, kind, read, scale if declared == "numeric" else 0)
+    return ResultColumn(
+        name, declared, kind, read, scale if declared == "numeric" else 0, may_be_null
+    )
 
 
 def _result(term: Term, column: ResultColumn) -> str:

@@ -22,10 +22,19 @@ SELECT typname, typtype, typbasetype, CASE WHEN typcategory = 'A' THEN typelem E
 FROM pg_type t WHERE oid = %s
 """
 _FUNCTION: Final = r"""
-SELECT proname, proargtypes::oid[]::int8[], provolatile,
-    coalesce(prosqlbody::text ~ 'RANGETBLREF', false) OR prosrc ~* '\m(from|execute)\M'
-FROM pg_proc WHERE oid = %s
+WITH RECURSIVE called (oid) AS (
+    SELECT %s::oid UNION
+    SELECT callee.oid FROM called JOIN pg_proc p USING (oid), pg_proc callee
+    WHERE p.oid >= 16384 AND callee.oid >= 16384 AND p.prolang NOT IN (12, 13) AND (
+        lower(callee.proname) = ANY (regexp_split_to_array(lower(p.prosrc), '[^[:alnum:]_$]+'))
+        OR p.prosqlbody::text ~ ('funcid ' || callee.oid || ' ')))
+SELECT proname, proargtypes::oid[]::int8[], provolatile, has_query, version FROM pg_proc, (
+    SELECT bool_or(prosqlbody::text ~ 'RANGETBLREF' OR prosrc ~* '\m(from|execute|table)\M'
+        OR provolatile <> 'i' AND oid <> %s) IS TRUE, string_agg(p.xmin::text, ' ' ORDER BY oid)
+    FROM called JOIN pg_proc p USING (oid)) AS bodies (has_query, version)
+WHERE oid = %s
 """
+"""The functions that a body names count too. The languages 12 and 13 are compiled."""
 _RELATION: Final = """
 WITH RECURSIVE parts (oid) AS (
     SELECT %s::oid UNION SELECT inhrelid FROM pg_inherits JOIN parts ON inhparent = parts.oid)
@@ -37,7 +46,11 @@ SELECT nspname, relname, relkind, relrowsecurity, pg_has_role(relowner, 'USAGE')
             SELECT FROM pg_index WHERE indrelid = p.oid AND indimmediate
             AND (indisprimary OR indisreplident)))
         FROM parts JOIN pg_class p USING (oid)),
-    (SELECT ev_action FROM pg_rewrite WHERE ev_class = c.oid AND relkind = 'v' AND ev_type = '1')
+    (SELECT ev_action FROM pg_rewrite WHERE ev_class = c.oid AND relkind = 'v' AND ev_type = '1'),
+    concat_ws(' ', c.oid, relowner, relrowsecurity, row_security_active(c.oid), relacl, reloptions,
+        (SELECT string_agg(xmin::text, ' ' ORDER BY oid) FROM pg_policy WHERE polrelid = c.oid),
+        (SELECT string_agg(xmin::text, ' ' ORDER BY oid) FROM pg_rewrite WHERE ev_class = c.oid)),
+    ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND attnotnull)
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = %s
 """
 _ATTRIBUTES: Final = "SELECT attnum, attname FROM pg_attribute WHERE attrelid = %s AND attnum > 0"
@@ -67,7 +80,8 @@ class PgFunction(NamedTuple):
     signature: as the allow-list has it: `lower(text)`, `+(int4,int8)`.
     title: for people.
     volatility: as in `pg_proc`.
-    has_query: whether its body seems to have one.
+    has_query: whether its body, or a function that it calls, may read a table.
+    version: changes with those bodies.
     """
 
     name: str
@@ -76,6 +90,7 @@ class PgFunction(NamedTuple):
     is_built_in: bool
     volatility: str = "i"
     has_query: bool = False
+    version: str = ""
 
 
 class PgRelation(NamedTuple):
@@ -83,17 +98,21 @@ class PgRelation(NamedTuple):
 
     feed_name: the name to give to a CDC connector.
     obstacle: why CDC cannot capture its changes; empty if it can.
+    has_parts: it has partitions or inheritance children.
     query: that of a plain view.
+    version: changes with its definition, owner and policies.
+    not_null: the numbers of its columns without nulls.
     """
 
     full_name: str
     feed_name: str
     obstacle: str
-    # Whether it has partitions or inheritance children.
     has_parts: bool
     has_policies: bool
     is_of_another_user: bool
     query: PgNode | None
+    version: str
+    not_null: list[int]
 
 
 class PgObjects:
@@ -117,11 +136,12 @@ class PgObjects:
         return PgType(oid, name, title, item, size, kind == "p", tuple(members))
 
     def _function(self, oid: int) -> PgFunction:
-        ((name, arguments, volatility, has_query),) = self._ask(_FUNCTION, oid)
+        ((name, arguments, volatility, has_query, version),) = self._ask(_FUNCTION, oid, oid, oid)
         types = [*map(self.type, arguments)]
         title = f"{name}({', '.join(kind.title for kind in types)})"
         signature = _signature(oid, name, types)
-        return PgFunction(name, signature, title, oid < FIRST_USER_OID, volatility, has_query)
+        is_built_in = oid < FIRST_USER_OID
+        return PgFunction(name, signature, title, is_built_in, volatility, has_query, version)
 
     def _operator(self, oid: int) -> PgFunction:
         query = "SELECT oprname, oprleft, oprright FROM pg_operator WHERE oid = %s"
@@ -134,7 +154,7 @@ class PgObjects:
         (row,) = self._ask(_RELATION, oid, oid)
         (
             schema, name, kind, has_policies, has_owner_role, is_owner, has_parts,
-            is_name_ambiguous, has_key, tree,
+            is_name_ambiguous, has_key, tree, version, not_null,
         ) = row  # fmt: skip
         full_name = f"{schema}.{name}"
         obstacle = ""
@@ -149,7 +169,15 @@ class PgObjects:
         feed_name = name if schema == "public" and not is_name_ambiguous else full_name
         query = tree and tree_in(tree)[0]
         return PgRelation(
-            full_name, feed_name, obstacle, has_parts, has_policies, not is_owner, query
+            full_name,
+            feed_name,
+            obstacle,
+            has_parts,
+            has_policies,
+            not is_owner,
+            query,
+            version,
+            not_null,
         )
 
     def label(self, oid: int) -> str:

@@ -37,6 +37,8 @@ class PgDependencies:
         self.tables: list[str] = []
         self.unfollowed = ""
         self.varying = ""
+        self.versions: set[str] = set()
+        """Those of the relations and functions that it uses."""
         for node in self._nodes(query):
             self._note(node)
         relations = [*map(objects.relation, self._seen)]
@@ -52,6 +54,7 @@ class PgDependencies:
             if is_relation and node["relid"] not in self._seen:
                 self._seen.add(node["relid"])
                 relation = self._objects.relation(node["relid"])
+                self.versions.add(relation.version)
                 if relation.query is not None:
                     yield from self._nodes(relation.query)
                 # `obstacle` says why CDC cannot capture a table, and `feed_name` is its name for
@@ -76,10 +79,24 @@ class PgDependencies:
             if function.volatility == "v" or _OF_THE_CLOCK.fullmatch(function.signature):
                 self.varying = name
             return
+        self.versions.add(function.version)
         if function.volatility != "i" or function.has_query:
             self.unfollowed = f"{name}, which may read any table"
         if function.volatility != "i":
             self.varying = name
+
+
+def not_null_places(query: PgNode, objects: PgObjects) -> list[int]:
+    """Return the numbers of the results that copy a `NOT NULL` column, if nothing adds nulls."""
+    nodes = [*nodes_below(query)]
+    if any(n.get("jointype") or n.get("groupingSets") or n.get("setOperations") for n in nodes):
+        return []
+    return [
+        number
+        for number, result in enumerate(results_of(query))
+        if result["resorigtbl"]
+        and result["resorigcol"] in objects.relation(result["resorigtbl"]).not_null
+    ]
 
 
 def key_places(query: PgNode, ctes: tuple[PgNode, ...] = ()) -> list[int]:

@@ -29,7 +29,11 @@ from aegis_cluster.stream.views.dialects.postgres.calls import KINDS, padded, st
 from aegis_cluster.stream.views.dialects.postgres.inputs import PgInputs
 from aegis_cluster.stream.views.dialects.postgres.locales import PgLocales
 from aegis_cluster.stream.views.dialects.postgres.objects import PgObjects
-from aegis_cluster.stream.views.dialects.postgres.outlines import PgDependencies, key_places
+from aegis_cluster.stream.views.dialects.postgres.outlines import (
+    PgDependencies,
+    key_places,
+    not_null_places,
+)
 from aegis_cluster.stream.views.dialects.postgres.queries import PgQuery
 from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, tree_in
 from aegis_cluster.stream.views.dialects.session import (
@@ -80,12 +84,38 @@ SELECT nspname, relname, pg_get_viewdef(c.oid), c.oid = ANY (%s::regclass[]),
 FROM wanted JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relkind IN ('v', 'm') AND c.oid >= 16384 ORDER BY c.oid
 """
-_DEFINITIONS_HASH: Final = """
-SELECT md5(string_agg(version, ',' ORDER BY version)) FROM (
-    SELECT concat_ws(' ', r.xmin, relnamespace, relname) FROM pg_rewrite r
+_SETTINGS: Final = """
+SELECT concat_ws(' ', current_user, current_schemas(false), current_setting('TimeZone'),
+    current_setting('DateStyle'), current_setting('IntervalStyle'), current_setting('lc_monetary'),
+    current_setting('lc_numeric'), current_setting('lc_time'), current_setting('row_security'),
+    current_setting('default_text_search_config'), current_setting('timezone_abbreviations'),
+    current_setting('standard_conforming_strings'), current_setting('transform_null_equals'),
+    current_setting('array_nulls'))
+"""
+"""Selects the settings on which answers depend."""
+_DEFAULTS: Final = """
+SELECT string_agg(setting, ' ' ORDER BY setting) FROM pg_db_role_setting, unnest(setconfig) setting
+WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+    AND setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = session_user))
+"""
+"""Selects the settings that a new connection would get from its database and its role."""
+_ROLES: Final = """
+SELECT string_agg(concat_ws(' ', oid, rolsuper, rolbypassrls), ' ' ORDER BY oid) FROM pg_roles
+WHERE pg_has_role(oid, 'USAGE') AND (rolname = current_user OR NOT rolcanlogin)
+"""
+_DEFINITIONS_HASH: Final = f"""
+SELECT concat_ws(' ', sum(hashtextextended(version, 0)), ({_SETTINGS}), ({_DEFAULTS}), ({_ROLES}))
+FROM (
+    SELECT concat_ws(' ', oid, relnamespace, relname, relowner, relpersistence, relreplident,
+        relrowsecurity, relforcerowsecurity, relacl, reloptions)
+        FROM pg_class WHERE oid >= 16384 AND relpersistence <> 't' AND relkind <> 't'
+    UNION ALL SELECT r.xmin::text FROM pg_rewrite r
         JOIN pg_class c ON c.oid = ev_class WHERE r.oid >= 16384 AND relpersistence <> 't'
     UNION ALL SELECT xmin::text FROM pg_proc
         WHERE oid >= 16384 AND NOT pg_is_other_temp_schema(pronamespace)
+    UNION ALL SELECT oid || nspname FROM pg_namespace WHERE nspname !~ '^pg_'
+    UNION ALL SELECT indexrelid::text FROM pg_index JOIN pg_class c ON c.oid = indrelid
+        WHERE c.oid >= 16384 AND relpersistence <> 't' AND (indisprimary OR indisreplident)
     UNION ALL SELECT xmin::text FROM pg_inherits
     UNION ALL SELECT xmin::text FROM pg_policy) AS written (version)
 """
@@ -140,7 +170,12 @@ class PostgresSession(SourceSession):
             key = []
         varying = _moving_text(query) or found.varying
         names = tuple(column.name for column in key)
-        return ViewOutline(tuple(sorted(found.tables)), columns, names, found.unfollowed, varying)
+        # Only what no feed follows can depend on roles, or on settings of the application's own.
+        settings = [_SETTINGS, _DEFAULTS, _ROLES] if found.unfollowed else [_SETTINGS]
+        definitions = frozenset(found.versions), *(self._ask(sql)[0][0] for sql in settings)
+        not_null = frozenset(columns[n].name for n in not_null_places(tree, self._objects))
+        tables = tuple(sorted(found.tables))
+        return ViewOutline(tables, columns, names, found.unfollowed, varying, definitions, not_null)
 
     def _analyze(self, query: str) -> PgNode:
         """Return the tree of a query, which the server stores for a view that is rolled back."""

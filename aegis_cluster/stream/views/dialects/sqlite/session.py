@@ -9,6 +9,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -98,14 +99,28 @@ class SQLiteSession(SourceSession):
         listed = "SELECT lower(name) FROM pragma_table_list WHERE type <> 'view'"
         others = read & {name for (name,) in self._connection.execute(listed)} - tables.keys()
         others |= {name for name in read if name.startswith(("pragma_", "sqlite_"))}
-        # The tables, columns and key, what CDC cannot capture, and what varies with time alone.
         return ViewOutline(
             tuple(sorted(tables[name] for name in read & tables.keys())),
             columns,
             key_names(query, SQLITE, [column.name for column in columns]),
             f"{min(others)}, which is no ordinary table" if others else "",
             _varying(whole),
+            whole,
+            self._not_null(whole, [tables[name] for name in read & tables.keys()]),
         )
+
+    def _not_null(self, query: str, tables: Sequence[str]) -> frozenset[str]:
+        """Return the names that only columns without nulls have, if nothing else can get them."""
+        lexemes = [*lexemes_in(query, SQLITE)]
+        if {"left", "right", "full", "union"} & {lexeme.word for lexeme in lexemes}:
+            return frozenset()
+        info = "SELECT name, [notnull] OR pk AND lower(type) = 'integer' FROM pragma_table_info(?)"
+        columns = [row for table in tables for row in self._connection.execute(info, [table])]
+        others = {name.lower() for name, is_not_null in columns if not is_not_null}
+        others |= {
+            alias.identifier.lower() for word, alias in pairwise(lexemes) if word.word == "as"
+        }
+        return frozenset(name for name, _ in columns if name.lower() not in others)
 
     def _described(self, query: str) -> tuple[ResultColumn, ...]:
         return self._answer(f"SELECT * FROM ({query}\n) LIMIT 0").columns
@@ -163,8 +178,7 @@ class SQLiteSession(SourceSession):
         return int(self._connection.execute("PRAGMA data_version").fetchone()[0])
 
     def definitions_version(self) -> Hashable:
-        views = self._connection.execute("SELECT sql FROM sqlite_master WHERE type = 'view'")
-        return frozenset(views)
+        return int(self._connection.execute("PRAGMA schema_version").fetchone()[0])
 
     def answer(self, query: str) -> SourceAnswer:
         # `_described` refuses all but a SELECT. The rows are those of the query itself, because
