@@ -72,12 +72,14 @@ async def capture(engine: StreamingEngine, path: Path, partitions: int = 1, late
 async def die_half_way(engine: StreamingEngine, path: Path) -> None:
     """End the process while the first snapshot is being read."""
     write(path, "CREATE TABLE many (id INTEGER PRIMARY KEY, x); CREATE TABLE more (x);")
-    rows = ", ".join(f"({n}, 'first')" for n in range(600))
+    rows = ", ".join(f"({n}, 'first')" for n in range(6_000))
     write(path, f"INSERT INTO many VALUES {rows}; INSERT INTO more SELECT id FROM many;")
-    async with (
-        CDCEngine(engine, SQLiteSource(str(path)), topic=TopicConfig(partitions=2)),
-        engine.subscribe(path.stem, SubscribeConfig(start=Offset.EARLIEST)) as feed,
-    ):
+    # Entering would wait for the end of so short a snapshot.
+    capture = CDCEngine(engine, SQLiteSource(str(path)), topic=TopicConfig(partitions=2))
+    starting = asyncio.ensure_future(capture.__aenter__())
+    while path.stem not in await engine.list_topics() and not starting.done():  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    async with engine.subscribe(path.stem, SubscribeConfig(start=Offset.EARLIEST)) as feed:
         found = []
         while len(found) < 10:
             found += await feed.poll(10, timeout=10)

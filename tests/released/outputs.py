@@ -25,6 +25,7 @@ from aegis_cluster import Schedule, sync, versions
 from aegis_cluster.cdc import SQLiteSource
 from aegis_cluster.cli.app import run
 from aegis_cluster.errors import ProducerFenced, TransactionAborted
+from aegis_cluster.stream import TableSink
 from chaos.rolling.programs import Program
 from tests.released.describe import by_lines
 from tests.released.secret_cluster import SecretCluster
@@ -35,6 +36,7 @@ OUTBOX_COLUMNS = "id INTEGER PRIMARY KEY, aggregatetype, aggregateid, type, payl
 FILES = {
     "orders.jsonl": '{"id": "a", "n": 1}\n{"id": "b", "n": 2}\n',
     "shop.toml": '[cdc]\nsource = "sqlite:shop.db"\n',
+    "report.sql": "CREATE MATERIALIZED VIEW orders AS SELECT count(*) AS n FROM sales;\n",
     "views.py": "from tests.released.program import Balances\nbalances = Balances()\n",
     "totals.py": "from aegis_cluster.stream import Count, StreamProcessor\n"
     "app = StreamProcessor(None, 'totals')\n"
@@ -191,6 +193,43 @@ subscription delete jobs workers --json
 txn abort open --json
 cdc stop --json
 """
+BESIDE_A_REPORT = """
+view plan report.sql --source sqlite:sales.db --dialect source --json
+view wait orders --json
+view verify report.sql --source sqlite:sales.db --dialect source --json
+"""
+AFTER_THE_REPORT = """
+view reset report.sql --source sqlite:sales.db --dry-run --json
+view remove report.sql --source sqlite:sales.db --into sqlite:report.db --yes --json
+queue list --json
+queue describe mails mailers --json
+queue parked mails mailers --json
+queue dead mails mailers --traceback --json
+queue update mails mailers --max-deliveries 7 --json
+task retry mails:0 --json
+task dismiss mails:1 --yes --json
+queue dismiss mails mailers --only parked --yes --json
+subscription dismiss mails mailers --only parked --yes --json
+queue replay mails mailers --json
+queue pause mails mailers --json
+queue resume mails mailers --json
+subscription pause mails mailers --json
+subscription resume mails mailers --json
+queue purge mails mailers --yes --json
+subscription purge mails mailers --yes --json
+queue reset mails mailers --to earliest --json
+queue delete mails mailers --json
+group reset counters --to earliest --json
+group skip counters jobs/0@0 --force --json
+schedule remove reports hourly --yes --json
+event skip balances account-2@0 --file views.sqlite --json
+event remove-projection views:balances --file views.sqlite --dry-run --json
+stream skip views shop/0@0 --json
+stream remove views --yes --json
+cdc drop-column shop.toml notes text --json
+cdc remove-mirror sqlite:copy.db --feed shop --yes --json
+cdc remove shop.toml --dry-run --json
+"""
 AFTER_THE_PROGRAM = """
 stream plan totals:app --json
 stream run totals:app --until-end
@@ -237,6 +276,8 @@ THREE_NODES = """
 cluster up --base-port PORT --json
 kafka up --port KAFKA --json
 kafka status --json
+cluster replicate --json
+cluster chaos --for 1s --seed 1 --json
 topic create pair --partitions 3 --replication-factor 2 --json
 node drain node-3 --dry-run --json
 node decommission node-3 --dry-run --json
@@ -329,6 +370,7 @@ def program():
     """Give the commands something to show. Yields the id of a delayed message."""
     with closing(sqlite3.connect("shop.db")) as database:
         database.executescript("CREATE TABLE users (id PRIMARY KEY); INSERT INTO users VALUES (1)")
+        database.execute("CREATE TABLE notes (id PRIMARY KEY, text)")
         database.execute(f"CREATE TABLE outbox ({OUTBOX_COLUMNS})")
     with sync.StreamingEngine.connect(bootstrap_of(load_nodes(Path.cwd()))) as engine:
         for topic in ("jobs", "dead", "drafts", "reports", "builds"):
@@ -361,6 +403,31 @@ def program():
             yield engine.publish("jobs", {"n": 1}, key="k", delay="1h").id
 
 
+@contextmanager
+def report():
+    """Run a view as `aegis view run report.sql` does, and leave failed tasks and a schedule."""
+    with closing(sqlite3.connect("sales.db")) as database:
+        database.execute("CREATE TABLE sales (id INTEGER PRIMARY KEY)")
+    with sync.StreamingEngine.connect(bootstrap_of(load_nodes(Path.cwd()))) as engine:
+        engine.create_topic("mails", partitions=1)
+        with engine.persistent_subscription("mails", "mailers", dead_letter="unsent") as mails:
+            for number in range(4):
+                engine.enqueue("mails", number, id=str(number))
+                (mail,) = mails.poll(1, timeout=WAIT_MAX_S)
+                mail.park("later") if number == 3 else mail.nack(retry=False, reason="wrong")
+            wait_until(lambda: len(mails.dead_letters()) == 3, "the dead letters are written")
+        with sync.Scheduler(engine, Schedule("reports", "hourly", "brief", cron="* * * * * *")):
+            wait_until(lambda: "brief" in [m.payload for m in engine.history("reports", 9)], "a tick")
+        views = sync.StreamProcessor(engine, "report", state_dir="state")
+        query = "SELECT count(*) AS n FROM sales"
+        view = views.sql(
+            query, name="orders", feed="report-source", dialect="source", source="sales.db"
+        )
+        view.sink(TableSink("report.db", "orders"))
+        with sync.CDCEngine(engine, SQLiteSource("sales.db", name="report-source")), views.start():
+            yield
+
+
 def answer_to(line: str, values: dict[str, str]) -> tuple[int, Any]:
     words = re.sub("|".join(values), lambda word: values[word[0]], line).split()
     return http(values["HTTP"], *words) if words[0].isupper() else aegis(words)
@@ -388,6 +455,9 @@ def one_node(values: dict[str, str]):
     yield from play(SESSION, values)
     with program() as values["RECEIPT"]:
         yield from play(BESIDE_A_PROGRAM, values)
+    with report():
+        yield from play(BESIDE_A_REPORT, values)
+    yield from play(AFTER_THE_REPORT, values)
     yield from play(AFTER_THE_PROGRAM, values)
 
 
