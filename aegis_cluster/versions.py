@@ -111,6 +111,10 @@ SPARSE_INDEXES: Final = Format("indexes of segments", {1: 1})
 STREAM_INDEX: Final = Format("`streams-N.sqlite`, which is built again when needed", {1: 1})
 TIMETABLES: Final = Format("`later-N.sqlite`, which is built again when needed", {1: 3, 2: 6})
 
+# --- files of applications ------------------------------------------------------------------------
+
+PLAN_FILES: Final = Format("files of `aegis plan --save`", {1: 1})
+
 FORMATS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Format))
 
 # --- additions ------------------------------------------------------------------------------------

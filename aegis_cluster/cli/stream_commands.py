@@ -19,6 +19,7 @@ from aegis_cluster.cli.connection import Output, cluster_command, json_option
 from aegis_cluster.cli.loading import processor_maker
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say, write, write_json
+from aegis_cluster.cli.plan.command import REJECTED
 from aegis_cluster.cli.positions import START_HELP, hint_if_timestamp, parse_start
 from aegis_cluster.cli.removal.commands import remove_processor
 from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
     from aegis_cluster.stream import StreamProcessor
 
 WORKERS_MAX: Final = 64
-REFUSED: Final = 3
-"""The exit code of a plan whose start would be rejected."""
 
 
 @click.group()
@@ -133,7 +132,7 @@ async def plan(engine: StreamingEngine, make: Any, as_json: bool) -> None:
         for warning in planned.warnings:
             say(f"Warning: {warning}")
     if planned.refusals:
-        raise click.exceptions.Exit(REFUSED)
+        raise click.exceptions.Exit(REJECTED)
 
 
 @stream.command()

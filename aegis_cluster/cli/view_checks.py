@@ -10,14 +10,21 @@ import asyncio
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from aegis_cluster.cli.cdc_verify import EXIT_CODES
-from aegis_cluster.cli.connection import as_seconds, cluster_command, json_option
+from aegis_cluster.cli.connection import (
+    as_seconds,
+    bootstrap_option,
+    cluster_command,
+    json_option,
+    timeout_option,
+)
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say, write_json
+from aegis_cluster.cli.plan.command import REJECTED
 from aegis_cluster.errors import ConfigError, SourceError
 
 if TYPE_CHECKING:
@@ -25,8 +32,6 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.cli.programs.view_files import GivenViews, KeptView
     from aegis_cluster.stream.views.verify.verification import ViewVerdict, ViewVerification
-
-REFUSED: Final = 3
 
 
 def given_views(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -84,11 +89,27 @@ def name_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.command()
 @given_views
+@click.option(
+    "--into",
+    metavar="URL",
+    help="Also check the start of `view run` with this target against the cluster's state.",
+)
+@name_option
 @json_option
-def plan(given: GivenViews, as_json: bool) -> None:
+@bootstrap_option
+@timeout_option()
+def plan(
+    given: GivenViews,
+    into: str | None,
+    name: str | None,
+    as_json: bool,
+    bootstrap: str | None,
+    timeout_ms: int,
+) -> None:
     """Say for each view whether it is incremental or computed by its source, and why.
 
-    It needs no cluster, and changes nothing in the source. The exit code is 3 if a view is wrong.
+    It changes nothing, and needs a cluster only with --into. The exit code is 3 if a view is wrong,
+    or its start would be rejected.
 
     \b
     Example:
@@ -116,6 +137,14 @@ def plan(given: GivenViews, as_json: bool) -> None:
         ways = shapes.ways
         warnings = shapes.warnings
         refusals += dict.fromkeys(refusal.text for refusal in shapes.refusals)
+    if into is not None and not refusals:
+        from aegis_cluster.cli.plan.preview import preview_on_cluster
+        from aegis_cluster.cli.programs.views import ViewsProgram
+
+        program = ViewsProgram(given, into, name, refresh="1m", memory=None, skip=())
+        for part in preview_on_cluster([program], bootstrap, timeout_ms / 1000).plans:
+            refusals += part.refusals
+            warnings = [*dict.fromkeys([*warnings, *part.warnings, *part.losses])]
     if as_json:
         listed = [{"view": name, "way": way} for name, way in ways.items()]
         write_json({"views": listed, "refusals": refusals, "warnings": warnings})
@@ -124,7 +153,7 @@ def plan(given: GivenViews, as_json: bool) -> None:
         for line in (*refusals, *(f"Warning: {warning}" for warning in warnings)):
             say(line)
     if refusals:
-        raise click.exceptions.Exit(REFUSED)
+        raise click.exceptions.Exit(REJECTED)
 
 
 @click.command()

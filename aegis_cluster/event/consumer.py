@@ -24,15 +24,17 @@ from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.client.delivery import AsyncItemIterator
 from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
+from aegis_cluster.client.subscriptions.definitions import Selection
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig, lose, put_back
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
-from aegis_cluster.event.given_up import GivenUpEvents
+from aegis_cluster.event.consumer_checks import ConsumerChecks
 from aegis_cluster.event.model import Event
 from aegis_cluster.host import python_internals
 from aegis_cluster.wire.event_frames import decode_annotation
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
+    from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
     from aegis_cluster.event.log import EventLog
     from aegis_cluster.event.names import Filter
@@ -108,12 +110,18 @@ class EventConsumer:
     """
 
     def __init__(
-        self, store: EventLog, name: str, chosen: Filter, config: PersistentConfig | None
+        self,
+        store: EventLog,
+        name: str,
+        chosen: Filter,
+        config: PersistentConfig | None,
+        on_edit: str = "warn",
     ) -> None:
         self.subscription: PersistentSubscription = store.engine.persistent_subscription(
             store.topic, name, config
         )
         self.subscription.default_config = PersistentConfig(ordered=True)
+        self.subscription.selection = Selection(str(chosen), on_edit)
         self.delivery = self.subscription.delivery
         """The messages of the last read. It is for this package."""
         self._store = store
@@ -122,13 +130,18 @@ class EventConsumer:
         self._read = defaultdict(lambda: deque(maxlen=READS_KEPT))
         """By partition and offset, events that were read and not returned yet. The server may
         deliver events of different streams in another order than that of the log."""
-        self._given_up = GivenUpEvents(self.subscription)
+        self._checks = ConsumerChecks(self.subscription, str(chosen))
 
     async def __aenter__(self) -> Self:
         end_dry_run_at(self)
         await self._store.info()  # creates the topic if it does not exist
+        await self._checks.before_joining()
         await self.subscription.__aenter__()
         return self
+
+    def planners(self) -> list[Planner]:
+        """Return the object by which `aegis plan` checks this subscription."""
+        return self.subscription.planners()
 
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
@@ -222,7 +235,7 @@ class EventConsumer:
                 else:
                     others.append(message)
             unreadable = None
-            await self._given_up.check(events, _messages(events))
+            await self._checks.before_settling(events, _messages(events), has_others=bool(others))
             if others:
                 with contextlib.suppress(AegisError):  # the next consumer that gets them retries
                     await self.subscription.ack(others)

@@ -71,6 +71,10 @@ class Filter(NamedTuple):
         check_stream(pattern)
         return cls(pattern, "", chosen)
 
+    def __str__(self) -> str:
+        streams = repr(self.name or f"{self.prefix}*")
+        return streams if self.types is None else f"{streams} with the types {sorted(self.types)}"
+
     @property
     def is_narrow(self) -> bool:
         """Whether the index of streams may find its events sooner than the log."""

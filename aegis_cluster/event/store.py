@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.read.checkpoint import Checkpoint
@@ -404,21 +405,25 @@ class EventStore(EventLog):
         *,
         event_types: Collection[str] | None = None,
         config: PersistentConfig | None = None,
+        on_edit: Literal["warn", "refuse"] = "warn",
     ) -> EventConsumer:
         """Subscribe to streams, as in `subscribe`, with any number of consumers that share the
         events. The server stores the progress of the subscription `name`. Each event is
         acknowledged separately.
 
-        All consumers of a subscription have to use the same streams and types, because a consumer
-        acknowledges the events that its filter excludes.
+        A consumer acknowledges the events that its filter excludes. So it raises `ConfigError`
+        while one with other streams or types is running.
 
         config: the options of the subscription; by default the events of one stream are delivered
             one after the other.
+        on_edit: what to do if the subscription has had other streams or types before.
 
         Raises `Misuse` and `ConfigError`; entering it raises the errors of
         `engine.persistent_subscription`.
         """
-        return EventConsumer(self, name, Filter.of(streams, event_types), config)
+        if on_edit not in ("warn", "refuse"):
+            raise invalid_option("on_edit", on_edit, "'warn' or 'refuse'")
+        return EventConsumer(self, name, Filter.of(streams, event_types), config, on_edit)
 
     # ---- aggregates
 

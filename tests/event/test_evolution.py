@@ -2,11 +2,12 @@
 
 import asyncio
 import logging
+from contextlib import nullcontext
 
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.errors import Misuse, ProcessingFailed
+from aegis_cluster.errors import ConfigError, Misuse, ProcessingFailed
 from aegis_cluster.event import (
     ERASED,
     AggregateRoot,
@@ -17,7 +18,7 @@ from aegis_cluster.event import (
     SubjectKeyMissing,
     SubjectKeys,
     WrongExpectedVersion,
-    given_up,
+    consumer_checks,
 )
 from aegis_cluster.stream import StreamProcessor, Sum, events
 from tests.places import in_simulated_time
@@ -327,9 +328,32 @@ def test_a_consumer_is_warned_when_its_stream_goes_on_without_an_event(store_run
                 await event.nack(0)
         return delivered
 
-    with caplog.at_level(logging.WARNING, given_up.log.name):
+    with caplog.at_level(logging.WARNING, consumer_checks.log.name):
         *first, last_attempt, following = store_run(work)
     assert first == [("Poison", "")] * 4
     assert "version 0 of 'cart' for the last time" in last_attempt[1]
     assert following[0] == "Next"
     assert "has parked events (1)" in following[1]
+
+
+def test_one_name_does_not_serve_two_selections(store_run, caplog):
+    async def work(store):
+        await store.append("user-1", Event("Joined"))
+        async with store.persistent_subscription("search", "user-*") as users:
+            await (await anext(users)).ack()
+            polling = asyncio.ensure_future(users.poll(timeout=None))
+            with pytest.raises(ConfigError, match="running with other streams or types"):
+                await store.persistent_subscription("search", "order-*").__aenter__()
+            async with store.persistent_subscription("search", "user-*"):
+                polling.cancel()
+        assert "has selected" not in caplog.text
+        for on_edit, outcome in (("refuse", "rejected"), ("warn", "kept")):
+            edited = store.persistent_subscription("search", event_types=["Paid"], on_edit=on_edit)
+            plan = await edited.planners()[0].plan(store.engine)
+            (remark,) = (*plan.refusals, *plan.warnings)
+            assert (plan.outcome, "has selected 'user-*'" in remark) == (outcome, True)
+            with pytest.raises(ConfigError) if plan.refusals else nullcontext():
+                async with edited:
+                    assert remark in caplog.text
+
+    store_run(work)

@@ -417,7 +417,9 @@ def report():
                 mail.park("later") if number == 3 else mail.nack(retry=False, reason="wrong")
             wait_until(lambda: len(mails.dead_letters()) == 3, "the dead letters are written")
         with sync.Scheduler(engine, Schedule("reports", "hourly", "brief", cron="* * * * * *")):
-            wait_until(lambda: "brief" in [m.payload for m in engine.history("reports", 9)], "a tick")
+            wait_until(
+                lambda: "brief" in [m.payload for m in engine.history("reports", 9)], "a tick"
+            )
         views = sync.StreamProcessor(engine, "report", state_dir="state")
         query = "SELECT count(*) AS n FROM sales"
         view = views.sql(

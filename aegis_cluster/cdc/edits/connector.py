@@ -70,6 +70,7 @@ class StoredConnector(msgspec.Struct, frozen=True):
 class ConnectorPlanner(Planner):
     def __init__(self, source: Source, tables: Mapping[str, CDCConfig]) -> None:
         super().__init__(KIND, source.name)
+        self.creates = (source.name,)
         self._source = source
         self._tables = tables
         described = getattr(source, "definition", None)

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from aegis_cluster import versions
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-FORMAT: Final = 1
 PYTHON: Final = sys.implementation.cache_tag
 """Fingerprints of functions can be compared only within one version of Python."""
 
@@ -33,7 +33,7 @@ class SavedDefinitions(msgspec.Struct, frozen=True):
 def save(file: Path, parts: list[SavedPart]) -> None:
     """Equal definitions give equal files, so that they can be kept in version control."""
     ordered = sorted(parts, key=lambda part: (part.kind, part.name))
-    value = msgspec.to_builtins(SavedDefinitions(FORMAT, PYTHON, ordered))
+    value = msgspec.to_builtins(SavedDefinitions(versions.PLAN_FILES.newest, PYTHON, ordered))
     file.write_text(json.dumps(value, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
@@ -45,6 +45,6 @@ def load(file: Path) -> SavedDefinitions:
         raise ConfigError(
             f"{file} is not a file of `aegis plan --save` ({error}). Save it again."
         ) from error
-    if saved.format != FORMAT:
+    if saved.format > versions.PLAN_FILES.newest:
         raise ConfigError(f"A later release has written {file}. Save the deployed version again.")
     return saved

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -16,7 +17,6 @@ from aegis_cluster.cli.connection import connect
 from aegis_cluster.cli.loading import users_code
 from aegis_cluster.cli.plan.definitions import PYTHON, SavedDefinitions, SavedPart
 from aegis_cluster.client.connection.dry_run import StartInDryRun, dry_run
-from aegis_cluster.client.connection.metadata import no_topic
 from aegis_cluster.client.plans import PartPlan, Planner
 from aegis_cluster.errors import ConfigError, Misuse, TopicNotFound
 
@@ -135,9 +135,24 @@ def _visit_parts(
 
 def _after_creating(topics: Collection[str], plan: PartPlan) -> PartPlan:
     """A part is not rejected for lack of a topic that the deployment itself creates."""
-    missing = [t for t in sorted(topics) if any(str(no_topic(t)) in r for r in plan.refusals)]
+    remarks = (*plan.refusals, *plan.warnings)
+    missing = [topic for topic in sorted(topics) if any(_misses(text, topic) for text in remarks)]
     if not missing:
         return plan
-    refusals = (r for r in plan.refusals if not any(str(no_topic(t)) in r for t in missing))
+
+    def others(texts: Sequence[str]) -> tuple[str, ...]:
+        return tuple(text for text in texts if not any(_misses(text, topic) for topic in missing))
+
     action = f"It starts once the deployment has created {', '.join(missing)}."
-    return replace(plan, outcome="kept", actions=(*plan.actions, action), refusals=tuple(refusals))
+    return replace(
+        plan,
+        outcome="kept",
+        actions=(*plan.actions, action),
+        refusals=others(plan.refusals),
+        warnings=others(plan.warnings),
+    )
+
+
+def _misses(text: str, topic: str) -> bool:
+    name = f"'?{re.escape(topic)}'?"
+    return re.search(rf"no topic {name}\. |topic {name}(, which)? does not exist", text) is not None

@@ -41,12 +41,14 @@ class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
     options: those that the code has named, as `_comparable` returns them.
     handler: see `name_of_handler`.
     functions: the signatures of a `TaskQueue`.
+    selection: the messages that its consumers take, if they acknowledge all others unseen.
     """
 
     options: dict[str, Any] = {}
     handler: str = ""
     payload_type: str = ""
     functions: dict[str, str] | None = None
+    selection: str = ""
 
     @classmethod
     def of(cls, opened: OpenReply) -> QueueDefinition:
@@ -60,6 +62,13 @@ class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
             return text
         names = dict.fromkeys(self.functions, "") if any(self.functions.values()) else None
         return replace(self, functions=names).encode()
+
+
+class Selection(NamedTuple):
+    """The messages that a consumer takes, in words, and its `on_edit` for a change of that."""
+
+    text: str
+    on_edit: str
 
 
 class OptionChanges(NamedTuple):
@@ -100,6 +109,7 @@ class DeclaredQueue:
     handler: str = ""
     payload_type: str = ""
     functions: Mapping[str, str] | None = None
+    selection: Selection | None = None
 
     @property
     def stored_options(self) -> list[str]:
@@ -110,7 +120,8 @@ class DeclaredQueue:
         rules = self.config.rules
         options = {name: _comparable(rules, name) for name in self.stored_options}
         if not self.handler:
-            return replace(before, options=before.options | options)
+            selection = self.selection.text if self.selection else before.selection
+            return replace(before, options=before.options | options, selection=selection)
         functions = None if self.functions is None else dict(self.functions)
         return QueueDefinition(before.options | options, self.handler, self.payload_type, functions)
 
@@ -131,6 +142,21 @@ class DeclaredQueue:
             key=RULE_OF.get(next(iter(changed), "")),
         )
         return OptionChanges(changed, overridden, [], error if changed else None)
+
+    def selection_edit(self, before: QueueDefinition) -> str:
+        """Return what a changed selection means for earlier messages; empty if it is the same."""
+        if self.selection is None or before.selection in ("", self.selection.text):
+            return ""
+        return (
+            f"Subscription {self.name} of {self.topic} has selected {before.selection}, and now"
+            f" selects {self.selection.text}. Earlier events that it has left out are not"
+            " delivered. `aegis queue reset` delivers all events again. If these are two"
+            " subscriptions, give each its own name."
+        )
+
+    @property
+    def refuses_edits(self) -> bool:
+        return self.selection is not None and self.selection.on_edit == "refuse"
 
     def mismatch_in_words(self, changed: Mapping[str, str]) -> str:
         options = ", ".join(changed.values())

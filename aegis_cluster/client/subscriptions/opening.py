@@ -12,7 +12,7 @@ from aegis_cluster import versions
 from aegis_cluster.client.subscriptions.definitions import QueueDefinition
 from aegis_cluster.client.subscriptions.descriptions import IF_NEW, RULE_OF
 from aegis_cluster.client.subscriptions.renaming import take_over
-from aegis_cluster.errors import Forbidden
+from aegis_cluster.errors import ConfigError, Forbidden
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
@@ -53,6 +53,10 @@ async def open_queue(
     changed = {name: text for name, text in changes.changed.items() if name not in inherited}
     if changed and changes.error is not None:
         raise changes.error
+    if edit := declared.selection_edit(before):
+        if declared.refuses_edits:
+            raise ConfigError(edit, key="on_edit")
+        log.warning("%s", edit)
     if changed:
         log.warning("%s They are updated.", declared.mismatch_in_words(changed))
     for warning in changes.warnings:

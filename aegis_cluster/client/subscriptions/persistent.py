@@ -32,7 +32,7 @@ from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.dead_letters import write_dead_letters
-from aegis_cluster.client.subscriptions.definitions import DeclaredQueue, describe_type
+from aegis_cluster.client.subscriptions.definitions import DeclaredQueue, Selection, describe_type
 from aegis_cluster.client.subscriptions.delays import check_delay, delay_ms_of
 from aegis_cluster.client.subscriptions.descriptions import (
     RULE_OF,
@@ -291,6 +291,10 @@ class PersistentSubscription(Generic[ModelT]):
         self._handler_name = ""
         self.functions: dict[str, str] | None = None
         """The signatures of a `TaskQueue`. It is for this package."""
+        self.selection: Selection | None = None
+        """The filter of an `EventConsumer`. It is for this package."""
+        self.consumer_prefix = ""
+        """Begins the name of this consumer. It is for this package."""
         self.screen: Screen | None = None
         """Finds the messages that the handler cannot take. It is for this package."""
         self._is_stopped_early = False
@@ -441,6 +445,7 @@ class PersistentSubscription(Generic[ModelT]):
             self.calls,
             opened,
             max_in_flight=config.max_in_flight,
+            name_prefix=self.consumer_prefix,
             skip_lost=config.lost == "skip",
             make=self._make,
             typed=self.typed,
@@ -484,6 +489,7 @@ class PersistentSubscription(Generic[ModelT]):
             self._handler_name,
             "" if self.typed is None else describe_type(self.typed.model.kind),
             self.functions,
+            self.selection,
         )
 
     def planners(self) -> list[Planner]:

@@ -101,6 +101,10 @@ class QueuePlanner(Planner):
             texts.append("type was {} and is {}".format(*types))
         if "keep_unfinished" in changes.changed and stored.keep_unfinished:
             warnings.append("Retention will delete old messages that are unfinished or failed.")
+        refusals = [] if changes.error is None else [str(changes.error)]
+        if declared.selection and (edit := declared.selection_edit(before)):
+            texts.append(f"the selection was {before.selection} and is {declared.selection.text}")
+            (refusals if declared.refuses_edits else warnings).append(edit)
         is_updated = bool(changes.changed) and changes.error is None
         return PartPlan(
             self.kind,
@@ -108,7 +112,7 @@ class QueuePlanner(Planner):
             "migrated" if is_updated else "kept",
             changes=(*texts, *_changed_functions(before, declared)),
             actions=(f"Update {', '.join(changes.changed)}.",) if is_updated else (),
-            refusals=() if changes.error is None else (str(changes.error),),
+            refusals=tuple(refusals),
             warnings=tuple(warnings),
         )
 

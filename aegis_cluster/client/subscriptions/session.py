@@ -106,6 +106,7 @@ class SubscriptionSession:
         opened: OpenReply,
         *,
         max_in_flight: int,
+        name_prefix: str = "",
         skip_lost: bool,
         make: Callable[[int, MessageLock, Record], Any],
         write_dead_letters: Callable[
@@ -117,7 +118,7 @@ class SubscriptionSession:
     ) -> None:
         self.calls = calls
         self.opened = opened
-        self.key: ConsumerKey = (*calls.key, opened.token, uuid.uuid4().hex)
+        self.key: ConsumerKey = (*calls.key, opened.token, name_prefix + uuid.uuid4().hex)
         reader = RecordReader(calls.cluster, calls.topic)
         self._write_dead_letters = write_dead_letters
         self._loop = asyncio.get_running_loop()

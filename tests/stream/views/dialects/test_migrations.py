@@ -129,7 +129,9 @@ def test_a_view_follows_a_setting_of_mariadb(new_database, tmp_path):
     run(source, "CREATE TABLE t (id int PRIMARY KEY, a int)", "INSERT INTO t VALUES (1, 1)")
 
     async def work():
-        async with running(tmp_path, source, {"v": "SELECT id, concat(a / 3) AS a FROM t"}) as views:
+        async with running(
+            tmp_path, source, {"v": "SELECT id, concat(a / 3) AS a FROM t"}
+        ) as views:
             await views.check()
             await views.commit("SET GLOBAL div_precision_increment = 2")
             assert await views.rows("v") == [[1, "0.33"]]
