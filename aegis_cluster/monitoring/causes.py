@@ -64,6 +64,13 @@ def remarks(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Ite
             f"The {consumer.label} {warning}.",
             f"`{_queue_command(consumer, 'update')} --keep-unfinished` prevents that.",
         )
+    if consumer.tasks and consumer.tasks.declined:
+        yield Finding(
+            "declined",
+            f"{pluralize(consumer.tasks.declined, 'task', 'wait')} for a worker with other code.",
+            f"`{_queue_command(consumer, 'describe')}` says why. Deploy such a worker, or cancel"
+            " the tasks.",
+        )
     if error := consumer.last_error:
         ago = seconds(round(1000 * error.age_seconds))
         yield Finding("last_error", f"Its last error, {ago} ago: {error}")

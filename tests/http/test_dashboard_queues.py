@@ -191,6 +191,8 @@ def test_a_viewer_sees_functions_and_the_metrics_count_their_attempts():
         async with Background(site.engine, tasks):
             for by in (1, 1, 0):
                 await (await divide.enqueue(by)).wait()
+            await site.engine.enqueue("jobs", {"times": 2}, headers={"function": "divide"})
+            await until(admin, "/explain/queue/jobs%2Fq", lambda body: "other code" in str(body))
         (row,) = (await ask(viewer, "/tasks/jobs/functions"))["functions"]
         assert (row["function"], row["counts"]["succeeded"]) == ("divide", 2)
         assert (await ask(viewer, "/tasks/jobs?state=failed&function=other"))["tasks"] == []

@@ -156,8 +156,8 @@ class Schedule(BackgroundPart):
             of_task = of_call | of_task
         is_task = bool(of_task) or self._skips or function is not None
         self._task = parse_options(TaskConfig, None, of_task) if is_task else None
-        self._timing = Timing(cron, str(timezone), plain_value(checked, "every", 0))
-        _check_timing(self._timing)
+        self.timing = Timing(cron, str(timezone), plain_value(checked, "every", 0))
+        _check_timing(self.timing)
         self._policy = MissedTickPolicy(missed, plain_value(checked, "grace"))
         if isinstance(payload, Message) or callable(payload):
             raise Misuse(
@@ -196,7 +196,7 @@ class Schedule(BackgroundPart):
 
     def planners(self) -> list[Planner]:
         """Return the object by which `aegis plan` checks this schedule."""
-        return [SchedulePlanner(self.topic, self.name, self._timing, self._policy, self.message)]
+        return [SchedulePlanner(self.topic, self.name, self.timing, self._policy, self.message)]
 
     @classmethod
     def check_together(cls, parts: Sequence[Self]) -> None:
@@ -313,7 +313,7 @@ class Ticker(BackgroundActivity):
 
     def ticks_within(self, ms: int) -> Iterator[int]:
         """Return the ticks from now until so much later."""
-        return self._schedule._timing.between(self.now_ms(), self.now_ms() + ms)
+        return self._schedule.timing.between(self.now_ms(), self.now_ms() + ms)
 
     def now_ms(self) -> int:
         return self._session.virtual_time_ms(now_ms())
@@ -355,7 +355,7 @@ class Ticker(BackgroundActivity):
         time_ms = min(local_ms, (stored.leader_ms or local_ms) + SKEW_MS)
         local_ms, time_ms = map(self._session.virtual_time_ms, (local_ms, time_ms))
         started_ms = self._started_ms = self._started_ms or time_ms
-        timing = schedule._timing
+        timing = schedule.timing
         ticks, state = advance(
             stored.state, timing, schedule._policy, started_ms=started_ms, now_ms=time_ms
         )
@@ -409,7 +409,7 @@ class Ticker(BackgroundActivity):
         schedule = self._schedule
         # The other version may be enqueueing the next tick, which only a task's ID keeps single.
         ends_tasks = bool(earlier and earlier["is_task"]) and not schedule.has_tasks
-        is_start = not self.next_ms and state.timing == schedule._timing and not ends_tasks
+        is_start = not self.next_ms and state.timing == schedule.timing and not ends_tasks
         return schedule.message if ticks or is_start else earlier
 
     def _yield_to_newer_version(self, local_ms: int) -> int:

@@ -103,7 +103,7 @@ def test_tasks(engine):
     ids["cancel"] = engine.enqueue("reports", "unwanted").id
     engine.enqueue("reports", "unwanted", key="customer-7")
     outputs = [aegis(line.replace("ID", ids.get(line.split()[2], ""))) for line in lines]
-    assert "built" in outputs[2]
+    assert "built" in outputs[4]
 
 
 def test_topics_and_queries(engine):
