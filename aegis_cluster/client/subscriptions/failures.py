@@ -35,7 +35,7 @@ def begin_in_users_code(error: BaseException) -> None:
     while entry is not None:
         package = str(entry.tb_frame.f_globals.get("__name__")).partition(".")[0]
         if package not in _CALLING_PACKAGES:
-            error.__traceback__ = entry
+            BaseException.with_traceback(error, entry)  # a frozen dataclass refuses an assignment
             return
         entry = entry.tb_next
 
