@@ -161,9 +161,9 @@ class Trial:
         shop = self.shop
         stop = asyncio.Event()
         publisher = shop.world.program("publisher")
+        self.publish(3)
         if rollout.is_busy:
             publisher.start(self.publishing(stop))
-        self.publish(3)
         self.start_worker(old)
         if resets or rollout.old_version != "rolling":
             self.end_worker(is_killed=rollout.old_version == "killed" and not resets)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster import Message, Offset, SubscribeConfig, TopicConfig
+from aegis_cluster import Message, Offset, SubscribeConfig, TopicConfig, sync
 from aegis_cluster.cli.app import run
 from tests.integration.cluster import cluster
 from tests.pages.blocks import ROOT
@@ -128,6 +128,39 @@ def test_a_killed_worker_loses_and_repeats_no_record(
             for process in started:
                 process.kill()
                 process.wait()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_run_to_the_end_that_is_cut_short_does_not_report_success(
+    module: str, tmp_path: Path
+) -> None:
+    talking = MODULE.replace("time.sleep(0.0005)", "print(value, flush=True)")
+    (tmp_path / f"{module}.py").write_text(talking)
+    with sync.StreamingEngine.connect("./log") as engine:
+        for topic in ("in", "copies", "counts"):
+            engine.create_topic(topic)
+        with engine.producer(transactional_id="open") as producer:
+            engine.publish("in", 1)
+            with producer.transaction() as transaction:
+                transaction.send("in", 2).result()  # the end comes only after this transaction
+                arguments = [
+                    "stream",
+                    "run",
+                    f"{module}:make",
+                    "--until-end",
+                    "--bootstrap",
+                    "./log",
+                ]
+                with subprocess.Popen(
+                    [sys.executable, "-m", "aegis_cluster.cli", *arguments],
+                    env=os.environ | {"PYTHONPATH": str(ROOT)},
+                    stdout=subprocess.PIPE,
+                ) as process:
+                    assert process.stdout is not None
+                    process.stdout.readline()
+                    process.terminate()
+                    assert process.wait(60) == 128 + signal.SIGTERM
 
 
 async def _read(engine: Any, topic: str, count: int) -> list[Any]:

@@ -11,7 +11,14 @@ from uuid import UUID
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.stream import Count, DatabaseSink, ProcessingFailed, StreamProcessor, TableSink
+from aegis_cluster.stream import (
+    Count,
+    DatabaseSink,
+    ProcessingFailed,
+    StreamProcessor,
+    TableSink,
+    reset_application,
+)
 from aegis_cluster.testing.postgres_server import postgres
 from tests.needs import needs_postgres
 from tests.stream.test_running import until
@@ -177,3 +184,30 @@ def test_a_table_sink_refuses_the_rows_of_others_and_creates_a_declared_table_at
         driver_for(TableSink(server.dsn, "nightly")).pipe("in", [])
     driver_for(TableSink(server.dsn, "early", key="id", columns={"id": "uuid"})).pipe("in", [])
     assert (ask(server, "TABLE nightly"), types_in(server, "early")) == ([(1,)], {"id": "uuid"})
+
+
+def test_a_reset_keeps_the_windows_before_its_input(server, tmp_path):
+    def execute(statement):
+        with closing(server.connect()) as connection:
+            cursor = connection.cursor()
+            cursor.execute(statement)
+            return cursor.description and cursor.fetchall()
+
+    async def work():
+        async with StreamingEngine.open(tmp_path) as engine:
+            await engine.create_topic("visits")
+            for hour in (0, 24, 36, 48, 72):
+                await engine.publish(
+                    "visits", 1, key="ann", timestamp=start + timedelta(hours=hour)
+                )
+            app = StreamProcessor(engine, "days")
+            counts = app.source("visits").window("1d", grace=0).aggregate(Count())
+            counts.sink(TableSink(server.dsn, "days"))
+            await (await app.start()).finish(close_windows=False)
+            execute("UPDATE days SET value = -value")
+            await reset_application(engine, "days", start + timedelta(hours=36))
+            await (await app.start()).finish(close_windows=False)
+
+    start = datetime(2026, 1, 1, tzinfo=UTC)
+    asyncio.run(work())
+    assert execute("SELECT value FROM days ORDER BY window_start") == [(-1,), (-2,), (1,)]

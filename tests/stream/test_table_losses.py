@@ -85,6 +85,15 @@ def test_a_source_that_was_created_again_lacks_the_earlier_records(shop):
     shop.refusal(running_sum(shop), "cannot be computed again")
 
 
+def test_a_total_of_a_compacted_topic_may_lack_records(shop):
+    shop.run(shop.engine.delete_topic("orders"))
+    shop.run(shop.engine.create_topic("orders", partitions=1, cleanup="compact"))
+    shop.order(1, 2)
+    shop.process(running_sum(shop))
+    assert "orders is compacted" in shop.aegis("stream reset app --yes")
+    shop.refusal(running_sum(shop), "cannot be computed again")
+
+
 def test_a_renamed_step_keeps_the_rows_unless_it_is_edited(shop):
     run_with_gap(shop, windows(shop))
     partial = ["renamed", "edited", "sink.report"]

@@ -270,6 +270,8 @@ class _Inspection:
         comparison.deployment = structs.replace(deployment, conversions=conversions)
 
     async def _gap(self, comparison: DeploymentComparison, sink: str, topic: str) -> Gap:
+        if self._app.is_compacted(topic):
+            return Gap()
         is_filled = sink in comparison.fill.steps and topic in comparison.fill.topics
         starts = {} if is_filled else {p: at.offset for p, at in self._positions.items()}
         source = comparison.topology.roots(topic)[0].spec
@@ -376,6 +378,7 @@ class _Inspection:
             await self._begun(sources if has_tables else ()),
             logs,
             None if has_workers else ends,
+            frozenset(filter(self._app.is_compacted, sources)),
         )
         return DeploymentComparison(self._topology, self._settings, stored, status)
 

@@ -220,6 +220,10 @@ async def lost_state(engine: StreamingEngine, application_id: str) -> tuple[str,
     return await app.losses({})
 
 
+def _needs_all_records(step: StoredStep) -> bool:
+    return step.shape.startswith(("WindowAggregate", "RunningAggregate", "Process", "StreamJoin"))
+
+
 def _is_behind_output(step: StoredStep, stored: Deployment) -> bool:
     return step.is_table_sink and any(
         other.is_output and step.name in other.behind for other in stored.steps
@@ -285,12 +289,17 @@ class _Stopped(Application):
                 ]
             names = [step.name for step in fed if not step.is_automatic]
             is_unknown = not stored.is_deployed
-            if (names or is_unknown) and (
+            if self.is_compacted(topic) and any(map(_needs_all_records, fed)):
+                losses.append(
+                    f"Topic {topic} is compacted, so the state of {listed(names)} may have records"
+                    " that cannot be read again."
+                )
+            elif (names or is_unknown) and (
                 gap := await gap_of(self, topic, starts, is_recreated=is_recreated)
             ):
                 losses.append(
-                    f"{self.id} will not get {gap.described(topic)} again, so what they gave to"
-                    f" {listed(names) or 'its state'} cannot be computed again."
+                    f"The state of {listed(names) or self.id} cannot be computed again without"
+                    f" {gap.described(topic)}."
                 )
         return tuple(losses)
 

@@ -203,6 +203,10 @@ class Application:
         # An administrator may have created it for the processor, and so without the role.
         return info is not None and PROCESSOR in (info.role, guessed_role(topic, info.settings))
 
+    def is_compacted(self, topic: str) -> bool:
+        info = self.engine.cluster.metadata.topics.get(topic)
+        return info is not None and "compact" in info.settings.cleanup
+
     async def continuity(self, partition: TopicPartition, point: Point) -> Continuity:
         cluster = self.engine.cluster
         deadline = self.engine.deadline(None)

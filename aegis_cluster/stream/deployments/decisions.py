@@ -66,6 +66,8 @@ class DeploymentStatus(NamedTuple):
     """The id of the first log of each source."""
     ends: Mapping[str, dict[int, int]] | None = None
     """Where the partitions of the busy topics end; None if that is not known, or may change."""
+    compacted: frozenset[str] = frozenset()
+    """The sources that may have lost any record but the last of each key."""
 
 
 class StepDecision(NamedTuple):

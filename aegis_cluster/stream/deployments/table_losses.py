@@ -8,6 +8,7 @@ rejected, unless the application accepts the loss.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.stream import node_specs
@@ -49,7 +50,7 @@ class Gap(NamedTuple):
     event_ms: int = NEVER
 
     def described(self, topic: str) -> str:
-        until = "so far" if self.sent_ms == NEVER else f"before {_time(self.sent_ms)}"
+        until = "up to now" if self.sent_ms == NEVER else f"before {_time(self.sent_ms)}"
         return f"the records of {topic} {until}"
 
 
@@ -72,7 +73,11 @@ def incomplete_sinks(diff: Diff, status: DeploymentStatus, fill: Backfill) -> di
     for name, step in diff.new.items():
         if step.is_table_sink:
             steps = _with_upstream(diff.topology, diff.nodes[name])
-            if topics := {t for node in steps for t in _lacked(diff, status, fill, node)}:
+            topics = {topic for node in steps for topic in _lacked(diff, status, fill, node)}
+            if name in diff.stored.kept_rows and name not in diff.kept:  # no state has these rows
+                read = (getattr(node.spec, "topics", ()) for node in steps if not node.inputs)
+                topics |= status.truncated.intersection(chain.from_iterable(read))
+            if topics:
                 found[name] = topics
     return found
 
@@ -81,13 +86,15 @@ def _lacked(diff: Diff, status: DeploymentStatus, fill: Backfill, step: Node) ->
     if not step.is_stateful or step.name in diff.kept or isinstance(step.spec, TableSpec):
         return
     topology = diff.topology
+    is_sink = isinstance(step.spec, node_specs.WriteTable)
     edges = fill_paths.paths_to(topology, step, topology.source_topics, diff.new_outputs)
     for source in fill_paths.sources_of(topology, edges):
         if source.reader and source.reader.is_feed and source.reader.is_table:
             continue  # a snapshot brings all rows
         for topic in source.topics:
             is_filled = step.name in fill.steps and topic in fill.topics
-            if topic in status.truncated or (topic in status.begun and not is_filled):
+            is_thinned = topic in status.compacted and _combines(step) and not is_sink
+            if topic in status.truncated or is_thinned or (topic in status.begun and not is_filled):
                 yield topic
 
 
