@@ -51,12 +51,21 @@ class Version(dict):
         return super().__getitem__(option)
 
 
-def check_seed(directory, seed, choices, build):
-    """choices: the values of each option. build: adds the steps of a version to a processor, and
-    returns the stream or table of its results."""
+def only_edit(choices, option):
+    """Return choices in which this option is the only one that can be edited."""
+    every = choices | SINK | SETTINGS
+    return {name: values if name == option else values[:1] for name, values in every.items()}
+
+
+def check_seed(directory, seed, choices, build, *, resets_after_expiry=False):
+    """Run one trial.
+
+    choices: the values of each option.
+    build: adds the steps of a version to a processor, and returns its results.
+    """
     directory.mkdir(exist_ok=True)
     with opened_shop(directory, seed, partitions=1 + seed % 2) as shop:
-        Trial(shop, Random(seed), choices | SINK | SETTINGS, build).run()
+        Trial(shop, Random(seed), SINK | SETTINGS | choices, build).run(resets_after_expiry)
 
 
 class Trial:
@@ -72,19 +81,21 @@ class Trial:
                 row = {"rate": len(customer), "at": 0}
                 shop.run(shop.engine.publish("customers", row, key=key, timestamp=from_ms(0)))
 
-    def run(self):
+    def run(self, resets_after_expiry):
         chance = self.chance
         old = Version({option: chance.choice(values) for option, values in self.choices.items()})
         old |= {option: values[0] for option, values in (SETTINGS | SINK).items()}
         old |= {option: None for option in old if option.endswith(".convert")}
         rollout = Rollout.draw(chance)
+        if resets_after_expiry:
+            rollout = rollout._replace(has_expired_input=True)
         self.publish(18)
         self.finish(old)
         assert self.rows(old) == self.fresh(old)
         if rollout.has_expired_input:
             self.shop.expire("orders")
         new = self.edited(old)
-        resets = chance.random() < 0.15
+        resets = chance.random() < 0.15 or resets_after_expiry
         edit = {
             option: (old.get(option), it) for option, it in new.items() if it != old.get(option)
         }
@@ -99,11 +110,12 @@ class Trial:
         chance = self.chance
         new = Version(old)
         options = sorted(old.used - SETTINGS.keys() - {"kind"})
-        for option in chance.sample(options, chance.choice([1, 1, 2])):
+        options = [option for option in options if len(self.choices[option]) > 1]
+        for option in chance.sample(options, min(len(options), chance.choice([1, 1, 2]))):
             new[option] = chance.choice([it for it in self.choices[option] if it != old[option]])
-        for option, values in SETTINGS.items():
+        for option in SETTINGS:
             if chance.random() < (0.2 if option.endswith("keep") else 0.6):
-                new[option] = chance.choice(values[1:])
+                new[option] = chance.choice(self.choices[option][1:] or [old[option]])
         return new
 
     # ---- the program and its input

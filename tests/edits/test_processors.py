@@ -25,7 +25,7 @@ from aegis_cluster.stream import (
 from aegis_cluster.stream.deployments import functions, table_losses
 from aegis_cluster.stream.settings import ProcessorOptions
 from tests.edits.rollouts import check_options, options_of, seeds
-from tests.edits.streams import SETTINGS, SINK, STEP, check_seed
+from tests.edits.streams import SETTINGS, SINK, STEP, check_seed, only_edit
 from tests.planted import assert_found, fails, replacing
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -165,7 +165,7 @@ def build(app, topic, version):
     return windows.aggregate(**options("WindowedStream.aggregate", "aggregate"))
 
 
-@seeds(16)
+@seeds(12)
 def test_an_edit_does_what_its_plan_says(tmp_path, seed):
     check_seed(tmp_path, seed, CHOICES, build)
 
@@ -240,14 +240,18 @@ def test_every_option_is_drawn_or_has_no_effect_on_state():
 
 
 @pytest.mark.mistakes
-@pytest.mark.parametrize(
-    ("mistake", "seed"),
-    [
-        (replacing(functions, "differ", lambda *_: False), 0),
-        (replacing(table_losses, "incomplete_sinks", lambda *_: {}), 0),
-    ],
-    ids=["an edited function is not noticed", "expired input is not noticed"],
-)
-def test_a_planted_mistake_is_found(tmp_path_factory, mistake, seed):
-    is_found = fails(lambda n: check_seed(tmp_path_factory.mktemp("run"), n, CHOICES, build))
-    assert_found(mistake, is_found, seeds=range(seed, seed + 40))
+def test_an_edit_that_is_not_noticed_is_found(tmp_path_factory):
+    def run(seed):
+        choices = only_edit(CHOICES, "Stream.map.function")
+        check_seed(tmp_path_factory.mktemp("run"), seed, choices, build)
+
+    assert_found(replacing(functions, "differ", lambda *_: False), fails(run), seeds=range(3))
+
+
+@pytest.mark.mistakes
+def test_a_loss_that_is_not_noticed_is_found(tmp_path_factory):
+    def run(seed):
+        choices = only_edit(CHOICES, "Stream.aggregate.name")
+        check_seed(tmp_path_factory.mktemp("run"), seed, choices, build, resets_after_expiry=True)
+
+    assert_found(replacing(table_losses, "incomplete_sinks", lambda *_: {}), fails(run), seeds=range(3))

@@ -143,6 +143,7 @@ class Committer:
         self.count += 1
         tasks.offsets.committed(cycle.changed)
         self.notices.add(cycle)
+        self.notices.add_passed_over(cycle)
         tasks.begin_cycle()
         # The interval begins when the commit ends. Otherwise, after a slow commit, the next one
         # would follow the first record.

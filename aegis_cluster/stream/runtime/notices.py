@@ -66,9 +66,6 @@ class WorkerWarnings:
         self._counts += cycle.counts
         self._late += cycle.dropped
         self._ahead += cycle.ahead
-        self._partly_late += cycle.partly_late
-        self._failed += cycle.failed
-        self._reasons |= cycle.reasons
         self._unmatched += cycle.counts["unmatched"]
         # `whole_keys` has the types, int or float, that whole numbers had as keys.
         for step, kind in cycle.whole_keys - self._whole_keys:
@@ -79,6 +76,12 @@ class WorkerWarnings:
                     " To make them one key, give key_by() equal_numbers=True.",
                     *(self._application, step),
                 )
+
+    def add_passed_over(self, cycle: CommitCycle) -> None:
+        """Count the failures of a commit, and the records that have missed some results."""
+        self._partly_late += cycle.partly_late
+        self._failed += cycle.failed
+        self._reasons |= cycle.reasons
 
     def count_skipped(self, rows: int) -> None:
         """Count rows that a database has rejected after their commit."""
