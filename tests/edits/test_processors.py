@@ -254,4 +254,6 @@ def test_a_loss_that_is_not_noticed_is_found(tmp_path_factory):
         choices = only_edit(CHOICES, "Stream.aggregate.name")
         check_seed(tmp_path_factory.mktemp("run"), seed, choices, build, resets_after_expiry=True)
 
-    assert_found(replacing(table_losses, "incomplete_sinks", lambda *_: {}), fails(run), seeds=range(3))
+    assert_found(
+        replacing(table_losses, "incomplete_sinks", lambda *_: {}), fails(run), seeds=range(3)
+    )

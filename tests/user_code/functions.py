@@ -18,8 +18,11 @@ from aegis_cluster.event import AggregateRoot, Event, Projection
 from aegis_cluster.stream import (
     Aggregator,
     Avg,
+    Collect,
     Count,
     DatabaseSink,
+    First,
+    Last,
     Max,
     Min,
     Reduce,
@@ -135,6 +138,13 @@ def without_source(stream):
 for kind, term in {Count: str, Sum: abs, Avg: abs, Min: lambda n: [n], Max: lambda n: [n]}.items():
     step(kind.__name__, awaits=False)(
         lambda s, shape, kind=kind, term=term: window(s).aggregate(kind(shape(term)))
+    )
+for kind in (First, Last, Collect):
+    step(kind.__name__, awaits=False)(
+        lambda s, shape, kind=kind: window(s).aggregate(kind(shape(lambda n: [n])))
+    )
+    step(kind.__name__, awaits=False)(
+        lambda s, shape, kind=kind: window(s).aggregate(kind(order_by=shape(lambda n: [-n])))
     )
 step("Count", awaits=False)(
     lambda s, shape: s.to_table().group_by(is_even).aggregate(Count(shape(str)))

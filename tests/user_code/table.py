@@ -42,7 +42,12 @@ EXEMPT = {
         Task TaskStatus TopicDescription Topology Transaction TransactionDescription Truncate Update
         VerifyReport WaitingMessage Window World
     """,
+    "Its function runs only at a deployment; see tests/stream/test_edited_functions.py.": """
+        Stream.to_table
+    """,
     "Only this package calls it.": """
+        *.add_at Collect.add Collect.remove Collect.result First.add First.remove First.result
+        Last.add Last.remove Last.result ReplayedLetters
         *.check_together *.is_idle *Source.confirm *Source.open *Source.probe *Source.room_after
         *Target.ask *Target.begin *Target.bound *Target.delete_equal *Target.empty *Target.execute
         *Target.pieces *Target.prepare *Target.present *Target.query *Target.rehearse *Target.row
