@@ -178,7 +178,9 @@ def _private_ca(scheme: str) -> dict[str, Any]:
     # Any option for its client replaces all those of the environment.
     given = ((name, os.environ.get(f"AWS_{name.upper()}")) for name in _CLIENT_OPTIONS)
     options = {name: value for name, value in given if value}
-    return {"client_options": {**options, "root_certificate": certificates}}
+    # As in Amazon's own clients, the bundle replaces the system's authorities.
+    trust = {"root_certificate": certificates, "disable_system_certificates": "true"}
+    return {"client_options": options | trust}
 
 
 class _StoreFailure(NamedTuple):

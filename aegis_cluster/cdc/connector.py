@@ -33,6 +33,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.cdc.bad_changes import SkipPolicy
 from aegis_cluster.cdc.catalog_keeper import CatalogKeeper, as_in_feed
 from aegis_cluster.cdc.column_filter import ColumnFilter
+from aegis_cluster.cdc.control_topic import identity_of as identity_of
 from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.cdc.edits.connector import ConnectorEdits, ConnectorPlanner
 from aegis_cluster.cdc.feed_log import FeedLog
@@ -49,7 +50,6 @@ from aegis_cluster.errors import (
     LeaseLost,
     OutcomeUnknown,
 )
-from aegis_cluster.ids import origin_of
 from aegis_cluster.wire.feed_writers import inherited_at, is_as_restored
 from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report
 
@@ -105,11 +105,6 @@ class ConnectorState:
 
 def lease_name(feed: str) -> str:
     return f"cdc/{feed}"
-
-
-def identity_of(engine: StreamingEngine, feed: str) -> str:
-    """Return a name for a feed that is unique among clusters."""
-    return f"{origin_of(engine.cluster.metadata.cluster_id)}/{feed}"
 
 
 class Connector:
@@ -174,8 +169,9 @@ class Connector:
     @property
     def warnings(self) -> list[str]:
         """The problems that last."""
-        of_source = getattr(self.source, "warnings", {})
-        return [*self._warnings.values(), *of_source.copy().values()]
+        blocked = getattr(self.source, "blocked", {}).copy()
+        of_source = getattr(self.source, "warnings", {}).copy()
+        return [*blocked.values(), *self._warnings.values(), *of_source.values()]
 
     def as_report(self) -> Report:
         state = self.state

@@ -21,7 +21,7 @@ from aegis_cluster.client.message import Message, from_record
 from aegis_cluster.client.read.follower import TopicFollower
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
 from aegis_cluster.errors import AegisError, Corruption, Forbidden, TopicNotFound
-from aegis_cluster.ids import CDC_TOPIC, is_control_topic
+from aegis_cluster.ids import CDC_TOPIC, is_control_topic, origin_of
 from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.wire.descriptions import FEED_KIND
 
@@ -84,6 +84,11 @@ def newest_in(topics: Iterable[ControlTopic], kind: str) -> dict[str, Any]:
             if of == kind and sent_at(message) >= sent_at(by_name.get(name, message)):
                 by_name[name] = message
     return by_name
+
+
+def identity_of(engine: StreamingEngine, feed: str) -> str:
+    """Return a name for a feed that is unique among clusters."""
+    return f"{origin_of(engine.cluster.metadata.cluster_id)}/{feed}"
 
 
 def feed_in(name: str) -> str:

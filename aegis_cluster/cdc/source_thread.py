@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
@@ -17,6 +17,7 @@ from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
 from aegis_cluster.host import system
 
 if TYPE_CHECKING:
+    from aegis_cluster.cdc.checks import CaptureCheck
     from aegis_cluster.cdc.consistency import ConsistentPoint
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
@@ -96,6 +97,23 @@ class SourceThread(Generic[D]):
     def progress(self) -> SnapshotProgress | None:
         """See `Source.progress`."""
         return None if self._database is None else self._database.progress()
+
+    def check(self, on_tables: Callable[[Tables], None]) -> Iterator[CaptureCheck]:
+        """Check the database on a connection of its own, without writing. This blocks.
+
+        on_tables: gets the tables, if they can be read.
+
+        Raises `SourceError`, `SourceUnavailable`.
+        """
+        try:
+            yield from self._checks(on_tables)
+        except Exception as error:
+            if (explained := self._explained(error)) is None:
+                raise
+            raise explained from error
+
+    def _checks(self, on_tables: Callable[[Tables], None]) -> Iterator[CaptureCheck]:
+        return iter(())
 
     async def consistency(self) -> ConsistentPoint | None:
         """See `Database.consistency`. Call it between two `read`s."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.cdc_check import check
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
 from aegis_cluster.cli.connection import (
     Output,
@@ -382,6 +383,7 @@ def drop_column(config: str, table: str, column: str) -> Output:
     return {"table": table, "dropped": column}, f"dropped the column {column} of {table}"
 
 
+cdc.add_command(check)
 cdc.add_command(remove_capture)
 cdc.add_command(remove_mirror)
 

@@ -8,6 +8,7 @@ import pytest
 
 from aegis_cluster.cdc import Delete, Insert, SQLiteSource
 from aegis_cluster.cdc.events import ChangeSource, Position
+from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 from aegis_cluster.errors import SourceError
 from chaos.cdc.feed_tables import FeedTables
 from chaos.cdc.generated.comparison import differences
@@ -99,6 +100,23 @@ def test_the_feed_equals_the_tables(servers, kind, seed):
     report = run_seed(servers[kind], seed)
     assert report.ending.is_right, report.describe()
     assert report.changes > 0
+
+
+@needs_postgres(18)
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(4))
+def test_no_replica_identity_keeps_the_application_from_writing(servers, seed):
+    report = run_seed(servers["postgres"], seed, ["generated", "identities", "no-keys"])
+    assert report.ending.is_right, report.describe()
+
+
+@needs_postgres(18)
+def test_a_publication_that_blocks_writes_is_found(servers, monkeypatch):
+    monkeypatch.setattr(SystemCatalog, "_needs_generated", lambda *_: False)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.reader.repair", lambda _: [])
+    monkeypatch.setattr("chaos.cdc.generated.trial.STUCK_S", 5.0)
+    reports = (run_seed(servers["postgres"], seed, ["generated", "no-keys"]) for seed in range(9))
+    assert any(report.ending is Ending.HARM for report in reports)
 
 
 MISTAKES = [

@@ -101,6 +101,7 @@ nav:
       - docs/reference/testing.md
       - docs/reference/kafka-clients.md
       - docs/reference/cdc.md
+      - docs/reference/managed-databases.md
       - docs/reference/dialects.md
       - docs/reference/kafka.md
       - docs/reference/benchmarks.md

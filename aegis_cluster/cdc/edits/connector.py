@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.cdc.control_topic import POLL_S, load, store
+from aegis_cluster.cdc.control_topic import POLL_S, identity_of, load, store
 from aegis_cluster.cdc.edits.decision import (
     KIND,
     ConnectorDefinition,
@@ -25,6 +26,9 @@ from aegis_cluster.cdc.edits.decision import (
 )
 from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json
 from aegis_cluster.cdc.names import is_table
+from aegis_cluster.cdc.preflight import check_source
+from aegis_cluster.cdc.source import RESNAPSHOT_ADVICE
+from aegis_cluster.cdc.verify.checkpoints import feed_ends
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.plans import Definition, PartPlan, Planner
 from aegis_cluster.errors import (
@@ -35,10 +39,12 @@ from aegis_cluster.errors import (
     TopicNotFound,
 )
 from aegis_cluster.host.loop_thread import in_thread_to_end
+from aegis_cluster.schemas.catalog import POSTGRES
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
+    from aegis_cluster.cdc.checks import CaptureCheck
     from aegis_cluster.cdc.column_filter import ColumnFilter
     from aegis_cluster.cdc.selection import CDCConfig
     from aegis_cluster.cdc.snapshot_notes import NotedSnapshots
@@ -87,6 +93,55 @@ class ConnectorPlanner(Planner):
 
     async def plan(self, engine: Any) -> PartPlan:
         info = await feed_if_any(engine, self.name)
+        plan = await self._plan_edits(engine, info)
+        checks, tables = await in_thread_to_end(partial(check_source, self._source, self._tables))
+        # A start goes on beside a blocked table, and a table may be missing from an older feed.
+        tolerated = ("blocked",) if plan.is_new else ("blocked", "missing")
+        refusals = [c.text for c in checks if c.level == "problem" and c.code not in tolerated]
+        warnings = [c.text for c in checks if c.level in ("warning", "problem")]
+        plan = replace(
+            plan,
+            refusals=(*plan.refusals, *refusals),
+            warnings=(*plan.warnings, *(text for text in warnings if text not in refusals)),
+        )
+        if tables is None or plan.refusals:
+            return plan
+        return await self._with_installation(engine, plan, checks)
+
+    async def _with_installation(
+        self, engine: StreamingEngine, plan: PartPlan, checks: Sequence[CaptureCheck]
+    ) -> PartPlan:
+        """Compare the feed with what the database has of its capture."""
+        installation = getattr(self._source, "installation", None)
+        if installation is None:
+            return plan
+        installed = await in_thread_to_end(installation)
+        has_slot = any("slot" in kind for kind, _ in installed.objects)
+        is_foreign = installed.feed not in ("", identity_of(engine, self.name))
+        if is_foreign or (plan.is_new and has_slot):
+            text = (
+                f"{installed.database} is captured into another feed. If that is given up, run"
+                " `aegis cdc remove` with --only database."
+            )
+            return replace(plan, refusals=(text,))
+        if plan.is_new or not any(await feed_ends(engine, self.name)):
+            return plan
+        is_postgres = self.current.source.kind == POSTGRES
+        is_lost = any(check.code == "slot_lost" for check in checks)
+        if installed.objects and not is_lost and has_slot == is_postgres:
+            return plan
+        change = f"{installed.database} no longer has the feed's position"
+        if is_postgres and not getattr(self._source, "may_start_over", False):
+            return replace(plan, refusals=(f"{change}. {RESNAPSHOT_ADVICE}",))
+        return replace(
+            plan,
+            outcome="recomputed",
+            changes=(*plan.changes, change),
+            actions=(*plan.actions, "read all tables again"),
+            reread=await self._rows_of(["*"]),
+        )
+
+    async def _plan_edits(self, engine: StreamingEngine, info: TopicInfo | None) -> PartPlan:
         if info is None:
             return PartPlan(KIND, self.name, is_new=True, reread=await self._rows_of(["*"]))
         if info.settings.kind != FEED_KIND:

@@ -536,7 +536,12 @@ class Mirror(FeedFollower):
         table = new.source.table
         self._target.prepare(table, [*new.new_row], [*new.key])
         self._rows.delete(table, new.key)
-        return self._rows.update(table, new.new_row, old.key)
+        return self._rows.update(table, self._writable(table, new.new_row), old.key)
+
+    def _writable(self, table: str, row: Mapping[str, Any]) -> Mapping[str, Any]:
+        if self._is_on_server and (generated := self._target.generated_columns(table)):
+            return {name: value for name, value in row.items() if name not in generated}
+        return row
 
     def _check_name(self, source: ChangeSource) -> None:
         """Refuse to write two tables of the source into one table of the target."""
@@ -563,11 +568,12 @@ class Mirror(FeedFollower):
         row = change.new_row if isinstance(change, (Insert, Update)) else {}
         old = change.old_row or {} if isinstance(change, (Update, Delete)) else {}
         target.prepare(table, [*(row or old)], [*key])
+        row = self._writable(table, row)
         if not key:
             if isinstance(change, (Update, Delete)):
                 target.delete_equal(table, old)
             if isinstance(change, (Insert, Update)):
-                self._rows.insert(table, change.new_row)
+                self._rows.insert(table, row)
         elif isinstance(change, Delete):
             # A repair deletes an old spelling of a key, perhaps after the new one has come.
             self._rows.delete(table, key, is_exact=change.transaction_id is None)

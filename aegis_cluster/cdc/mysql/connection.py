@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import ssl
 import struct
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -25,6 +26,8 @@ from aegis_cluster.cdc.mysql.binlog import (
 )
 from aegis_cluster.cdc.mysql.gtids import MySQLGtidSet
 from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
+from aegis_cluster.cdc.mysql.tls import OPTIONS as TLS_OPTIONS
+from aegis_cluster.cdc.mysql.tls import Tls
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
@@ -32,10 +35,8 @@ if TYPE_CHECKING:
 
 SCHEMES: Final = ("mysql", "mariadb")
 FORM: Final = "mysql://user:password@host:3306/database"
-OPTIONS: Final = {
-    "unix_socket": str, "ssl_ca": str, "ssl_cert": str, "ssl_key": str, "connect_timeout": int,
-}  # fmt: skip
-"""Options of PyMySQL that may follow a `?` in the address."""
+OPTIONS: Final = {"unix_socket": str, "connect_timeout": int}
+"""Options of PyMySQL that may follow a `?` in the address, beside those for TLS."""
 SILENT_S: Final = 25
 """The timeout of a silent server, in seconds. Its log has heartbeats more often."""
 HEARTBEAT_NS: Final = 50_000_000
@@ -83,6 +84,7 @@ class Address:
     """The arguments of PyMySQL."""
     others: Sequence[str] | None = None
     """Further databases to capture."""
+    tls: Tls = Tls()  # noqa: RUF009 - a tuple
 
     @classmethod
     def parse(cls, url: str) -> Address:
@@ -90,11 +92,13 @@ class Address:
         try:
             parts = urlsplit(url)
             port = parts.port or 3306
-            given = dict(parse_qsl(parts.query, keep_blank_values=True))
-            options = {name: OPTIONS[name](value) for name, value in given.items()}
+            pairs = parse_qsl(parts.query, keep_blank_values=True)
+            given = {name.replace("-", "_"): value for name, value in pairs}
+            options = {n: OPTIONS[n](value) for n, value in given.items() if n not in TLS_OPTIONS}
         except KeyError as error:
             raise ConfigError(
-                f"The address of MySQL has an option {error}; allowed: {', '.join(OPTIONS)}."
+                f"The address of MySQL has an option {error}; allowed:"
+                f" {', '.join((*OPTIONS, *TLS_OPTIONS))}."
             ) from error
         except ValueError as error:
             raise ConfigError(f"The address of MySQL cannot be read; write {FORM}.") from error
@@ -106,7 +110,7 @@ class Address:
             "user": unquote(parts.username or "root"),
             "password": unquote(parts.password or "").encode(),
         }  # fmt: skip
-        return cls(database, options)
+        return cls(database, options, tls=Tls.of(given))
 
 
 class LostLog(Exception):
@@ -123,16 +127,55 @@ def import_driver() -> Any:
     return pymysql
 
 
-def connect(address: Address) -> Any:
-    """Open a connection. Its queries return the server's own texts, in UTF-8 and UTC."""
-    options = {"connect_timeout": 10, **address.options}
+def open_connection(address: Address, **more: Any) -> Any:
+    """Open a connection that returns the server's own texts. Raises the driver's errors, and
+    `SourceError` for a server that the address does not trust."""
+    driver = import_driver()
+    options = {"connect_timeout": 10, **address.options, **more}
+    kind = driver.connect
+    if address.tls.is_required:
+        options["ssl"] = address.tls.context()
+        kind = _encrypted_connection()
+    elif address.tls.mode == "DISABLED":
+        options["ssl_disabled"] = True
     try:
-        connection = import_driver().connect(
-            database=address.database, charset="utf8mb4", autocommit=None, conv={},
-            read_timeout=SILENT_S, write_timeout=SILENT_S, **options,
-        )  # fmt: skip
+        return kind(database=address.database, charset="utf8mb4", conv={}, **options)
     except RuntimeError as error:  # MySQL 8's authentication needs one more library
         raise SourceError(f"{error}: {install_command('mysql')}.") from error
+    except driver.OperationalError as error:
+        cause = getattr(error, "original_exception", None)
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            raise SourceError(
+                f"The certificate of MySQL at {options['host']} is not trusted:"
+                f" {cause.verify_message.rstrip('.')}. Check the server's certificate, and the host"
+                " and ssl_ca in the address."
+            ) from error
+        raise
+
+
+@functools.cache
+def _encrypted_connection() -> Any:
+    driver = import_driver()
+
+    class EncryptedConnection(driver.connections.Connection):  # type: ignore[misc, name-defined]
+        """PyMySQL before 1.2 logs in without TLS if the server does not offer it."""
+
+        def _request_authentication(self) -> None:
+            if not self.server_capabilities & driver.constants.CLIENT.SSL:
+                raise SourceError(
+                    f"MySQL at {self.host} offers no TLS, which its address asks for. Give the"
+                    " server a certificate."
+                )
+            super()._request_authentication()
+
+    return EncryptedConnection
+
+
+def connect(address: Address) -> Any:
+    """Open a connection. Its queries return the server's own texts, in UTF-8 and UTC."""
+    connection = open_connection(
+        address, autocommit=None, read_timeout=SILENT_S, write_timeout=SILENT_S
+    )
     # `LENIENT` is a UTF-8 codec that keeps invalid bytes.
     connection.encoding = LENIENT
     fetch_rows(connection, SESSION)
@@ -180,6 +223,12 @@ def variables(connection: Any, *names: str) -> dict[str, str]:
 def quoted(name: str) -> str:
     """Quote the name of a table or column for SQL."""
     return "`" + name.replace("`", "``") + "`"
+
+
+def account_of(connection: Any) -> str:
+    """Return the connection's user as GRANT names it."""
+    ((account,),) = fetch_rows(connection, "SELECT CURRENT_USER()")
+    return "@".join(map(quoted, account.rsplit("@", 1)))
 
 
 def literal(value: str | bytes) -> str:
@@ -327,5 +376,6 @@ def wrap_error(error: Any) -> SourceError | SourceUnavailable:
         return SourceError(
             f"MySQL refused: {text}. The user needs SELECT and LOCK TABLES on the database, and"
             " REPLICATION SLAVE and REPLICATION CLIENT (MariaDB: BINLOG MONITOR) on *.*."
+            " `aegis cdc check` prints the statements."
         )
     return SourceUnavailable(f"MySQL does not answer: {text or error}")

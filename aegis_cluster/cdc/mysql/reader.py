@@ -48,9 +48,10 @@ from aegis_cluster.cdc.mysql.log_search import (
 from aegis_cluster.cdc.mysql.output import Output
 from aegis_cluster.cdc.mysql.progress import STEP, CaptureProgress, LogPosition
 from aegis_cluster.cdc.mysql.resumption import resume_tables
-from aegis_cluster.cdc.mysql.retention import MySQLLag, bytes_behind, kept_seconds
+from aegis_cluster.cdc.mysql.retention import MySQLLag, bytes_behind, kept_seconds, retention_check
 from aegis_cluster.cdc.mysql.schema import Schema
 from aegis_cluster.cdc.mysql.scope import scope_of
+from aegis_cluster.cdc.mysql.services import service_of
 from aegis_cluster.cdc.mysql.settings import (
     applied_position,
     check_filters,
@@ -129,6 +130,7 @@ class MySQLReader:
         self._connections: list[Any] = []
         self._control = self._connect()
         fetch_rows(self._control, f"SET SESSION lock_wait_timeout = {CATALOG_WAIT_S}")
+        self._service = service_of(self._control)
         self._sets = CharacterSets(self._control)
         self._scope = scope_of(self._control, address, name, tables)
         self._schema = Schema(self._control, self._scope, on_tables)
@@ -140,6 +142,7 @@ class MySQLReader:
         self._overlap = Overlap()
         self._requests: deque[SnapshotRequest] = deque()
         self._filter_warning: str | None = None
+        self._retention_warning: str | None = None
         self._is_live = False
         """Whether the stream has been past all changes in the feed."""
         self._is_behind = False
@@ -171,6 +174,7 @@ class MySQLReader:
         """Continue the stream and snapshots, or begin at the end of the log."""
         check_server(self._control)
         self._filter_warning = check_filters(self._control, self._scope)
+        self._check_retention()
         replicated = check_replication(self._control)
         self._output.position = max((point.position for point in points), default=(0, 0))
         # `lacking` are the partitions without the last chunk of a snapshot.
@@ -516,8 +520,13 @@ class MySQLReader:
         self._snapshots.complete(progress)
 
     def _show_warnings(self) -> None:
-        filters = {"filters": self._filter_warning} if self._filter_warning else {}
-        replace_warnings(self._warnings, self._schema.warnings | filters, log)
+        of_server = {"filters": self._filter_warning, "retention": self._retention_warning}
+        shown = {subject: text for subject, text in of_server.items() if text}
+        replace_warnings(self._warnings, self._schema.warnings | shown, log)
+
+    def _check_retention(self) -> None:
+        check = retention_check(self._control, self._service)
+        self._retention_warning = check.text if check.level == "warning" else None
 
     # ---- requests of the source
 
@@ -589,11 +598,13 @@ class MySQLReader:
 
     def lag(self) -> MySQLLag:
         """See `MySQLSource.lag`."""
+        if self._retention_warning is not None:
+            self._check_retention()
         sizes = {number: size for number, (_, size) in log_files(self._control).items()}
         behind = bytes_behind(sizes, self._stream.restart_at)
         since = self._stream.waits_since or self._read_at
         seconds = max(0.0, time.time() - since) if behind and since else 0.0
-        return MySQLLag(behind, seconds, kept_seconds(self._control))
+        return MySQLLag(behind, seconds, kept_seconds(self._control, self._service))
 
     def close(self) -> None:
         """Disconnect from the server."""

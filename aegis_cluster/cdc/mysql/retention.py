@@ -8,13 +8,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.cdc.mysql.connection import variables
+from aegis_cluster.cdc.checks import CaptureCheck
+from aegis_cluster.cdc.mysql.connection import account_of, error_of, fetch_rows, variables
+from aegis_cluster.cdc.mysql.services import OWN, RDS, RDS_RETENTION, Service
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.progress import LogPosition
 
 WARN_AT: Final = 0.5
 """The part of the log's retention time at which the connector warns."""
+SHORT_S: Final = 3_600
+"""A shorter retention time is a warning by itself."""
 _DAY_S: Final = 86_400
 
 
@@ -31,8 +35,12 @@ class MySQLLag(NamedTuple):
     kept_seconds: float | None
 
 
-def kept_seconds(connection: Any) -> float | None:
-    """Return the age in seconds at which the server deletes its log, or None if it never does."""
+def kept_seconds(connection: Any, service: Service = OWN) -> float | None:
+    """Return the age in seconds at which the server deletes its log, or None if it never does.
+    Amazon RDS has its own setting, which counts as not set if the user may not read it."""
+    if service is RDS:
+        rows = [] if error_of(connection, RDS_RETENTION) else fetch_rows(connection, RDS_RETENTION)
+        return 3600 * float((rows and rows[0][0]) or 0)
     settings = variables(
         connection,
         "binlog_expire_logs_seconds",
@@ -45,6 +53,26 @@ def kept_seconds(connection: Any) -> float | None:
     return seconds or _DAY_S * float(settings.get("expire_logs_days", 0)) or None
 
 
+def retention_check(connection: Any, service: Service) -> CaptureCheck:
+    """Check that the log outlasts a stop of the connector."""
+    kept = kept_seconds(connection, service)
+    if kept is None or kept >= SHORT_S:
+        how = "without limit" if kept is None else f"for {_text(kept)}"
+        return CaptureCheck("server", "ok", "retention", f"The server keeps its log {how}.")
+    what = f"The server keeps its log for {_text(kept)}, so a longer stop loses changes."
+    do = service.setting.format(name="binlog_expire_logs_seconds", value=7 * _DAY_S)
+    if service is RDS:
+        do = "CALL mysql.rds_set_configuration('binlog retention hours', 168)"
+        if error_of(connection, RDS_RETENTION):
+            what = (
+                "Amazon RDS keeps no binary log by default, and this user may not see the setting."
+            )
+            do += f"; GRANT SELECT ON mysql.rds_configuration TO {account_of(connection)}"
+        elif not kept:
+            what = "Amazon RDS deletes the binary log at once, so even a short stop loses changes."
+    return CaptureCheck("server", "warning", "retention", what, do)
+
+
 def bytes_behind(sizes: Mapping[int, int], at: LogPosition) -> int:
     """Return the number of bytes after a place.
 
@@ -55,11 +83,12 @@ def bytes_behind(sizes: Mapping[int, int], at: LogPosition) -> int:
 
 def retention_warning(lag: MySQLLag) -> str | None:
     """Return a warning if the feed is far behind, otherwise None."""
-    if lag.kept_seconds is None or lag.seconds < WARN_AT * lag.kept_seconds:
+    if not lag.kept_seconds or lag.seconds < WARN_AT * lag.kept_seconds:
         return None
     return (
         f"The feed has nothing of the last {_text(lag.seconds)} of the server's log; what is older"
-        f" than {_text(lag.kept_seconds)} the server deletes (binlog_expire_logs_seconds)."
+        f" than {_text(lag.kept_seconds)} the server deletes (binlog_expire_logs_seconds; on"
+        " Amazon RDS, `binlog retention hours`)."
     )
 
 

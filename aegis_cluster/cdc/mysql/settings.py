@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.cdc.checks import CaptureCheck, precondition, require
 from aegis_cluster.cdc.mysql.connection import fetch_rows, import_driver, is_mariadb, variables
 from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
+from aegis_cluster.cdc.mysql.services import service_of
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
@@ -20,17 +23,23 @@ _LOGS_REPLICATED: Final = ("log_slave_updates", "log_replica_updates")
 
 def check_server(connection: Any) -> None:
     """Check the server's settings. Raises `SourceError` if its log would lack changes."""
+    require(server_checks(connection))
+
+
+def server_checks(connection: Any) -> Iterator[CaptureCheck]:
+    service = service_of(connection)
     settings = variables(connection, *_NEEDED)
     for name, needed in _NEEDED.items():
+        what = f"The server has {name} = {settings.get(name)}."
         if name not in settings:
-            raise SourceError(f"The server has no {name}; MariaDB 10.5 or MySQL 8.0.14 is needed.")
-        if settings[name].upper() != needed:
-            how = f"SET GLOBAL {name} = {needed}"
-            raise SourceError(
-                f"The server has {name} = {settings[name]}:"
-                f" {'start the server with log_bin' if name == 'log_bin' else how}, also in the"
-                " server's configuration. Open sessions keep the old value."
-            )
+            what = f"The server has no {name}."
+            do = "MariaDB 10.5 or MySQL 8.0.14 is needed."
+        elif name == "log_bin":
+            do = service.binlog
+        else:
+            do = service.setting.format(name=name, value=needed)
+            do += " Open sessions keep the old value."
+        yield precondition("server", name, what, do, holds=settings.get(name, "").upper() == needed)
 
 
 def check_replication(connection: Any) -> str:

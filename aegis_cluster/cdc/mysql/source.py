@@ -11,12 +11,13 @@ A position is a pair of numbers, the first of which encodes the log's file and o
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.cdc.edits.decision import SourceDefinition
+from aegis_cluster.cdc.mysql.checks import check_database
 from aegis_cluster.cdc.mysql.connection import Address, LostLog, import_driver, wrap_error
 from aegis_cluster.cdc.mysql.probe import MySQLInspector
 from aegis_cluster.cdc.mysql.progress import LogPosition
@@ -31,6 +32,8 @@ from aegis_cluster.schemas.catalog import MYSQL
 if TYPE_CHECKING:
     from contextlib import ExitStack
 
+    from aegis_cluster.cdc.checks import CaptureCheck
+    from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.source import PartitionResumeState
 
 
@@ -118,6 +121,9 @@ class MySQLSource(LogSource[MySQLReader]):
         opened: gets what has to be closed.
         """
         return MySQLInspector(self._address, self._name, self._tables, opened)
+
+    def _checks(self, on_tables: Callable[[Tables], None]) -> Iterator[CaptureCheck]:
+        return check_database(self._address, self._name, self._tables, on_tables)
 
     def _explained(self, error: Exception) -> AegisError | None:
         if isinstance(error, LostLog):  # the next start finds the reason

@@ -102,11 +102,13 @@ class CapturedTable(NamedTuple):
 
     quoted: its name in SQL.
     filled: columns that have a value in rows that are older than the column.
+    needs_generated: its updates fail unless the publication sends generated columns.
     """
 
     quoted: str
     basis: TableVersion
     filled: frozenset[str]
+    needs_generated: bool = False
 
     def still_fits(self, have: TableVersion) -> bool:
         """Whether the feed's rows, which match an older basis, are still right.

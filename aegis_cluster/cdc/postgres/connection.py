@@ -92,8 +92,8 @@ def wrap_error(error: Any, slot: str) -> SourceError | SourceUnavailable:
         return SourceError(POOLED)
     if code == "42501" or "permission denied" in text:
         return SourceError(
-            f"PostgreSQL refused: {text}. The user needs REPLICATION (ALTER ROLE … REPLICATION),"
-            " CREATE on the database, and to own the tables."
+            f"PostgreSQL refused: {text}. The user needs REPLICATION, CREATE on the database, and"
+            " to own the tables. `aegis cdc check` prints the statements for this server."
         )
     if code == TIMED_OUT:
         return SourceUnavailable(

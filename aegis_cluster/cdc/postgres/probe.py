@@ -36,9 +36,11 @@ class PostgresInspector(SourceInspector):
             opened.enter_context(contextlib.closing(connect_reader(options.dsn))) for _ in range(2)
         )
         self._ask = query_runner(control)
+        publication = Publication(self._ask, options.slot)
+        publication.load()
         self._system_catalog = SystemCatalog(
             self._ask, options.database, options.feed, options.tables,
-            Publication(self._ask, options.slot), {},
+            publication, {},
         )  # fmt: skip
         self._oids: dict[Name, int] = {}
 

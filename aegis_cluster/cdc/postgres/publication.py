@@ -13,7 +13,7 @@ A stamp is a `CatalogFingerprint`. The feed is the topic that gets the captured 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -22,6 +22,7 @@ from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.basis import TableVersion
 from aegis_cluster.cdc.postgres.connection import LOCK_MS, import_driver
 from aegis_cluster.cdc.postgres.stamps import CatalogFingerprint
+from aegis_cluster.cdc.postgres.writes import WITH_GENERATED, BlockedTable, blocked_tables
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.basis import CapturedTable, Name
@@ -40,6 +41,7 @@ _ADOPTED: Final = -2
 """Replaces the id in a row with the comment that an administrator's publication had."""
 _CREATED: Final = "Created by an Aegis connector."
 """The comment until the first one with tables."""
+_GENERATED: Final = "(publish_generated_columns = stored)"
 _OPERATIONS: Final = ("insert", "update", "delete", "truncate")
 _KNOWN: Final = frozenset({
     "oid", "pubname", "pubowner", "puballtables", "pubviaroot", "pubgencols",
@@ -93,6 +95,9 @@ class Publication:
         self.adopted: str | None = None
         """The comment with which a connector has found it; None: a connector has created it."""
         self.comment = ""
+        self.sends_generated = False
+        """Whether it sends stored generated columns."""
+        self.version = int(ask("SHOW server_version_num")[0][0]) // 10_000
         self._ask = ask
         self.slot = slot
         self.quoted = quoted(slot)
@@ -103,12 +108,13 @@ class Publication:
         rows = self._ask("SELECT oid FROM pg_publication WHERE pubname = %s", self.slot)
         return int(rows[0][0]) if rows else None
 
-    def create(self, tables: Iterable[CapturedTable]) -> None:
+    def create(self, tables: Collection[CapturedTable]) -> None:
         """Create the publication with these tables."""
         listed = ", ".join(f"ONLY {table.quoted}" for table in tables)
+        options = f" WITH {_GENERATED}" if any(table.needs_generated for table in tables) else ""
         self._ask(f"SET lock_timeout = {PUBLISH_MS}")
         self._ask(
-            f"CREATE PUBLICATION {self.quoted} {listed and f'FOR TABLE {listed}'};"
+            f"CREATE PUBLICATION {self.quoted} {listed and f'FOR TABLE {listed}'}{options};"
             f" COMMENT ON PUBLICATION {self.quoted} IS '{_CREATED}'"
         )
         self.adopted = None
@@ -116,6 +122,9 @@ class Publication:
 
     def look(self) -> None:
         """Read which tables are published, and what of them."""
+        if self.version >= WITH_GENERATED:
+            sending = "SELECT FROM pg_publication WHERE pubname = %s AND pubgencols = 's'"
+            self.sends_generated = bool(self._ask(sending, self.slot))
         rows = self._ask(_TABLES, self.slot)
         self._roots = [f"{schema}.{table}" for schema, table, _, kind, *_ in rows if kind == "p"]
         self._published = {(schema, table): oid for schema, table, oid, *_ in rows}
@@ -155,7 +164,21 @@ class Publication:
 
     def add(self, table: CapturedTable) -> bool:
         """Publish one more table. Returns False if that has to be tried again later."""
+        if table.needs_generated and not self.sends_generated and not self.send_generated():
+            return False
         return self._alter(f"ADD TABLE ONLY {table.quoted}")
+
+    def drop(self, table: str) -> bool:
+        """Take a table out, by its name in SQL. Returns False if that has failed."""
+        return self._alter(f"DROP TABLE ONLY {table}")
+
+    def send_generated(self) -> bool:
+        """Send stored generated columns, unless an administrator has decided what is sent."""
+        return self.adopted is None and self._alter(f"SET {_GENERATED}")
+
+    def blocked(self) -> list[BlockedTable]:
+        """Return the tables whose updates and deletes fail because they are published."""
+        return blocked_tables(self._ask, self.slot, self.version)
 
     def keep(self, tables: Collection[Name]) -> None:
         """Publish only these tables: PostgreSQL refuses updates of a published table that has lost
@@ -166,7 +189,7 @@ class Publication:
             oid = self._published[name]
             # The connector would add it again without the administrator's limits.
             is_kept = self.sent[oid].is_narrowed
-            if is_kept or not self._alter(f"DROP TABLE ONLY {'.'.join(map(quoted, name))}"):
+            if is_kept or not self.drop(".".join(map(quoted, name))):
                 # This lasts until a later attempt, or for good in a publication of all tables.
                 left_out.add(oid)
         self.left_out = left_out

@@ -18,8 +18,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.cdc.checks import require
 from aegis_cluster.cdc.consistency import ALL_TABLES, ConsistentPoint
 from aegis_cluster.cdc.pace import AdaptiveLinger
+from aegis_cluster.cdc.postgres.checks import preconditions
 from aegis_cluster.cdc.postgres.chunks import Snapshots
 from aegis_cluster.cdc.postgres.confirming import SlotConfirmer
 from aegis_cluster.cdc.postgres.connection import (
@@ -50,7 +52,8 @@ from aegis_cluster.cdc.postgres.snapshot import (
 )
 from aegis_cluster.cdc.postgres.stream import PREFIX, ChangeStream, PutBack
 from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
-from aegis_cluster.cdc.postgres.table_watch import TableWatch
+from aegis_cluster.cdc.postgres.table_watch import LOOK_S, TableWatch
+from aegis_cluster.cdc.postgres.writes import repair
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
     CHUNK_ROWS_MAX,
@@ -58,6 +61,7 @@ from aegis_cluster.cdc.source import (
     RESNAPSHOT_ADVICE,
     BatchBoundary,
     SourceBatch,
+    replace_warnings,
 )
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host import system
@@ -76,12 +80,29 @@ BEHIND_MS = 20
 CATCH_UP_S = 0.002
 """If the server sends a transaction more than `BEHIND_MS` after its commit, more of them follow
 soon. The reader then waits `CATCH_UP_S` for them."""
-OLDEST: Final = 14
 WITH_FAILOVER: Final = 17_00_00
 """From this version on, standbys may copy a slot and continue with it."""
 TWO_COMMITS_BYTES: Final = 80
 """The least that two commits take in the log. A slot that is nearer to the feed's last commit has
 passed no other."""
+GUARD_S: Final = 0.4
+"""The interval between checks that no migration has made the application's writes fail."""
+GUARD_SHARE: Final = 0.01
+"""With many tables, these checks take at most this share of the time."""
+_WAITING: Final = """
+SELECT backend_xid::text FROM pg_stat_activity
+WHERE wait_event = 'SyncRep' AND backend_xid IS NOT NULL
+UNION SELECT own.transactionid::text FROM pg_locks own
+    JOIN pg_locks written USING (virtualtransaction)
+    LEFT JOIN pg_stat_activity a ON a.pid = own.pid
+WHERE current_setting('synchronous_standby_names') <> '' AND a.state IS NULL
+    AND own.locktype = 'transactionid' AND own.mode = 'ExclusiveLock'
+    AND written.mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
+    AND written.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND written.relation IN (SELECT relid FROM pg_get_publication_tables(%s))
+"""
+"""Selects the transactions whose commits may be waiting for a standby. The server hides that for
+the sessions of other users, so each of those counts if it has written to a published table."""
 
 log = logging.getLogger(__name__)
 
@@ -110,6 +131,7 @@ class PostgresReader:
 
     on_tables, warnings: those of the source.
     slot_ms: the timeout for creating a slot.
+    blocked: gets a warning for each table whose updates fail because it is published.
     """
 
     def __init__(
@@ -119,6 +141,7 @@ class PostgresReader:
         warnings: dict[str, str],
         rows_max: int,
         slot_ms: int,
+        blocked: dict[str, str],
     ) -> None:
         self._options = options
         self._slot = options.slot
@@ -150,6 +173,10 @@ class PostgresReader:
         self.progress = self._snapshots.progress
         self._confirming = SlotConfirmer(self._output)
         self.confirm = self._output.confirm
+        self._blocked = blocked
+        self._guarded: object = None
+        """The server's transactions at the last check of the application's writes."""
+        self._guard_at = 0.0
         self._has_slot = False
         self._wal_end = 0
         # Chooses the linger time from the rate of changes.
@@ -196,7 +223,9 @@ class PostgresReader:
                 f"The slot {slot} is in use by the server's process {pid}. If its connector is"
                 " frozen or cut off, the server frees it after wal_sender_timeout."
             )
-        is_lost = not self._publication.load() or status == "lost" or is_stuck
+        is_ours = self._publication.load()
+        self._guard_writes()
+        is_lost = not is_ours or status == "lost" or is_stuck
         # `ANNOUNCED`: the slot was about to be created, and nothing was read.
         is_new = progress is None or progress.stage == ANNOUNCED
         if not is_new and is_lost and not self._options.again_if_lost:
@@ -251,14 +280,7 @@ class PostgresReader:
     def _check_server(self) -> None:
         if self._ask("SELECT pg_is_in_recovery()") == [(True,)]:
             raise SourceUnavailable("The server is a standby; waiting until it leads.")
-        ((level,),) = self._ask("SHOW wal_level")
-        if level != "logical":
-            raise SourceError(
-                f"The server has wal_level = {level}; set it to logical, and restart the server."
-            )
-        version = self._control.server_version // 10_000
-        if version < OLDEST:
-            raise SourceError(f"PostgreSQL {version} is too old; {OLDEST} or newer is needed.")
+        require(preconditions(self._ask, self._options))
 
     def _create_slot(self) -> None:
         """Create the slot, truncate the feed's tables, and begin to read."""
@@ -298,12 +320,8 @@ class PostgresReader:
         )
         self._slot_stream = SlotStream(replication, self._slot, options)
         self._look_at_slot(self._slot_stream)
-        waiting = self._ask(
-            "SELECT backend_xid::text FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND"
-            " backend_xid IS NOT NULL"
-        )
         # The feed may have these transactions, while other readers do not see them yet.
-        self._stream.given.update((int(xid), None) for (xid,) in waiting)
+        self._stream.given.update((int(xid), None) for (xid,) in self._ask(_WAITING, self._slot))
         self._reading = connect_reader(self._options.dsn)
         self._snapshots.begin(self._reading, min(self._rows_max, CHUNK_ROWS_MAX))
 
@@ -504,16 +522,35 @@ class PostgresReader:
         )
 
     def is_left(self) -> bool:
-        """Whether the server is shutting down, and so has closed its connections."""
+        """Whether the server is shutting down, and so has closed its connections.
+
+        This is called all the while, even if the feed is unavailable, so it also guards the writes.
+        """
         try:
             # This fails once the connection has ended. Data may also arrive without a request.
             if system.is_readable(self._control):
                 self._ask("SELECT 1")
+            if self._slot_stream is not None and system.monotonic() >= self._guard_at:
+                self._guard_writes()
         except import_driver().Error:
+            if not self._control.closed:  # the check has met a migration
+                return False
             if self._slot_stream is not None:
                 self._slot_stream.close(self._confirming.lsn)
             return True
         return False
+
+    def _guard_writes(self) -> None:
+        """Repair or name the published tables that the application cannot update."""
+        begun = system.monotonic()
+        transactions = self._ask("SELECT pg_current_snapshot()::text")
+        if transactions != self._guarded or self._blocked:
+            left = repair(self._publication)
+            remedies = {t.name: f"{t.problem} {t.remedy(self._publication.quoted)}." for t in left}
+            replace_warnings(self._blocked, remedies, log)
+            self._guarded = transactions
+        now = system.monotonic()
+        self._guard_at = now + max(GUARD_S, min((now - begun) / GUARD_SHARE, LOOK_S))
 
     def interrupt(self) -> None:
         """Cancel a statement that may take long. Another thread calls this."""

@@ -12,12 +12,14 @@ import asyncio
 import contextlib
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.quantities import parse_size
 from aegis_cluster.cdc.edits.decision import SourceDefinition
+from aegis_cluster.cdc.postgres.checks import check_database
 from aegis_cluster.cdc.postgres.connection import (
+    LOCK_MS,
     TIMED_OUT,
     UNDEFINED,
     connect,
@@ -27,6 +29,7 @@ from aegis_cluster.cdc.postgres.connection import (
 )
 from aegis_cluster.cdc.postgres.output import MarkToken
 from aegis_cluster.cdc.postgres.probe import PostgresInspector
+from aegis_cluster.cdc.postgres.publication import Publication
 from aegis_cluster.cdc.postgres.reader import Options, PostgresReader
 from aegis_cluster.cdc.postgres.removal import installation_in, uninstall_from
 from aegis_cluster.cdc.postgres.retention import (
@@ -35,6 +38,7 @@ from aegis_cluster.cdc.postgres.retention import (
     retained_log,
     retention_warning,
 )
+from aegis_cluster.cdc.postgres.writes import repair
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.databases.address import Address
@@ -43,6 +47,8 @@ from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUna
 from aegis_cluster.schemas.catalog import POSTGRES
 
 if TYPE_CHECKING:
+    from aegis_cluster.cdc.checks import CaptureCheck
+    from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.source import Installation, PartitionResumeState
 
 SLOT_MS: Final = 20_000
@@ -111,6 +117,8 @@ class PostgresSource(LogSource[PostgresReader]):
         self._place = name_of(Address(dsn, True))
         self._options = Options(dsn, database, self._name, self._slot, wanted, self.may_start_over)
         self.definition = SourceDefinition.of(POSTGRES, wanted, slot=self._slot)
+        self.blocked: dict[str, str] = {}
+        """Warnings of the tables whose updates fail because they are published."""
         self._tries = 0
         """The number of attempts to create a slot that took too long."""
         self._is_stuck = False
@@ -123,7 +131,7 @@ class PostgresSource(LogSource[PostgresReader]):
         def start() -> None:
             slot_ms = min(SLOT_MS * 2**self._tries, SLOT_MS_MAX)
             self._database = PostgresReader(
-                self._options, self.on_tables, self.warnings, rows_max, slot_ms
+                self._options, self.on_tables, self.warnings, rows_max, slot_ms, self.blocked
             )
             is_stuck = self._is_stuck
             self._is_stuck = False
@@ -153,7 +161,10 @@ class PostgresSource(LogSource[PostgresReader]):
         with contextlib.suppress(psycopg2.Error), contextlib.closing(connect(self._dsn)) as session:
             session.autocommit = True
             ask = query_runner(session)
-            # The amount of WAL that the slot retains.
+            ask(f"SET lock_timeout = {LOCK_MS}")
+            publication = Publication(ask, self._slot)
+            if publication.load():
+                repair(publication)
             have = retained_log(ask, self._slot)
             if have is None or have.is_read:  # another connector checks it
                 return None
@@ -182,6 +193,9 @@ class PostgresSource(LogSource[PostgresReader]):
         await super()._interrupt()
         if self._database is not None:
             await asyncio.to_thread(self._database.interrupt)
+
+    def _checks(self, on_tables: Callable[[Tables], None]) -> Iterator[CaptureCheck]:
+        return check_database(self._options, self._keeps_max, on_tables)
 
     def _explained(self, error: Exception) -> AegisError | None:
         if isinstance(error, SystemError) and isinstance(error.__cause__, import_driver().Error):

@@ -20,6 +20,7 @@ from aegis_cluster.cdc.postgres.publication import PublishedPart
 from aegis_cluster.cdc.postgres.rows import TableRows
 from aegis_cluster.cdc.postgres.stamps import has_only_newer_rows, read_stamps
 from aegis_cluster.cdc.postgres.types import FIRST_USER_OID, TypeTable
+from aegis_cluster.cdc.postgres.writes import WITH_GENERATED
 from aegis_cluster.cdc.source import replace_warnings
 from aegis_cluster.errors import SourceError
 from aegis_cluster.schemas.catalog import NOT_CHOSEN, Catalog
@@ -54,14 +55,14 @@ _DECLARED: Final = (
 )
 _EVIDENT: Final = frozenset({16, 20, 25, 1042, 1043})
 """Types that a value shows by itself: `boolean`, `bigint` and texts."""
-WITH_GENERATED: Final = 18
-"""From this version on, a publication may send generated columns."""
 _TABLES: Final = (
     "SELECT n.nspname, c.relname, c.relreplident, c.oid, quote_ident(n.nspname) || '.' ||"
     " quote_ident(c.relname), pg_has_role(c.relowner, 'USAGE'), row_security_active(c.oid),"
     f" ARRAY(SELECT a.attname::text {_KEY_OF}), {_COLUMNS_OF.format('true')},"
     f" {_COLUMNS_OF.format(_IS_FILLED)}, {_COLUMNS_OF.format(_IS_GENERATED)},"
-    " c.relkind = 'r' AND c.relpersistence = 'p'"
+    " c.relkind = 'r' AND c.relpersistence = 'p', quote_ident(pg_get_userbyid(c.relowner)),"
+    " quote_ident(current_user), EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND"
+    " attgenerated = 'v' AND NOT attisdropped)"
     " FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'f')"
     " AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND"
     " n.nspname NOT LIKE 'pg\\_%%' ORDER BY 1, 2"
@@ -103,6 +104,9 @@ class _Listed(NamedTuple):
     filled: list[str | None]
     generated: list[str | None]
     is_logged: bool
+    owner: str
+    user: str
+    has_virtual: bool
 
 
 class SystemCatalog:
@@ -110,6 +114,7 @@ class SystemCatalog:
 
     wanted: the tables to capture.
     warnings: gets those about tables.
+    is_quiet: log nothing.
     """
 
     def __init__(
@@ -120,7 +125,10 @@ class SystemCatalog:
         wanted: TableChoice,
         publication: Publication,
         warnings: dict[str, str],
+        *,
+        is_quiet: bool = False,
     ) -> None:
+        self._is_quiet = is_quiet
         self.there: dict[Name, TableVersion] = {}
         """All tables of the database, as last read."""
         self.present: set[Name] = set()
@@ -136,7 +144,7 @@ class SystemCatalog:
         self._keyless: set[str] = set()
         # The columns and key that the feed gets of each table, by oid.
         self._sending: dict[int, PublishedColumns] = {}
-        self._version = int(ask("SHOW server_version_num")[0][0]) // 10_000
+        self._version = publication.version
         self._declared: dict[tuple[int, int], str] = {}
         self._types = TypeTable()
         self._known_types: set[int] = set()
@@ -176,11 +184,16 @@ class SystemCatalog:
                 warnings[row.quoted] = f"Table {row.quoted} of {self.database} {reason}"
                 continue
             basis = TableVersion(row.oid, tuple(row.key), sent)
-            tables[name] = CapturedTable(row.quoted, basis, frozenset(filter(None, row.filled)))
-            if not row.key and row.quoted not in self._keyless:
+            tables[name] = CapturedTable(
+                row.quoted, basis, frozenset(filter(None, row.filled)), self._needs_generated(row)
+            )
+            if not row.key and row.quoted not in self._keyless and not self._is_quiet:
                 self._keyless.add(row.quoted)
                 log.warning("Table %s of %s %s", row.quoted, self.database, _KEYLESS)
-        replace_warnings(self._warnings, warnings, log)
+        if self._is_quiet:
+            self._warnings.update(warnings)
+        else:
+            replace_warnings(self._warnings, warnings, log)
         return self._stamped(tables)
 
     def _find_descendants(self, existing: set[Name]) -> None:
@@ -202,21 +215,42 @@ class SystemCatalog:
         if not row.is_ours:
             return (
                 "is somebody else's, so it is not captured. To capture it, make its owner the"
-                " connector's user, or a role that the user is in."
+                f" connector's user, or a role that the user is in: GRANT {row.owner} TO"
+                f" {row.user}, or ALTER TABLE {row.quoted} OWNER TO {row.user}."
             )
         if row.is_hidden and (row.schema, row.table) not in self._publication.tables:
-            return f"{HIDDEN} Until then it is not captured."
+            return (
+                f"{HIDDEN} Without a superuser: ALTER TABLE {row.quoted} NO FORCE ROW LEVEL"
+                " SECURITY. Until then it is not captured."
+            )
         if row.identity == "n" or (row.identity != "f" and not row.key):
             return (
                 "has no primary key, or a DEFERRABLE one, so it is not captured: PostgreSQL would"
                 f" reject updates of it. To capture it: ALTER TABLE {row.quoted} REPLICA IDENTITY"
                 " FULL."
             )
+        if row.identity == "f" and row.has_virtual:
+            return (
+                "has REPLICA IDENTITY FULL and a virtual generated column, so it is not captured:"
+                " PostgreSQL would reject updates of it. To capture it, give it a primary key, and"
+                f" run: ALTER TABLE {row.quoted} REPLICA IDENTITY DEFAULT."
+            )
+        publication = self._publication
+        may_send = publication.sends_generated or publication.adopted is None
+        if self._needs_generated(row) and not may_send:
+            return (
+                "has REPLICA IDENTITY FULL and a generated column, so it is not captured:"
+                " PostgreSQL would reject updates of it. To capture it: ALTER PUBLICATION"
+                f" {publication.quoted} SET (publish_generated_columns = stored)."
+            )
         if not {*row.key} <= {*sent}:
             return (
                 "is published without its key, so it is not captured. List the key's columns too."
             )
         return None
+
+    def _needs_generated(self, row: _Listed) -> bool:
+        return self._version >= WITH_GENERATED and row.identity == "f" and any(row.generated)
 
     def _stamped(self, tables: Mapping[Name, CapturedTable]) -> dict[Name, CapturedTable]:
         publication = self._publication

@@ -88,6 +88,8 @@ class TableWatch:
             publication.create(tables.values())
             publication.look()
             self._number = publication.number()
+            if publication.sends_generated:  # the tables have more columns now
+                tables = self._report({})
         self._publish_only(tables)
         self.basis = dict(publication.saved)
 

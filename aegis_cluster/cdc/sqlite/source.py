@@ -43,6 +43,7 @@ from aegis_cluster.cdc.source import (
     not_captured,
 )
 from aegis_cluster.cdc.source_thread import SourceThread
+from aegis_cluster.cdc.sqlite.checks import check_database
 from aegis_cluster.cdc.sqlite.commits import CommitWatcher
 from aegis_cluster.cdc.sqlite.file import (
     BUSY_TIMEOUT_S,
@@ -72,6 +73,7 @@ from aegis_cluster.host import system
 from aegis_cluster.schemas.catalog import SQLITE
 
 if TYPE_CHECKING:
+    from aegis_cluster.cdc.checks import CaptureCheck
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import PartitionResumeState
 
@@ -211,6 +213,9 @@ class SQLiteSource(SourceThread["_Database"]):
     def uninstall(self) -> None:
         """Drop them, as `aegis cdc remove --only database` does. No connector may be running."""
         uninstall_from(self._path)
+
+    def _checks(self, on_tables: Callable[[Tables], None]) -> Iterator[CaptureCheck]:
+        return check_database(self._path, self._choice, on_tables)
 
     def _explained(self, error: Exception) -> AegisError | None:
         if isinstance(error, sqlite3.OperationalError):

@@ -79,7 +79,7 @@ class Triggers:
         there = [
             describe(self._file.connection, name) for name in user_tables(self._file.connection)
         ]
-        reported = self._tables(there, known)
+        reported = tables_in(self._file, there, known)
         self._on_tables(reported)
         for table in there:  # after a rename, another table may need the names of its triggers
             triggers = triggers_on(self._file.connection, table.name)
@@ -122,25 +122,6 @@ class Triggers:
             self._file.run(f"INSERT INTO {ROWIDS} (rowid) VALUES (2)")
         return [table.name for table in tables if rowid == 1 and not table.key]
 
-    def _tables(self, there: Sequence[TableSchema], known: Mapping[str, int]) -> Tables:
-        """Return the tables for the connector, which compares the settings with them."""
-        schemas = {*known.values()}
-        if (
-            self._file.schema_version < 0
-        ):  # the log may have changes from the time without a connector
-            schemas |= {n for (n,) in self._file.run(f"SELECT DISTINCT schema FROM {LOG}")}
-        before: dict[ChangeSource, list[Sequence[str]]] = {}
-        for table in map(self._file.schema, sorted(schemas)):
-            before.setdefault(self._file.source(table.name), []).append(table.columns)
-        renamed = {
-            self._file.source(table.name): self._file.source(first_name(trigger))
-            for table in there
-            for trigger in triggers_on(self._file.connection, table.name)
-            if first_name(trigger) != table.name
-        }
-        now = {self._file.source(table.name): table.columns for table in there}
-        return Tables(now, before, renamed)
-
     def _release(self, name: str, schema: int) -> None:
         """Stop capturing a table that was dropped or is no longer wanted."""
         self._file.run(f"DELETE FROM {SNAPSHOTS} WHERE name = ?", name)
@@ -154,14 +135,8 @@ class Triggers:
     def _try_table(self, table: TableSchema, known: int | None, *, again: bool) -> str | None:
         """Capture a table. If that is impossible, returns the reason and leaves the file
         unchanged."""
-        columns_limit = columns_max(self._file.connection)
-        if len(table.columns) > columns_limit:
-            return f"it has {len(table.columns)} columns, and the log takes {columns_limit}"
-        if table.rowid is None and not table.key:
-            return (
-                "it has columns called rowid, oid and _rowid_ and no primary key, so its rows"
-                " cannot be told apart"
-            )
+        if reason := obstacle_of(self._file.connection, table):
+            return reason
         self._file.run("SAVEPOINT one_table")
         try:
             self._reconcile_table(table, known, again=again)
@@ -257,3 +232,34 @@ class Triggers:
         return (
             self._file.one(f"{NEW_ENTRIES_SQL} AND schema = ? LIMIT 1", after, schema) is not None
         )
+
+
+def tables_in(file: CapturedFile, there: Sequence[TableSchema], known: Mapping[str, int]) -> Tables:
+    """Return the tables for the connector, which compares the settings with them."""
+    schemas = {*known.values()}
+    if file.schema_version < 0:  # the log may have changes from the time without a connector
+        schemas |= {n for (n,) in file.run(f"SELECT DISTINCT schema FROM {LOG}")}
+    before: dict[ChangeSource, list[Sequence[str]]] = {}
+    for table in map(file.schema, sorted(schemas)):
+        before.setdefault(file.source(table.name), []).append(table.columns)
+    renamed = {
+        file.source(table.name): file.source(first_name(trigger))
+        for table in there
+        for trigger in triggers_on(file.connection, table.name)
+        if first_name(trigger) != table.name
+    }
+    now = {file.source(table.name): table.columns for table in there}
+    return Tables(now, before, renamed)
+
+
+def obstacle_of(connection: sqlite3.Connection, table: TableSchema) -> str | None:
+    """Return why the log cannot hold the changes of a table, or None."""
+    columns_limit = columns_max(connection)
+    if len(table.columns) > columns_limit:
+        return f"it has {len(table.columns)} columns, and the log takes {columns_limit}"
+    if table.rowid is None and not table.key:
+        return (
+            "it has columns called rowid, oid and _rowid_ and no primary key, so its rows"
+            " cannot be told apart"
+        )
+    return None

@@ -45,6 +45,7 @@ WITH RECURSIVE types AS (
         WHERE typtype <> 'd' AND typcategory IN ('S', 'V')
 )
 SELECT attname, coalesce(name, format_type(atttypid, atttypmod)), attidentity = 'a',
+    attgenerated <> '',
     EXISTS (SELECT 1 FROM pg_index
         WHERE indrelid = attrelid AND indisunique AND attnum = ANY (indkey)),
     pg_attribute.xmin::text::int8
@@ -114,6 +115,7 @@ class _Columns(NamedTuple):
     types: dict[str, str]
     unique: frozenset[str]
     identity_columns: frozenset[str]
+    generated: frozenset[str]
     version: int
 
 
@@ -285,6 +287,10 @@ class PostgresTarget(HasAddress, Target):
         """See `Target`."""
         return self._known[table].identity_columns
 
+    def generated_columns(self, table: str) -> frozenset[str]:
+        """See `Target`."""
+        return self._known[table].generated
+
     def named(self, table: str) -> str:
         """See `Target`."""
         if table not in self._names:
@@ -390,8 +396,9 @@ class PostgresTarget(HasAddress, Target):
             rows = self.ask(_COLUMNS, self.named(table), self.named(table))
             self._known[table] = _Columns(
                 {name: kind for name, kind, *_ in rows},
-                frozenset(name for name, _, _, is_unique, _ in rows if is_unique),
+                frozenset(name for name, *_, is_unique, _ in rows if is_unique),
                 frozenset(name for name, _, is_identity, *_ in rows if is_identity),
+                frozenset(name for name, _, _, is_generated, *_ in rows if is_generated),
                 sum(version for *_, version in rows),
             )
         return self._known[table].types

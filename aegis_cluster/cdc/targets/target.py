@@ -118,6 +118,10 @@ class Target(Protocol):
         """Return the columns that an insert may set, and an update may not."""
         return frozenset()
 
+    def generated_columns(self, table: str) -> frozenset[str]:
+        """Return the columns of a prepared table that the database computes."""
+        return frozenset()
+
     def named(self, table: str) -> str:
         """Return a table's name in SQL."""
         return quoted(table)

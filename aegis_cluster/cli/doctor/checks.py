@@ -29,7 +29,7 @@ FREE_SPACE: Final = "Delete topics, shorten their retention, or make the disk la
 class Check(NamedTuple):
     """The result of a check.
 
-    area: limits, clock, disk, ports or doors (network listeners and other access).
+    area: limits, clock, disk, ports, doors (network listeners and other access) or capture.
     code: for scripts.
     do: the remedy; empty if all is well.
     """

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import tomllib
 from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
     Checks = dict[str, list[Check]]
 
-AREAS: Final = ("limits", "clock", "disk", "ports", "doors")
+AREAS: Final = ("limits", "clock", "disk", "ports", "doors", "capture")
 _COLOURS: Final = {"problem": "red", "warning": "yellow", "ok": None}
 
 
@@ -55,7 +56,8 @@ def doctor(
 
     PATH is a node's configuration file or data directory, or a directory with ./nodes (default: the
     node of AEGIS_DATA, or the current directory). The nodes need not be running. With --bootstrap,
-    it checks a running cluster. The exit code is 1 if there is a problem.
+    it checks a running cluster. For the file of a connector, it makes the checks of `aegis cdc
+    check`. The exit code is 1 if there is a problem.
 
     \b
     Examples:
@@ -129,6 +131,8 @@ def _of_path(path: Path, timeout: float) -> Checks:
     from aegis_cluster.node.directory.copies import file_of
     from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
 
+    if _is_connector(path):
+        return _of_connector(path)
     system.raise_open_files_limit()  # as a node does
     if path.is_dir() and any((path / NODES_DIRECTORY).glob("*.toml")):
         configs = [node.config for node in load_nodes(path)]
@@ -141,6 +145,25 @@ def _of_path(path: Path, timeout: float) -> Checks:
         ]
         return {"this machine": checks}
     return {config.name: _of_node(config, timeout) for config in configs}
+
+
+def _is_connector(path: Path) -> bool:
+    try:
+        return "cdc" in tomllib.loads(path.read_text(encoding="utf-8-sig"))
+    except (OSError, ValueError):
+        return False
+
+
+def _of_connector(file: Path) -> Checks:
+    from aegis_cluster.cdc.configuration import load_connector
+    from aegis_cluster.cdc.preflight import check_connector
+
+    config = load_connector(file)
+    checks = [
+        Check("capture", "ok" if found.level == "note" else found.level, *found[2:])
+        for found in check_connector(config)
+    ]
+    return {config.source.name: checks}
 
 
 def _of_node(config: NodeConfig, timeout: float) -> list[Check]:

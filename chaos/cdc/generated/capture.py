@@ -35,6 +35,7 @@ INTERVALS: Final = {
     "mysql.reader": {"MARK_S": 0.2, "QUIET_S": 0.05, "WATCH_S": 0.2},
     "mysql.snapshots": {"REST_S": 0.02},
     "postgres.chunks": {"ALTER_S": 0.05},
+    "postgres.reader": {"GUARD_S": 0.1},
     "postgres.table_watch": {"LOOK_S": 0.2},
     "sqlite.source": {"IDLE_S": 0.03, "QUIET_S": 0.05, "TRIM_S": 0.2},
 }

@@ -39,7 +39,7 @@ class Servers(ExitStack):
         if self.kind == "sqlite":
             return SQLite()
         if self.kind == "postgres":
-            return postgres_database.Postgres(self._server(ignores_case=False))
+            return postgres_database.Postgres(self._server(ignores_case=False), features)
         return mysql_database.MySQL(self._server(ignores_case="lower-case" in features), features)
 
     def _server(self, *, ignores_case: bool) -> Any:

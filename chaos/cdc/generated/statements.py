@@ -62,7 +62,14 @@ class Contents(NamedTuple):
 
 
 class Refused(Exception):
-    """The server has refused a statement."""
+    """The server has refused a statement.
+
+    is_our_fault: it would have succeeded without the capture.
+    """
+
+    def __init__(self, reason: object, *, is_our_fault: bool = False) -> None:
+        super().__init__(reason)
+        self.is_our_fault = is_our_fault
 
 
 class Database(Protocol):
@@ -79,6 +86,10 @@ class Database(Protocol):
 
     def contents(self) -> dict[str, Contents]:
         """The tables that the feed must have, with values in the types that the manual names."""
+
+    def blocked(self) -> list[str]:
+        """The tables that cannot be updated now because of the capture, by their names in the
+        feed."""
 
     def source(self, on_lost_slot: str) -> Source: ...
 
@@ -99,6 +110,8 @@ class Moves:
         self.by_feature: dict[str, list[Move]] = {trait: [] for trait in traits}
         self.preparations: list[tuple[str, Move]] = []
         self.writes: list[Move] = []
+        self.on_request: set[str] = set()
+        """Features that no seed chooses, so that the runs of known seeds stay the same."""
 
     def of(self, *features: str) -> Callable[[Move], Move]:
         """Register a move for runs that have one of these features."""
@@ -196,4 +209,5 @@ class Story:
 
 def features_of(rng: random.Random, moves: Moves) -> list[str]:
     """Choose the features of a run."""
-    return sorted(rng.sample(sorted(moves.by_feature), rng.randint(FEATURES_MIN, FEATURES_MAX)))
+    features = sorted(moves.by_feature.keys() - moves.on_request)
+    return sorted(rng.sample(features, rng.randint(FEATURES_MIN, FEATURES_MAX)))

@@ -43,6 +43,7 @@ class Ending(Enum):
     STOPPED = "stopped with a reason, and equal after reading again"
     DIFFERS = "SILENT DIFFERENCE"
     NEEDLESS_STOP = "STOPPED WITHOUT A CAUSE"
+    HARM = "THE APPLICATION'S STATEMENT FAILED"
     CRASH = "CRASH"
     STUCK = "NO PROGRESS"
 
@@ -109,6 +110,9 @@ class _Trial:
         self._rng = random.Random(f"connector {report.seed}")
         self._capture: Capture
         self._marks = 0
+        self._has_migrated = False
+        """Whether tables were altered since the last comparison, or cannot be updated by the fault
+        of an administrator's publication."""
 
     async def play(self) -> None:
         rng, story = self._rng, self._story
@@ -148,11 +152,15 @@ class _Trial:
         for statement in statements:
             self._report.statements += 1
             self._report.log.append(f"{statement:.{STATEMENT_SHOWN}};")
+            self._has_migrated |= statement.startswith(("ALTER", "CREATE PUBLICATION"))
             try:
                 self._database.execute(statement)
             except Refused as refusal:
                 self._report.refused += 1
                 self._note(f"refused: {refusal}")
+                may_be_repaired = self._has_migrated and self._story.dialect == "postgres"
+                if refusal.is_our_fault and not (may_be_repaired and "lock" not in str(refusal)):
+                    raise _Failed(Ending.HARM, str(refusal)) from None
 
     def _execute_next(self, statements: Iterable[str]) -> bool:
         statement = next(iter(statements), None)
@@ -217,6 +225,7 @@ class _Trial:
                 if differing and self._report.ending is Ending.EQUAL:
                     self._report.ending = Ending.SKIPPED
                 self._note("the feed equals the tables")
+                await self._await_repairs(deadline)
                 return
             if capture.news != news:
                 news, idle_marks, idle_since = capture.news, 0, time.monotonic()
@@ -224,6 +233,20 @@ class _Trial:
             if idle_marks >= IDLE_MARKS and time.monotonic() > idle_since + IDLE_S:
                 lines = (f"{name}: {line}" for name, said in differing.items() for line in said)
                 raise _Failed(Ending.DIFFERS, *lines)
+
+    async def _await_repairs(self, deadline: float) -> None:
+        """Return when each table can be updated, or the connector has named it."""
+        while True:
+            blocked = await asyncio.to_thread(self._database.blocked)
+            named = [text for text in self._warnings if "refuses the application's" in text]
+            names = (name.partition(".")[2].replace('"', '""') for name in blocked)
+            is_ours = "publications" not in self._story.features
+            if not blocked or (not is_ours and all(any(n in t for t in named) for n in names)):
+                self._has_migrated = bool(blocked)
+                return
+            if time.monotonic() > deadline:
+                raise _Failed(Ending.HARM, *blocked)
+            await self._pass_a_mark(deadline)
 
     def _is_warned_of(self, table: str) -> bool:
         name = table.partition(".")[2] or table

@@ -29,6 +29,7 @@ SETTINGS: Final = {
 _SESSION: Final = (
     "SET sql_mode = '', time_zone = '+00:00', lock_wait_timeout = 20, innodb_lock_wait_timeout = 20"
 )
+_LOCK_ERRORS: Final = (1205, 1213)
 _READERS: Final[dict[str, Callable[[Any], Any]]] = {
     **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint", "year"), int),
     "float": float, "double": float, "decimal": Decimal, "json": json.loads, "uuid": UUID,
@@ -83,7 +84,9 @@ class MySQL:
             else:
                 self._writing.query(statement)
         except (self._error, UnicodeEncodeError) as error:
-            raise Refused(error) from error
+            # No other session writes, so only the connector can hold a lock.
+            is_ours = error.args[0] in _LOCK_ERRORS
+            raise Refused(error, is_our_fault=is_ours) from error
 
     def mark(self, number: int) -> None:
         self._ask(f"INSERT INTO {OURS}.{MARKS} VALUES ({number})")
@@ -136,6 +139,10 @@ class MySQL:
             )
         ]
         return Contents(names, rows, has_exact_columns=True)
+
+    def blocked(self) -> list[str]:
+        """None: nothing is created on the server."""
+        return []
 
     def source(self, on_lost_slot: str) -> MySQLSource:
         database = OURS.title() if self._ignores_case else OURS

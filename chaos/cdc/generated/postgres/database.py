@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from contextlib import closing
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -15,7 +16,7 @@ from chaos.cdc.generated.postgres.schema import DATABASE, PUBLICATION, quoted
 from chaos.cdc.generated.statements import MARKS, Column, Contents, Refused, Table
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from aegis_cluster.testing.postgres_server import PostgresServer
 
@@ -25,8 +26,14 @@ SETTINGS: Final = {
 }  # fmt: skip
 """Transactions of some size are sent before they end."""
 _SESSION: Final = "-c timezone=UTC -c lock_timeout=20s"
+_OUR_FAULT: Final = re.compile("cannot (update|delete from) table|deadlock detected|lock timeout")
+"""`SET UNLOGGED` fails too, as `aegis cdc check` says."""
+_FOR_SUPERUSERS: Final = frozenset({"publications", "unpublished", "settings"})
 _TABLES: Final = f"""
-SELECT c.oid, n.nspname, c.relname, c.relkind = 'r', c.relpersistence = 'u' OR c.relreplident <> 'f'
+SELECT c.oid, n.nspname, c.relname, c.relkind = 'r', c.relpersistence = 'u'
+    OR c.relreplident = 'f' AND EXISTS (
+        SELECT FROM pg_attribute WHERE attrelid = c.oid AND attgenerated = 'v' AND NOT attisdropped)
+    OR c.relreplident <> 'f'
     AND NOT EXISTS (
         SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indimmediate AND CASE c.relreplident
             WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END
@@ -53,9 +60,10 @@ _READERS: Final[dict[str, Callable[[str], Any]]] = {
 
 
 class Postgres:
-    """See `Database`."""
+    """See `Database`. The connector has a user with the rights that the manual lists, unless the
+    run has an administrator's publications or settings."""
 
-    def __init__(self, server: PostgresServer) -> None:
+    def __init__(self, server: PostgresServer, features: Collection[str]) -> None:
         import psycopg2
 
         self._server, self._error = server, psycopg2.Error
@@ -66,6 +74,14 @@ class Postgres:
             for _ in range(2)
         )
         self._reading.autocommit = self._writing.autocommit = True
+        if _FOR_SUPERUSERS.isdisjoint(features):
+            self._ask(
+                "DROP ROLE IF EXISTS cdc, app; CREATE ROLE app;"
+                " CREATE ROLE cdc LOGIN REPLICATION IN ROLE app;"
+                f" GRANT CREATE ON DATABASE {DATABASE} TO app; GRANT CREATE ON SCHEMA public TO app"
+            )
+            self.execute("SET ROLE app")
+            self._dsn = self._dsn.replace("postgres@", "cdc@")
 
     def _administer(self, statement: str) -> None:
         with closing(self._server.connect()) as connection, connection.cursor() as cursor:
@@ -81,7 +97,17 @@ class Postgres:
             with self._writing.cursor() as cursor:
                 cursor.execute(statement)
         except self._error as error:
-            raise Refused(str(error).partition("\n")[0]) from error
+            reason = str(error).partition("\n")[0]
+            raise Refused(reason, is_our_fault=bool(_OUR_FAULT.search(str(error)))) from error
+
+    def blocked(self) -> list[str]:
+        blocked = []
+        for table in filter(lambda table: table.name, self.tables()):
+            try:
+                self._ask(f"DELETE FROM ONLY {table.sql} WHERE false")
+            except self._error:
+                blocked.append(table.name)
+        return blocked
 
     def mark(self, number: int) -> None:
         self._ask(f"INSERT INTO public.{MARKS} VALUES ({number})")

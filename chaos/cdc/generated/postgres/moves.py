@@ -293,6 +293,24 @@ def alter_keys(story: Story) -> Statements:
         yield write(story, table)
 
 
+MOVES.on_request.add("identities")
+
+
+@MOVES.of("identities")
+def alter_the_identity(story: Story) -> Statements:
+    """Each of these may leave a replica identity that the publication cannot send."""
+    table, new = story.table("n"), quoted(story.new_name("c"))
+    generated = [quoted(column.name) for column in table.columns if column.is_computed]
+    change = story.one_of(
+        "REPLICA IDENTITY FULL", "REPLICA IDENTITY FULL", "REPLICA IDENTITY DEFAULT",
+        "REPLICA IDENTITY NOTHING", f"ADD {new} int GENERATED ALWAYS AS (id + 1) STORED",
+        f"ADD {new} int GENERATED ALWAYS AS (id + 2) VIRTUAL",
+        f"DROP {story.pick(generated or [new])}",
+    )  # fmt: skip
+    yield f"ALTER TABLE {table.sql} {change}"
+    yield write(story, table)
+
+
 @MOVES.of("maintenance")
 def change_no_row(story: Story) -> Statements:
     template = story.one_of(

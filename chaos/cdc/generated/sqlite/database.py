@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 import tempfile
 from pathlib import Path
@@ -26,7 +27,11 @@ class SQLite:
         try:
             self._writing.execute(statement)
         except sqlite3.Error as error:
-            raise Refused(error) from error
+            # `aegis cdc check` names this exception, for which there is `release_column`.
+            is_ours = bool(re.search("_aegis_cdc|locked", str(error))) and "drop column" not in str(
+                error
+            )
+            raise Refused(error, is_our_fault=is_ours) from error
 
     def mark(self, number: int) -> None:
         self._reading.execute(f"INSERT INTO {MARKS} VALUES ({number})")
@@ -48,6 +53,10 @@ class SQLite:
             rows = self._reading.execute(f"SELECT {', '.join(map(quoted, names))} FROM {table.sql}")
             contents[table.name] = Contents(names, [dict(zip(names, r, strict=True)) for r in rows])
         return contents
+
+    def blocked(self) -> list[str]:
+        """None: no migration makes the triggers fail."""
+        return []
 
     def source(self, on_lost_slot: str) -> SQLiteSource:
         return SQLiteSource(self._path, name=FEED)

@@ -115,10 +115,7 @@ class MySQLSession(SourceSession):
 
     def __init__(self, address: str) -> None:
         self._address = mysql.Address.parse(address)
-        options = {"connect_timeout": 10, **self._address.options}
-        self._connection = mysql.import_driver().connect(
-            database=self._address.database, charset="utf8mb4", autocommit=True, conv={}, **options
-        )
+        self._connection = mysql.open_connection(self._address, autocommit=True)
         self._ask = partial(mysql.fetch_rows, self._connection)
         self._ask("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         self._ask("SET SESSION sql_select_limit = 18446744073709551615")
