@@ -16,7 +16,8 @@ from aegis_cluster.cdc import (
     planners_of,
 )
 from aegis_cluster.cdc.configuration import load_connector
-from aegis_cluster.cdc.edits.connector import ConnectorPlanner
+from aegis_cluster.cdc.control_topic import store
+from aegis_cluster.cdc.edits.connector import DEFINITIONS, ConnectorPlanner
 from aegis_cluster.errors import ProcessingFailed
 from aegis_cluster.stream import Count, StreamProcessor, changes
 from tests.edits.captured_shop import Version, captured_shop
@@ -79,6 +80,21 @@ def test_rows_that_only_the_mirror_has_stay_until_their_loss_is_accepted(shop):
     assert len(shop.rows("copy.db", "users")) == 4
     assert "left out deletions" in deployed(columns=["id"], accept_loss=True).losses[0]
     assert shop.rows("copy.db", "users") == [{"id": 2}, {"id": 3}, {"id": 4}]
+
+
+@pytest.mark.parametrize("was_masked", [False, True])
+def test_a_feed_without_a_definition_is_adopted_but_gets_a_new_mask(shop, was_masked):
+    shop.sql("shop.db", "ALTER TABLE users ADD city TEXT", "UPDATE users SET city = 'Rome'")
+    masked = {"users": CDCConfig(columns=["name", "city"], masks={"city": "***"})}
+    old = started(shop.connector(tables=masked if was_masked else {}))
+    mirror = started(shop.mirror())
+    shop.settle(old, mirror)
+    old.stop()
+    shop.run(store(shop.engine, DEFINITIONS, "shop", None))
+    new = shop.connector(tables=masked)
+    assert new.plan().outcome == ("kept" if was_masked else "recomputed")
+    shop.settle(started(new), mirror)
+    assert shop.rows("copy.db", "users")[0] == {"id": 1, "name": "n1", "city": "***"}
 
 
 def postgres(**options):

@@ -204,7 +204,7 @@ def test_a_trust_option_is_enforced(
     for name, value in environment.items():
         monkeypatch.setenv(name, str(value))
     if fault in refused:
-        with pytest.raises(AegisError, match="(?i)certificate"):
+        with pytest.raises(AegisError, match=r"(?i)certificate"):
             client(url)
     else:
         client(url)

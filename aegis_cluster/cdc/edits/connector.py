@@ -23,6 +23,7 @@ from aegis_cluster.cdc.edits.decision import (
     Decision,
     SourceDefinition,
     decide,
+    inferred,
 )
 from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json
 from aegis_cluster.cdc.names import is_table
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.checkpoints import Checkpoints
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.wire.descriptions import TopicInfo
 
 DEFINITIONS: Final = "definition"
@@ -158,15 +160,19 @@ class ConnectorPlanner(Planner):
     ) -> tuple[StoredConnector | None, Decision]:
         """Return what is stored, and what a start does. A feed without a definition is adopted."""
         stored = await load(engine, DEFINITIONS, self.name, StoredConnector)
-        if stored is None or stored.feed != str(feed.identity):
-            return None, Decision(self.name)
+        if stored is not None and stored.feed != str(feed.identity):
+            stored = None
+        is_same = stored.definition == self.current if stored else not self.current.settings
         catalog = None
-        if stored.definition != self.current:
+        if not is_same:
             found = await CatalogReader(engine.cluster, self.name).read(engine.deadline(None))
-            catalog = found and found.catalog
-        return stored, self._decide(stored, catalog)
+            catalog = found.catalog if found else None
+        if stored is not None:
+            return stored, self._decide(stored, catalog)
+        old = self.current if catalog is None else inferred(self.current, catalog)
+        return None, self._decide(StoredConnector("", old), catalog)
 
-    def _decide(self, stored: StoredConnector, catalog: Any = None) -> Decision:
+    def _decide(self, stored: StoredConnector, catalog: Catalog | None = None) -> Decision:
         if stored.definition == self.current:
             return Decision(self.name, archives={*stored.archives})
         return decide(

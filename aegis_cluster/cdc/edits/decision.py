@@ -153,6 +153,27 @@ def decide(
     return decision
 
 
+def inferred(new: ConnectorDefinition, catalog: Catalog) -> ConnectorDefinition:
+    """Return the definition of a feed that has stored none: the new one, except where the catalog
+    shows that the feed has got values which are hidden now. A masked column has no type there."""
+    earlier = []
+    for table in catalog.tables:
+        source = ChangeSource("", table.schema, table.name, catalog.connector)
+        now = new.selection_of(source)
+        plain = {normalize_case(source, column.name) for column in table.columns if column.type}
+        masks, functions = (
+            {name: mask for name, mask in some.items() if normalize_case(source, name) not in plain}
+            for some in (now.masks, now.mask_functions)
+        )
+        kept = {normalize_case(source, name) for name in (*(now.columns or ()), *table.record_key)}
+        has_more = any(normalize_case(source, c.name) not in kept for c in table.columns)
+        columns = None if has_more else now.columns
+        before = msgspec.structs.replace(now, masks=masks, mask_functions=functions, columns=columns)
+        if before != now:
+            earlier.append((table.full_name, before))
+    return ConnectorDefinition(new.source, (*earlier, *new.settings))
+
+
 def _compare_sources(
     decision: Decision, old: SourceDefinition, new: SourceDefinition, *, may_start_over: bool
 ) -> None:
