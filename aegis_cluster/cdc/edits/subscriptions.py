@@ -26,6 +26,7 @@ from aegis_cluster.client.read.consumer_group import resolved
 from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.errors import ConfigError, Forbidden, GroupNotFound
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.wire.messages.groups import AskOffsets
 
 if TYPE_CHECKING:
@@ -90,7 +91,13 @@ class SubscriptionPlanner(Planner):
         return self._decide(from_json(saved, SubscriptionDefinition))[0]
 
     async def plan(self, engine: Any) -> PartPlan:
-        plan, _, record = await self._start(engine)
+        plan, stored, record = await self._start(engine)
+        if stored is None and not plan.is_new and engine.cluster.metadata.has_acls:
+            text = (
+                "No definition of this subscription is stored or visible, so an edit is not noticed."
+                f" That takes read and write on the topic {control_topic_of(self._feed)}."
+            )
+            plan = replace(plan, warnings=(*plan.warnings, text))
         needs_empty_group = record is not None and bool(record.rewind)
         if not (
             await has_rival(engine, self._group, self._feed, self.label)
