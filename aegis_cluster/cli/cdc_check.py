@@ -27,9 +27,6 @@ _COLOURS: Final = {"problem": "red", "warning": "yellow"}
 @click.command()
 @click.argument("config", type=UserPath(dir_okay=False, path_type=Path))
 @click.option("--strict", is_flag=True, help="Let warnings count for the exit code, too.")
-# So that `check` can replace `run` in a command line.
-@click.option("--bootstrap", hidden=True, expose_value=False)
-@click.option("--skip", hidden=True, expose_value=False, multiple=True)
 @json_option
 def check(config: Path, strict: bool, as_json: bool) -> int:
     """Check whether the database that CONFIG names can be captured, and say what to do.

@@ -69,6 +69,7 @@ EXEMPT = {
         TopologyTestDriver.query TopologyTestDriver.range process_span remove_job_hook simulated
         OutboxTask StreamingEngine.task TaskFunction.enqueue_blocking TaskFunction.handle_blocking
         TaskFunction.outbox_task release_column
+        MySQLSource.check PostgresSource.check SQLiteSource.check planners_of
     """,
     "It takes only a function, and `Worker`'s handler calls that; see test_task_queue.py.": """
         TaskQueue.task

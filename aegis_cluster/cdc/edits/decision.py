@@ -168,7 +168,9 @@ def inferred(new: ConnectorDefinition, catalog: Catalog) -> ConnectorDefinition:
         kept = {normalize_case(source, name) for name in (*(now.columns or ()), *table.record_key)}
         has_more = any(normalize_case(source, c.name) not in kept for c in table.columns)
         columns = None if has_more else now.columns
-        before = msgspec.structs.replace(now, masks=masks, mask_functions=functions, columns=columns)
+        before = msgspec.structs.replace(
+            now, masks=masks, mask_functions=functions, columns=columns
+        )
         if before != now:
             earlier.append((table.full_name, before))
     return ConnectorDefinition(new.source, (*earlier, *new.settings))

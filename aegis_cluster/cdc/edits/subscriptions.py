@@ -94,7 +94,7 @@ class SubscriptionPlanner(Planner):
         plan, stored, record = await self._start(engine)
         if stored is None and not plan.is_new and engine.cluster.metadata.has_acls:
             text = (
-                "No definition of this subscription is stored or visible, so an edit is not noticed."
+                "This subscription has no visible definition, so an edit is not noticed."
                 f" That takes read and write on the topic {control_topic_of(self._feed)}."
             )
             plan = replace(plan, warnings=(*plan.warnings, text))

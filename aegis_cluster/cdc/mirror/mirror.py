@@ -34,8 +34,10 @@ from aegis_cluster.cdc.feed_follower import FeedFollower
 from aegis_cluster.cdc.mirror import offsets
 from aegis_cluster.cdc.mirror.owners import (
     FOREIGN_PARTITION,
+    GUARDED_PARTITION,
     NOBODY,
     OWNER_PARTITION,
+    has_foreign_rows,
     has_rows,
     other_owner,
     schema_number,
@@ -272,6 +274,8 @@ class Mirror(FeedFollower):
             for number, identity in identities.items():
                 self._target.move_offset(self._feed, number, identity)
             for name, start in starts.items():
+                if (name, 0) not in have:
+                    self._target.move_offset(self._key(name), GUARDED_PARTITION, 1)
                 self._move_on(name, start, have)
 
     def _move_on(self, name: str, checkpoint: Checkpoint, have: offsets.Rows) -> None:
@@ -487,7 +491,7 @@ class Mirror(FeedFollower):
             if isinstance(change, Truncate) and change.position > known.get(table, START):
                 if other_owner(self._target, self._feed, change.source) is not None:
                     continue  # the target has none of its rows
-                self._check_loss(table, have)
+                self._check_loss(change.source, have)
                 self._target.move_offset(self._key(table), OWNER_PARTITION, NOBODY)
                 self._written.discard(change.source)
                 known[table] = new[table] = change.position
@@ -497,11 +501,14 @@ class Mirror(FeedFollower):
             self._target.move_offset(self._key(table), EMPTIED_SEQUENCE, position.sequence)
         return known
 
-    def _check_loss(self, table: str, have: offsets.Rows) -> None:
+    def _check_loss(self, source: ChangeSource, have: offsets.Rows) -> None:
         """Refuse to empty a table with rows that the feed has not brought."""
-        is_marked = bool(have.get((table, FOREIGN_PARTITION)))
-        is_new = (table, OWNER_PARTITION) not in have
-        if (is_marked or is_new) and not self._accepts_loss and has_rows(self._target, table):
+        table = source.table
+        if is_marked := bool(have.get((table, FOREIGN_PARTITION))):
+            would_lose = has_rows(self._target, table)
+        else:
+            would_lose = has_foreign_rows(self._target, have, source)
+        if would_lose and not self._accepts_loss:
             raise SourceError(
                 f"The feed {self._feed} empties {table}, but the table in {self._database} had rows"
                 " before this mirror first wrote to it, which the feed may not bring back. Copy"
@@ -554,8 +561,7 @@ class Mirror(FeedFollower):
                 " was renamed, empty the target's table, and run there: DELETE FROM"
                 f" {OFFSETS} WHERE partition = {OWNER_PARTITION}."
             )
-        is_new = (source.table, OWNER_PARTITION) not in self._have()
-        if is_new and has_rows(self._target, source.table):
+        if has_foreign_rows(self._target, self._have(), source):
             self._target.move_offset(self._key(source.table), FOREIGN_PARTITION, 1)
         self._target.move_offset(self._key(source.table), OWNER_PARTITION, schema_number(source))
         self._written.add(source)

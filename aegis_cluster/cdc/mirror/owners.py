@@ -9,10 +9,11 @@ from __future__ import annotations
 import zlib
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cdc.names import normalize_case
+from aegis_cluster.cdc.names import is_table, normalize_case
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.mirror.offsets import Rows
     from aegis_cluster.cdc.targets.target import Target
 
 OWNER_PARTITION: Final = -4
@@ -22,6 +23,17 @@ NOBODY: Final = -1
 """Replaces that schema once the table was emptied."""
 FOREIGN_PARTITION: Final = -6
 """Like `OWNER_PARTITION`. It stores 1 if the table had rows before the feed's first one."""
+GUARDED_PARTITION: Final = -7
+"""Stored with a name in a mirror's `tables` that has begun under release 0.7 or later. The tables
+of older names may have the feed's rows without an owner."""
+
+
+def has_foreign_rows(target: Target, have: Rows, source: ChangeSource) -> bool:
+    """Whether a table has rows, although the feed has never written to it."""
+    names = {name for name, number in have if number >= 0 and is_table(source, [name])}
+    is_guarded = all((name, GUARDED_PARTITION) in have for name in names)
+    is_new = is_guarded and (source.table, OWNER_PARTITION) not in have
+    return is_new and has_rows(target, source.table)
 
 
 def has_rows(target: Target, table: str) -> bool:

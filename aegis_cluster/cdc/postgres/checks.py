@@ -97,7 +97,9 @@ def preconditions(ask: RunQuery, options: Options) -> Iterator[CaptureCheck]:
     what = f"The server is PostgreSQL {version}{service.name and f' on {service.name}'}."
     do = f"That is too old; {OLDEST} or newer is needed."
     yield precondition("server", "version", what, do, holds=version >= OLDEST)
-    what = f"The server has wal_level = {level}{'' if level == 'logical' else '; set it to logical'}."
+    what = (
+        f"The server has wal_level = {level}{'' if level == 'logical' else '; set it to logical'}."
+    )
     yield precondition("server", "wal_level", what, service.logical, holds=level == "logical")
     what = f"The server has max_wal_senders = {senders}."
     do = service.setting.format(name="max_wal_senders", value=10) + ", and restart the server."
