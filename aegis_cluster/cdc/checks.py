@@ -5,13 +5,17 @@ A start, `aegis cdc check`, `aegis plan` and `aegis doctor` all get them from th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
-from aegis_cluster.errors import SourceError
+from aegis_cluster.cdc.table_settings import TableSettings
+from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import NOT_CHOSEN
 
 if TYPE_CHECKING:
+    from aegis_cluster.cdc.names import Tables
+    from aegis_cluster.cdc.selection import CDCConfig
+    from aegis_cluster.cdc.source import Source
     from aegis_cluster.schemas.catalog import Catalog
 
 Area: TypeAlias = Literal["server", "rights", "tables", "mirrors", "creates", "writes"]
@@ -54,3 +58,23 @@ def captured_tables(catalog: Catalog) -> Iterator[CaptureCheck]:
     shown = ", ".join(names[:20]) + f" and {len(names) - 20} more" * (len(names) > 20)
     what = f"These are captured: {shown or 'none'}."
     yield CaptureCheck("tables", "ok", "captured", what + f" Not chosen: {others}." * bool(others))
+
+
+def check_source(
+    source: Source, settings: Mapping[str, CDCConfig]
+) -> tuple[list[CaptureCheck], Tables | None]:
+    """Check a source and the settings of its tables, and return these too. This blocks."""
+    checks: list[CaptureCheck] = []
+    reported: list[Tables] = []
+    if not hasattr(source, "check"):  # a source of the application's own
+        return checks, None
+    try:
+        for check in source.check(reported.append):
+            checks.append(check)  # noqa: PERF402 - those before an error count
+        for tables in reported:
+            TableSettings(settings).look(tables)
+    except ConfigError as error:
+        checks.append(CaptureCheck("tables", "problem", "settings", str(error)))
+    except (SourceError, SourceUnavailable) as error:
+        checks.append(CaptureCheck("server", "problem", "refused", str(error)))
+    return checks, reported[-1] if reported else None

@@ -7,19 +7,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from aegis_cluster.cdc.checks import CaptureCheck, precondition
+from aegis_cluster.cdc.checks import CaptureCheck, check_source, precondition
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.table_settings import TableSettings
 from aegis_cluster.cdc.targets.postgres import PostgresTarget
 from aegis_cluster.databases.names import name_of
-from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.errors import SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.configuration import ConnectorConfig, MirrorConfig
-    from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.selection import CDCConfig
-    from aegis_cluster.cdc.source import Source
     from aegis_cluster.schemas.catalog import Catalog
 
 
@@ -34,26 +32,6 @@ def check_connector(config: ConnectorConfig) -> list[CaptureCheck]:
         except (SourceError, SourceUnavailable) as error:
             checks.append(CaptureCheck("mirrors", "problem", "connection", str(error)))
     return checks
-
-
-def check_source(
-    source: Source, settings: Mapping[str, CDCConfig]
-) -> tuple[list[CaptureCheck], Tables | None]:
-    """Check a source and the settings of its tables, and return these too. This blocks."""
-    checks: list[CaptureCheck] = []
-    reported: list[Tables] = []
-    if not hasattr(source, "check"):  # a source of the application's own
-        return checks, None
-    try:
-        for check in source.check(reported.append):
-            checks.append(check)  # noqa: PERF402 - those before an error count
-        for tables in reported:
-            TableSettings(settings).look(tables)
-    except ConfigError as error:
-        checks.append(CaptureCheck("tables", "problem", "settings", str(error)))
-    except (SourceError, SourceUnavailable) as error:
-        checks.append(CaptureCheck("server", "problem", "refused", str(error)))
-    return checks, reported[-1] if reported else None
 
 
 def _check_mirror(

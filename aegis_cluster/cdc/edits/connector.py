@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from aegis_cluster.cdc.checks import check_source
 from aegis_cluster.cdc.control_topic import POLL_S, identity_of, load, store
 from aegis_cluster.cdc.edits.decision import (
     KIND,
@@ -27,7 +28,6 @@ from aegis_cluster.cdc.edits.decision import (
 )
 from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json
 from aegis_cluster.cdc.names import is_table
-from aegis_cluster.cdc.preflight import check_source
 from aegis_cluster.cdc.source import RESNAPSHOT_ADVICE
 from aegis_cluster.cdc.verify.checkpoints import feed_ends
 from aegis_cluster.client.message import now_ms

@@ -15,7 +15,7 @@ from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 if TYPE_CHECKING:
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.postgres.connection import RunQuery
-    from aegis_cluster.cdc.postgres.reader import Options
+    from aegis_cluster.cdc.postgres.options import Options
 
 OLDEST: Final = 14
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import Change
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.postgres.basis import Name
-    from aegis_cluster.cdc.postgres.reader import Options
+    from aegis_cluster.cdc.postgres.options import Options
     from aegis_cluster.cdc.postgres.snapshot import SnapshotTable
 
 

@@ -13,6 +13,7 @@ A stamp is a `CatalogFingerprint`. The feed is the topic that gets the captured 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -57,6 +58,7 @@ FROM pg_publication_tables t JOIN pg_publication p USING (pubname)
 WHERE t.pubname = %s ORDER BY 1, 2
 """
 """Rows are selected as JSON, since each version of the server has other columns."""
+log = logging.getLogger(__name__)
 
 
 class PublishedPart(NamedTuple):
@@ -179,6 +181,18 @@ class Publication:
     def blocked(self) -> list[BlockedTable]:
         """Return the tables whose updates and deletes fail because they are published."""
         return blocked_tables(self._ask, self.slot, self.version)
+
+    def repair(self) -> list[BlockedTable]:
+        """Let the application write again. Returns the tables for which that has not succeeded."""
+        left = []
+        for table in self.blocked():
+            if table.cause == "stored" and self.send_generated():
+                log.warning("%s The publication now sends generated columns.", table.problem)
+            elif table.can_leave and self.drop(table.name):
+                log.warning("%s It is not captured any more, so they work again.", table.problem)
+            else:
+                left.append(table)
+        return left
 
     def keep(self, tables: Collection[Name]) -> None:
         """Publish only these tables: PostgreSQL refuses updates of a published table that has lost

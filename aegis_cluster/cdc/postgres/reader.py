@@ -16,7 +16,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.checks import require
 from aegis_cluster.cdc.consistency import ALL_TABLES, ConsistentPoint
@@ -53,7 +53,6 @@ from aegis_cluster.cdc.postgres.snapshot import (
 from aegis_cluster.cdc.postgres.stream import PREFIX, ChangeStream, PutBack
 from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 from aegis_cluster.cdc.postgres.table_watch import LOOK_S, TableWatch
-from aegis_cluster.cdc.postgres.writes import repair
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
     CHUNK_ROWS_MAX,
@@ -69,8 +68,8 @@ from aegis_cluster.host import system
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.names import Tables
+    from aegis_cluster.cdc.postgres.options import Options
     from aegis_cluster.cdc.source import PartitionResumeState
-    from aegis_cluster.cdc.table_choice import TableChoice
 
 WAIT_S: Final = 0.05
 """The longest wait for changes, in seconds."""
@@ -105,24 +104,6 @@ WHERE current_setting('synchronous_standby_names') <> '' AND a.state IS NULL
 the sessions of other users, so each of those counts if it has written to a published table."""
 
 log = logging.getLogger(__name__)
-
-
-class Options(NamedTuple):
-    """Settings of a source.
-
-    database: the database's name, which changes contain.
-    feed: the feed's name.
-    slot: the name of slot and publication.
-    tables: the tables to capture.
-    again_if_lost: read all rows again if changes are missing.
-    """
-
-    dsn: str
-    database: str
-    feed: str
-    slot: str
-    tables: TableChoice
-    again_if_lost: bool
 
 
 class PostgresReader:
@@ -545,7 +526,7 @@ class PostgresReader:
         begun = system.monotonic()
         transactions = self._ask("SELECT pg_current_snapshot()::text")
         if transactions != self._guarded or self._blocked:
-            left = repair(self._publication)
+            left = self._publication.repair()
             remedies = {t.name: f"{t.problem} {t.remedy(self._publication.quoted)}." for t in left}
             replace_warnings(self._blocked, remedies, log)
             self._guarded = transactions

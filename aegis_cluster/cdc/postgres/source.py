@@ -27,10 +27,11 @@ from aegis_cluster.cdc.postgres.connection import (
     query_runner,
     wrap_error,
 )
+from aegis_cluster.cdc.postgres.options import Options
 from aegis_cluster.cdc.postgres.output import MarkToken
 from aegis_cluster.cdc.postgres.probe import PostgresInspector
 from aegis_cluster.cdc.postgres.publication import Publication
-from aegis_cluster.cdc.postgres.reader import Options, PostgresReader
+from aegis_cluster.cdc.postgres.reader import PostgresReader
 from aegis_cluster.cdc.postgres.removal import installation_in, uninstall_from
 from aegis_cluster.cdc.postgres.retention import (
     PostgresLag,
@@ -38,7 +39,6 @@ from aegis_cluster.cdc.postgres.retention import (
     retained_log,
     retention_warning,
 )
-from aegis_cluster.cdc.postgres.writes import repair
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.databases.address import Address
@@ -164,7 +164,7 @@ class PostgresSource(LogSource[PostgresReader]):
             ask(f"SET lock_timeout = {LOCK_MS}")
             publication = Publication(ask, self._slot)
             if publication.load():
-                repair(publication)
+                publication.repair()
             have = retained_log(ask, self._slot)
             if have is None or have.is_read:  # another connector checks it
                 return None

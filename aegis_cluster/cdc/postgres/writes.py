@@ -1,4 +1,4 @@
-"""Finds published tables whose updates and deletes PostgreSQL refuses, and repairs that.
+"""Finds published tables whose updates and deletes PostgreSQL refuses.
 
 It refuses them if the publication cannot send the table's replica identity. A migration can have
 that effect at any time.
@@ -6,12 +6,10 @@ that effect at any time.
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.connection import RunQuery
-    from aegis_cluster.cdc.postgres.publication import Publication
 
 _BLOCKED: Final = """
 SELECT * FROM (
@@ -53,7 +51,6 @@ WITH_FILTERS: Final = 15
 WITH_GENERATED: Final = 18
 """From this version on, a publication may send stored generated columns, and has to if they are in
 a replica identity."""
-log = logging.getLogger(__name__)
 
 
 class BlockedTable(NamedTuple):
@@ -96,16 +93,3 @@ def blocked_tables(ask: RunQuery, publication: str, version: int) -> list[Blocke
         sends_generated="p.pubgencols = 's'" if version >= WITH_GENERATED else "false",
     )
     return [*map(BlockedTable._make, ask(query, publication))]
-
-
-def repair(publication: Publication) -> list[BlockedTable]:
-    """Let the application write again. Returns the tables for which that has not succeeded."""
-    left = []
-    for table in publication.blocked():
-        if table.cause == "stored" and publication.send_generated():
-            log.warning("%s The publication now sends generated columns.", table.problem)
-        elif table.can_leave and publication.drop(table.name):
-            log.warning("%s It is not captured any more, so they work again.", table.problem)
-        else:
-            left.append(table)
-    return left
