@@ -21,6 +21,7 @@ from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import check_reader
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
+from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.delivery import AsyncItemIterator, DeliveryTracker
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.errors import AegisError, ConfigError, Misuse
@@ -141,6 +142,7 @@ class ChangeSubscription:
         selection."""
         if self._planner is None or self._has_joined or self._subscriber.is_closed:
             return
+        end_dry_run_at(self)
         engine = self._engine
         group = [self._config.name]
         async with with_acl_hint(engine.cluster, "consumer", topic=[self._feed], group=group):

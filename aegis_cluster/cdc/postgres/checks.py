@@ -168,7 +168,7 @@ def _tables(
     yield from captured_tables(catalog)
     for text in warnings.values():
         yield CaptureCheck("tables", "warning", "not_captured", text)
-    if (missing := system_catalog.missing()) or not tables:
+    if (missing := system_catalog.missing()) or not (tables or system_catalog.may_be_empty):
         text = str(system_catalog.nothing(missing))
         yield CaptureCheck("tables", "problem" if is_new else "warning", "missing", text)
     if objection := publication.objection():
