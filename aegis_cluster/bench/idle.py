@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
 
 CPU: Final = "% of a core"
+COUNTS_WRITES = hasattr(psutil.Process, "io_counters")
+"""False on macOS."""
 WRITTEN: Final = "MB written a day"
 GROWTH: Final = "times the bytes beside 300 partitions"
 FEW: Final = 300
@@ -60,7 +62,9 @@ async def idle_application(stage: Stage, seconds: float) -> Sample:
             await asyncio.sleep(seconds)
             cpu_s = time.process_time() - cpu_s
             written = _written([psutil.Process()]) - written
-    figures = {CPU: 100 * cpu_s / seconds, WRITTEN: written / seconds * DAY_S / 1e6}
+    figures = {CPU: 100 * cpu_s / seconds}
+    if COUNTS_WRITES:
+        figures[WRITTEN] = written / seconds * DAY_S / 1e6
     return Sample(0, seconds, figures, cpu_s)
 
 
@@ -94,4 +98,4 @@ async def _publish_slowly(engine: StreamingEngine, topic: str, count: int) -> No
 
 
 def _written(processes: Iterable[psutil.Process]) -> int:
-    return sum(process.io_counters().write_bytes for process in processes)
+    return sum(process.io_counters().write_bytes for process in processes if COUNTS_WRITES)

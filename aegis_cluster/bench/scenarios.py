@@ -74,11 +74,11 @@ GROWTH: Final = (
         FSYNC: (Goal(readers.IDLE, None, 2.0),),
     }, apart=True, kafka=True),
     Scenario("idle_application", "an idle embedded application", idle.idle_application, {
-        FSYNC: (Goal(idle.CPU, None, 1.5), Goal(idle.WRITTEN, None, 20.0)),
+        FSYNC: (Goal(idle.CPU, None, 1.5), *[Goal(idle.WRITTEN, None, 20.0)] * idle.COUNTS_WRITES),
     }, apart=True),
     Scenario("slow_writes", "one message a second beside 3,000 partitions", idle.slow_writes, {
         FSYNC: (Goal(idle.GROWTH, None, 1.2),),
-    }, apart=True),
+    } if idle.COUNTS_WRITES else {}, apart=True),
     Scenario("clients", "1,000 clients that each write once a second", clients.many_clients, {
         FSYNC: (Goal(clients.GROWTH, None, 3.0),),
     }, apart=True),

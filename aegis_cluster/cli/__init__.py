@@ -33,6 +33,9 @@ def main() -> None:
     # Before and after the command there is nothing to clean up, so Ctrl-C ends us at once.
     on_interrupt(signal.SIG_DFL)
     from aegis_cluster.cli.app import run
+    from aegis_cluster.host import system
+
+    system.raise_open_files_limit()  # for the supervisor, workers and the dashboard
 
     on_interrupt(signal.default_int_handler)
     try:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.config import SECRET_VARIABLE
+from aegis_cluster.host import system
 from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.network.gateway_arguments import read_arguments
 from aegis_cluster.security.certificates import ReloadingTlsContext, TlsFiles
@@ -79,6 +80,7 @@ def gateway_start(argument: str) -> GatewayStart:
     """
     given = read_arguments(argument)
     log_to_parent()
+    system.raise_open_files_limit()
     return GatewayStart(socket.socket(fileno=given.listener), given)
 
 

@@ -61,7 +61,8 @@ class ProcessTree(NamedTuple):
         """Yield its running processes, without this one."""
         for pid in psutil.pids():
             if pid != os.getpid() and (system.start_ticks(pid) or 0) >= self.since_ticks:
-                with suppress(psutil.Error, OSError):
+                # On macOS, psutil raises `SystemError` for the environment of some processes.
+                with suppress(psutil.Error, OSError, SystemError):
                     process = psutil.Process(pid)
                     in_session = self.session and system.session_of(pid) == self.session
                     if (in_session or self.variable in process.environ()) and runs(process):

@@ -8,6 +8,7 @@ is a `SupervisedProcess`: a child that is restarted when it ends.
 from __future__ import annotations
 
 import errno
+import os
 import socket
 import stat
 from collections.abc import Callable, Iterator
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.config import HostPort, control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.host import children
+from aegis_cluster.host import children, system
 from aegis_cluster.ids import ShardId
 from aegis_cluster.network.gateway_arguments import GatewayArguments, ListeningSocket
 from aegis_cluster.node.polling import tries_for
@@ -189,6 +190,8 @@ def _listen(name: str, wanted: HostPort) -> socket.socket:
     `ConfigError`."""
     for _try in tries_for(BIND_S):
         try:
+            if system.has_other_listener(*wanted):
+                raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
             (family, *_, address), *_ = socket.getaddrinfo(*wanted, type=socket.SOCK_STREAM)
             both = wanted.host == "::" and socket.has_dualstack_ipv6()  # "all addresses"
             return socket.create_server(

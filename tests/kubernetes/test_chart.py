@@ -372,3 +372,19 @@ def test_switches_for_argo_cd_and_openshift():
     for _, pod in pods_in(objects):
         assert {"runAsUser", "runAsGroup"} & pod["spec"]["securityContext"].keys() == {"runAsGroup"}
     assert "set existingSecret" in helm("template", CHART, "--set", "generateSecrets=false").stderr
+
+
+def test_the_account_of_a_hook_exists_before_the_hook_runs():
+    objects = rendered("decommissionOnScaleDown=true")
+
+    def hook_of(found):
+        annotations = found["metadata"].get("annotations", {})
+        return annotations.get("helm.sh/hook", ""), int(annotations.get("helm.sh/hook-weight", 0))
+
+    (job,) = [job for job in of_kind(objects, "Job") if "pre-upgrade" in hook_of(job)[0]]
+    name = job["spec"]["template"]["spec"]["serviceAccountName"]
+    needed = {
+        found["kind"]: hook_of(found) for found in objects if found["metadata"]["name"] == name
+    }
+    earlier = hook_of(job)[0], hook_of(job)[1] - 1
+    assert needed == dict.fromkeys(["ServiceAccount", "Role", "RoleBinding"], earlier)

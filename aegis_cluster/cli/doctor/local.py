@@ -126,6 +126,8 @@ def _bind(host: str, port: int) -> Check | None:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((host, port))
+        if system.has_other_listener(host, port):
+            raise OSError(errno.EADDRINUSE, "taken")
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             do = "`ss -ltnp` shows by which program; stop that, or choose other ports."

@@ -146,11 +146,18 @@ def short_path(directory: str) -> Iterator[str]:
         if os.path.isdir(path := f"/proc/self/fd/{descriptor}"):
             yield path
             return
+        import shutil
         import tempfile
 
-        with tempfile.TemporaryDirectory(prefix="aegis-", dir="/tmp") as folder:
+        # A `TemporaryDirectory` would also be deleted at the exit of a forked child.
+        owner = os.getpid()
+        folder = tempfile.mkdtemp(prefix="aegis-", dir="/tmp")
+        try:
             os.symlink(directory, f"{folder}/d")
             yield f"{folder}/d"
+        finally:
+            if os.getpid() == owner:
+                shutil.rmtree(folder, ignore_errors=True)
     finally:
         os.close(descriptor)
 

@@ -175,3 +175,23 @@ def tcp_counts(handle: socket.socket) -> TcpCounts | None:
             silent_ms, received = _TCP_INFO.unpack(info)
             return TcpCounts(received, silent_ms)
     return None
+
+
+BINDS_BESIDE_LISTENERS = sys.platform != "linux"
+"""macOS binds 127.0.0.1:9092 beside the same user's *:9092, and then takes its local clients."""
+
+
+def has_other_listener(host: str, port: int) -> bool:
+    """Whether a program listens at an address of this machine, which could still be bound."""
+    if not (BINDS_BESIDE_LISTENERS and port):
+        return False
+    hosts = {"": ["127.0.0.1"], "0.0.0.0": ["127.0.0.1"], "::": ["::1", "127.0.0.1"]}
+    for local in hosts.get(host, [host]):
+        # Binding the client's end keeps this from reaching any other machine.
+        with (
+            suppress(OSError),
+            socket.create_connection((local, port), 0.2, source_address=(local, 0)) as probe,
+        ):
+            if probe.getsockname() != probe.getpeername():
+                return True
+    return False

@@ -15,6 +15,7 @@ from typing import Final
 
 from aegis_cluster.config import NodeAddress, port_span
 from aegis_cluster.errors import Unavailable
+from aegis_cluster.host import system
 from aegis_cluster.node.local_cluster.node_files import PORTS_PER_NODE
 
 BLOCKS: Final = range(10_000, 32_000, 1_000)
@@ -61,7 +62,7 @@ def is_taken(host: str, port: int) -> bool:
             probe.bind((host, port))
         except OSError as error:
             return error.errno == errno.EADDRINUSE
-    return False
+    return system.has_other_listener(host, port)
 
 
 def _is_ours(base: int) -> bool:

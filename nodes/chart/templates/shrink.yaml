@@ -14,7 +14,7 @@ spec:
       {{- include "aegis.jobMetadata" (list . "shrink") | nindent 6 }}
     spec:
       {{- include "aegis.pod" . | nindent 6 }}
-      serviceAccountName: {{ include "aegis.name" . }}-shrink
+      serviceAccountName: {{ include "aegis.name" . }}-shrink-hook
       restartPolicy: Never
       containers:
         - name: shrink
