@@ -166,3 +166,20 @@ def test_no_reader_shows_the_value_of_another_row(history, reader, partitions, t
         }
         assert known.items() <= bodies.items()
         assert shown.keys() <= bodies.keys()
+
+
+@pytest.mark.parametrize(
+    ("reader", "module"),
+    [
+        (verified, "cdc.verify.feed_rows"),
+        (queried, "query.current_rows"),
+        (in_live_table, "stream.tables.captured"),
+        (in_view, "stream.views.changes"),
+    ],
+)
+def test_a_reader_that_takes_any_delete_is_found(reader, module, tmp_path, monkeypatch):
+    monkeypatch.setattr(f"aegis_cluster.{module}.is_key_change", lambda *_: True)
+    with pytest.raises(AssertionError):
+        test_no_reader_shows_the_value_of_another_row(
+            HISTORIES["after an unrelated delete"], reader, 2, tmp_path
+        )
