@@ -251,6 +251,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "worker": ["jobs:jobs"],
     "task enqueue": ["t", "1"],
     "task list": ["t"],
+    "task functions": ["t"],
     "task show": ["t:name"],
     "task result": ["t:name"],
     "task cancel": ["t:name"],
