@@ -65,7 +65,7 @@ def test_ci_and_the_command_for_a_release_together_run_every_tier_once():
     assert call == 'exec ./tools/test --all --install "$@"'
     in_ci, before_a_release = tiers_run_by("--all", "--install"), tiers_run_by("--release")
     assert in_ci[0] == "static"
-    assert before_a_release == ["release", "versions", "kubernetes"]
+    assert before_a_release == ["mistakes", "release", "versions", "kubernetes"]
     assert sorted(in_ci + before_a_release) == sorted(tiers.TIERS)
 
 
@@ -97,7 +97,7 @@ def test_the_base_cannot_import_a_library_that_it_does_not_install():
         ("tests/raft -x", ["base", "unit"], "tests/raft -x"),
         ("databases", ["databases"], ""),
         ("clients base -k system", ["base", "clients"], "-k system"),
-        ("versions kubernetes release --all", [*tool.TIERS], ""),
+        ("versions kubernetes release compiled mistakes --all", [*tool.TIERS], ""),
     ],
 )
 def test_arguments_name_tiers_and_then_options_of_pytest(arguments, chosen, options, monkeypatch):

@@ -73,6 +73,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        item.user_properties.append(("tier", tier_of(item)))  # for the times in the JUnit report
     if chosen := config.getoption("--tier"):
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in chosen])
         items[:] = [item for item in items if tier_of(item) in chosen]

@@ -31,16 +31,17 @@ FILES_SHOWN: Final = 10
 IN_CI: Final = {
     "static": "format, lint, types, layers, links, the site; a failure ends the run",
     "base": "some tests of every feature, and kills of real nodes",
-    "compiled": "the compiled modules, with a C compiler",
+    "codec": "the users of the record codec again, with the one in Python",
     "unit": "all other tests within one process",
     "simulation": "seeds of each workload, and the whole application",
-    "mistakes": "each simulation finds a planted mistake",
     "processes": "real nodes, commands, pages and faults",
     "databases": "capture from PostgreSQL, MariaDB and MySQL; backups in MinIO",
     "clients": "Kafka clients in Java, Go, Node and C; the dashboard in a browser",
     "system": "mounts and network namespaces (as root), Docker Compose",
 }
 BEFORE_A_RELEASE: Final = {
+    "mistakes": "each simulation finds a planted mistake",
+    "compiled": "the modules that mypyc compiles, with a C compiler",
     "release": "what CI leaves out: more seeds, all planted mistakes, long runs on real nodes",
     "versions": "oldest and newest libraries, further servers, peers, the optimized build",
     "kubernetes": "the chart on a real Kubernetes, with no other test beside it",
@@ -48,7 +49,7 @@ BEFORE_A_RELEASE: Final = {
 TIERS: Final = IN_CI | BEFORE_A_RELEASE
 WITHIN_ONE_PROCESS: Final = {"base", "unit", "simulation", "mistakes"}
 """The other tiers wait much, so they get more workers."""
-WITH_SERVERS: Final = {"databases", *BEFORE_A_RELEASE}
+WITH_SERVERS: Final = {"databases", "release", "versions", "kubernetes"}
 
 _CODEC_USERS: Final = (
     "tests/wire",
@@ -135,7 +136,7 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
         mypy = Step("mypy", python("mypy"), is_beside=True)
         site = Step("site", python("tools.site"), is_beside=True)
         yield Stage("static", [mypy, site, pytest(["static"], workers=0)], is_gate=True)
-    shared = [tier for tier in chosen if tier not in ("static", "compiled", "kubernetes")]
+    shared = [tier for tier in chosen if tier not in ("static", "codec", "compiled", "kubernetes")]
     if "base" in shared and not is_narrowed:
         shared.remove("base")
         beside = [install(chosen)._replace(is_beside=True)] if installs else []
@@ -150,7 +151,7 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
             ahead = ["nice", *python("tools.compiled", "--quick")]
             steps.insert(0, Step("compiling ahead", ahead, is_beside=True))
         yield Stage(", ".join(shared), steps, has_servers=has_servers)
-    if "compiled" in chosen and not is_narrowed:  # without a compiler, all tests use that codec
+    if "codec" in chosen and not is_narrowed:  # without a compiler, all tests use that codec
         yield Stage("Python codec", [with_python_codec()])
     if "kubernetes" in chosen:  # its pods come first on every core, so other tests would starve
         yield Stage("kubernetes", [pytest(["kubernetes"], workers=0)], has_servers=True)
@@ -165,7 +166,7 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
 
 @dataclass
 class Result:
-    """is_empty: the options chose no test. files: the milliseconds of each file's tests."""
+    """is_empty: the options chose no test. files, tiers: the milliseconds of their tests."""
 
     stage: str
     minutes: float = 0.0
@@ -173,13 +174,17 @@ class Result:
     tests: int = 0
     failures: list[str] = field(default_factory=list)
     files: Counter[str] = field(default_factory=Counter)
+    tiers: Counter[str] = field(default_factory=Counter)
 
     def read(self, report: Path) -> None:
         """Add what pytest has written as JUnit's XML."""
         for case in ElementTree.parse(report).iter("testcase"):
             file = case.get("file", "")
             self.tests += case.find("skipped") is None
-            self.files[file] += round(float(case.get("time", 0)) * 1000)
+            ms = round(float(case.get("time", 0)) * 1000)
+            self.files[file] += ms
+            for tier in case.iterfind("properties/property[@name='tier']"):
+                self.tiers[tier.get("value", "")] += ms
             for bad in (*case.iter("failure"), *case.iter("error")):
                 why = bad.get("message", "").partition("\n")[0][:200]
                 self.failures.append(f"{file}::{case.get('name')}: {why}")
@@ -188,6 +193,8 @@ class Result:
         verdict = f"{len(self.failures)} FAILED" if self.failures else "passed"
         count = f" {self.tests:,} tests," if self.tests else ""
         lines = [f"{self.stage}: {verdict},{count} {self.minutes:.1f} minutes"]
+        if len(self.tiers) > 1:  # they share the workers, so these times overlap
+            lines += [f"{ms / 1000:8.0f} s  tier {tier}" for tier, ms in self.tiers.most_common()]
         lines += [f"{ms / 1000:8.0f} s  {file}" for file, ms in self.files.most_common(FILES_SHOWN)]
         return "\n".join(lines)
 
@@ -257,8 +264,8 @@ def parse(arguments: Sequence[str]) -> tuple[list[str], bool, list[str]]:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("--all", action="store_true", help="CI's tiers: all but the last three")
-    parser.add_argument("--release", action="store_true", help="the last three; implies --install")
+    parser.add_argument("--all", action="store_true", help="CI's tiers: all but the last five")
+    parser.add_argument("--release", action="store_true", help="the last five; implies --install")
     parser.add_argument(
         "--install", action="store_true", help="first install what they need, also on the machine"
     )
