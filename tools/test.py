@@ -204,7 +204,7 @@ def start(step: Step, place: Path, options: Sequence[str], stage: Stage) -> subp
     directory = ROOT / "build" / "compiled" if step.is_compiled else ROOT
     caches = str(Path(sys.prefix, "cache"))
     environment = os.environ | {"PYTHONPATH": str(directory)}
-    environment |= {"XDG_CACHE_HOME": caches, "MPLCONFIGDIR": caches}
+    environment |= {"XDG_CACHE_HOME": caches, "XDG_STATE_HOME": str(place), "MPLCONFIGDIR": caches}
     if not stage.has_servers:
         environment["TMPDIR"] = str(place)
     if step.is_compiled:

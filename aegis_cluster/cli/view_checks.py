@@ -24,6 +24,7 @@ from aegis_cluster.cli.connection import (
 )
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say, write_json
+from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.plan.command import REJECTED
 from aegis_cluster.errors import ConfigError, SourceError
 
@@ -87,6 +88,14 @@ def name_option(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
+state_dir_option = click.option(
+    "--state-dir",
+    type=UserPath(file_okay=False, path_type=Path),
+    help="The directory for the views' files.  [default: an embedded engine's own, or else"
+    " aegis-streams in $XDG_STATE_HOME or ~/.local/state]",
+)
+
+
 @click.command()
 @given_views
 @click.option(
@@ -141,7 +150,7 @@ def plan(
         from aegis_cluster.cli.plan.preview import preview_on_cluster
         from aegis_cluster.cli.programs.views import ViewsProgram
 
-        program = ViewsProgram(given, into, name, refresh="1m", memory=None, skip=())
+        program = ViewsProgram(given, into, name, refresh="1m")
         for part in preview_on_cluster([program], bootstrap, timeout_ms / 1000).plans:
             refusals += part.refusals
             warnings = [*dict.fromkeys([*warnings, *part.warnings, *part.losses])]

@@ -5,18 +5,22 @@ The views are maintained from a feed: a topic with the captured changes of their
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from aegis_cluster.basics.quantities import number_from_text
 from aegis_cluster.cli.connection import Output, as_seconds, cluster_command
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.removal.commands import remove_views, reset_views
 from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
-from aegis_cluster.cli.view_checks import given_views, name_option, plan, verify
+from aegis_cluster.cli.view_checks import given_views, name_option, plan, state_dir_option, verify
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from aegis_cluster import StreamingEngine
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.cli.programs.view_files import GivenViews
@@ -53,6 +57,28 @@ view.add_command(reset_views)
     " --dialect source: 1m]",
 )
 @click.option(
+    "--freshness",
+    callback=as_seconds,
+    metavar="DURATION",
+    help="Gather the changes of this time, such as 2s, and compute them together, which takes less"
+    " CPU time. `view wait` does not wait for it.",
+)
+@click.option(
+    "--min-interval",
+    "intervals",
+    multiple=True,
+    metavar="[VIEW=]DURATION",
+    help="The shortest time between two queries of a view that the source computes; without a name,"
+    " of all these.",
+)
+@click.option(
+    "--replica",
+    envvar="AEGIS_VIEW_REPLICA",
+    metavar="URL",
+    help="A standby of PostgreSQL that runs those queries.  [or AEGIS_VIEW_REPLICA]",
+)
+@state_dir_option
+@click.option(
     "--memory",
     metavar="SIZE",
     help="What DuckDB may use for all views together, such as 200MiB. The rest is kept in files.",
@@ -76,6 +102,10 @@ def run(
     into: str,
     name: str | None,
     refresh: Seconds | None,
+    freshness: Seconds | None,
+    intervals: tuple[str, ...],
+    replica: str | None,
+    state_dir: Path | None,
     memory: str | None,
     on_error: Literal["stop", "skip", "dead_letter"],
     skip: tuple[str, ...],
@@ -93,9 +123,19 @@ def run(
     """
     from aegis_cluster.cli.programs.views import ViewsProgram
 
+    pairs = (text.rpartition("=") for text in intervals)
+    by_view = {view: number_from_text(duration) for view, _, duration in pairs}
     return LaunchSpec(
         ViewsProgram(
-            given, into, name, refresh=refresh, memory=memory, skip=skip, on_error=on_error
+            replace(given, min_intervals=by_view, replica=replica),
+            into,
+            name,
+            refresh=refresh,
+            skip=skip,
+            view_memory=memory,
+            view_freshness=freshness,
+            state_dir=state_dir,
+            on_error=on_error,
         )
     )
 

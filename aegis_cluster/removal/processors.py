@@ -27,6 +27,7 @@ from aegis_cluster.stream.admin.reset import delete_application, lost_state
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.running import (
+    durable_state_directory,
     embedded_state_directory,
     state_directory,
     temporary_state_directory,
@@ -141,7 +142,8 @@ def _plan_files(removal: Removal, engine: StreamingEngine, footprint: ExternalOu
     app = footprint.application_id
     paths = [state_directory(engine, app, given) for given in (*footprint.state_dirs, None)]
     paths += [embedded_state_directory(data, app) for data in footprint.node_dirs]
-    for path in dict.fromkeys([*paths, temporary_state_directory(engine, app)]):
+    paths += [temporary_state_directory(engine, app), durable_state_directory(engine, app)]
+    for path in dict.fromkeys(paths):
         if path.is_dir():
             removal.add_blocking([Artifact("state directory", str(path))], partial(_delete, path))
 

@@ -172,7 +172,7 @@ class MaterializedView:
                 await anext(news)
             for topic in topics:
                 logs = await self._logs(topic)
-                request = await self._request_check(place, logs) if self._is_feed(topic) else 0
+                request = await self._request_check(place, logs)
                 awaited.append(f"the connector of {topic}")
                 ends = await self._ends(topic, seconds)
                 awaited.append(f"the worker that reads {topic}")
@@ -184,7 +184,8 @@ class MaterializedView:
     ) -> int:
         """Ask the workers to check what no feed reports. Return the request's number, or 0."""
         shown = await self._shown(place, logs)
-        if shown and all(entry.confirmed is None for entry in shown.values()):
+        is_needed = any(entry.confirmed is not None or entry.is_paced for entry in shown.values())
+        if shown and not is_needed:
             return 0
         try:
             receipt = await self._engine.publish(place.partition.topic, b"", key=KEY_OF_REQUEST)

@@ -227,6 +227,8 @@ class StreamProcessor(BackgroundPart):
         types: Mapping[str, str] | None = None,
         dialect: str | None = None,
         source: str | os.PathLike[str] | None = None,
+        min_interval: Seconds | None = None,
+        replica: str | None = None,
     ) -> Table:
         """Return a table that stays equal to the result of a query. Its rows are dicts. It needs
         the extra `sql`.
@@ -244,6 +246,8 @@ class StreamProcessor(BackgroundPart):
             for DuckDB's. None is DuckDB's too, with a warning where the two may differ.
         source: for `dialect="source"`, that database: `postgresql://…`, `mysql://…` or a SQLite
             file. This call asks it about the query. By default, `feed` is the database's name.
+        min_interval: while that database computes the view, the shortest time between two queries.
+        replica: a standby of that database, if it is PostgreSQL, which then runs these queries.
 
         Raises `ConfigError`, and `SourceUnavailable` if `source` does not answer. In DuckDB's
         dialect, columns are checked by `start`.
@@ -268,6 +272,12 @@ class StreamProcessor(BackgroundPart):
             dialect, source, name, query, earlier,
             feed=feed, key=names, refresh_ms=refresh_ms, types=types or {},
         )  # fmt: skip
+        if min_interval is not None or replica is not None:
+            if view.origin is None:
+                text = f'View {name}: min_interval and replica need dialect="source".'
+                raise ConfigError(text, key="dialect")
+            interval_ms = 0 if min_interval is None else span_ms(min_interval, "min_interval")
+            view.origin.limit_load(interval_ms, replica)
         tables = [*map(self._view_source, view.sources)]
         view = replace(view, inputs=tuple(table.input for table in tables))
         port = self.builder.add("view", view, tuple(table.port for table in tables), name)

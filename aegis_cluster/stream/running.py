@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import tempfile
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -29,6 +32,8 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.changelog import Progress
     from aegis_cluster.stream.topology import Topology
+
+LOG = logging.getLogger(__name__)
 
 
 class Running(StreamWorker):
@@ -123,7 +128,11 @@ async def start(
     ):
         # Check and store the topology, and create its internal topics.
         layout = await deployed(engine, topology, settings)
-    state_folder = StateFolder(state_directory(engine, topology.application_id, settings.state_dir))
+    directory = state_directory(engine, topology.application_id, settings.state_dir)
+    is_temporary = directory == temporary_state_directory(engine, topology.application_id)
+    if topology.views and is_temporary and not settings.state_dir:
+        directory = _durable_if_writable(engine, topology.application_id) or directory
+    state_folder = StateFolder(directory)
     running = Running(engine, layout, settings, folder=state_folder, on_restore=on_restore)
     await running._start()
     return running
@@ -147,6 +156,31 @@ def embedded_state_directory(data: str | Path, application_id: str) -> Path:
 def temporary_state_directory(engine: StreamingEngine, application_id: str) -> Path:
     """Return the state directory of workers with neither a `state_dir` nor an embedded engine."""
     return state_directory(engine, application_id, _default_dir())
+
+
+def durable_state_directory(engine: StreamingEngine, application_id: str) -> Path:
+    """Return the default for workers with views, whose files take long to build again."""
+    return state_directory(engine, application_id, _durable_dir())
+
+
+def _durable_if_writable(engine: StreamingEngine, application_id: str) -> Path | None:
+    directory = durable_state_directory(engine, application_id)
+    with suppress(OSError):
+        _durable_dir().mkdir(0o700, parents=True, exist_ok=True)
+        if os.access(_durable_dir(), os.W_OK):
+            return directory
+    LOG.warning(
+        "%s cannot be written, so the views of %s keep their files in the temporary directory."
+        " Give them a state directory.",
+        _durable_dir(),
+        application_id,
+    )
+    return None
+
+
+def _durable_dir() -> Path:
+    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(home, "aegis-streams")
 
 
 def _default_dir() -> Path:

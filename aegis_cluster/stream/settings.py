@@ -73,6 +73,7 @@ class ProcessorOptions(TypedDict, total=False):
     drop: str | Sequence[str]
     partial: str | Sequence[str]
     view_memory: int | str | None
+    view_freshness: Seconds | None
     keep: str | Sequence[str]
     replace_rows: str | Sequence[str]
 
@@ -110,6 +111,8 @@ class ProcessorSettings(Options):
     partial: steps that may lack earlier records, if their state cannot be filled with all of them.
     view_memory: the memory that DuckDB may use for all views of a worker, such as `"200MiB"`. The
         rest of their tables is in files. None: most of the machine's.
+    view_freshness: a worker with views gathers its input for this time, and processes it together,
+        which takes less CPU time. It does so at once for somebody who waits for a view.
 
     Durations are given as `Seconds`, and kept as a `timedelta`.
     """
@@ -130,6 +133,7 @@ class ProcessorSettings(Options):
     on_edit: str = option(one_of("warn", "rebuild", "refuse"), "warn")
     keep: tuple[str, ...] = option(STEPS, ())
     replace_rows: tuple[str, ...] = option(STEPS, ())
+    view_freshness: Seconds | None = option(span(1))
 
     def __post_init__(self) -> None:
         Options.__post_init__(self)

@@ -181,6 +181,7 @@ WITHOUT_EFFECT = {
         *(f"ProcessorOptions.{name}" for name in (
             "on_error", "dead_letter", "commit_interval", "idle_timeout", "close_after_idle",
             "stall_timeout", "standby_replicas", "state_dir", "max_ahead", "view_memory",
+            "view_freshness",
         )),
         "Stream.map.processes",
     ),

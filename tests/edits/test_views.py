@@ -45,6 +45,8 @@ def test_every_option_is_drawn_or_has_no_effect_on_state():
     without_effect = {
         "StreamProcessor.sql.feed": "It completes the names in the query, whose edit is drawn.",
         "StreamProcessor.sql.refresh": "It only says how often the clock is read.",
+        "StreamProcessor.sql.min_interval": "It only says how often the source is asked.",
+        "StreamProcessor.sql.replica": "It has the same rows as the source.",
         "StreamProcessor.sql.source": "It is asked about the query; the rows come from the feed.",
     }
     check_options(options_of(StreamProcessor.sql), drawn=CHOICES, without_effect=without_effect)

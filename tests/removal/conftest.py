@@ -13,6 +13,7 @@ import pytest
 
 from aegis_cluster import sync
 from aegis_cluster.cli.app import run
+from aegis_cluster.stream.running import _durable_dir
 from aegis_cluster.testing.postgres_server import postgres
 from tests.databases.servers import schema_dump, sql, url_of
 from tests.needs import needs_postgres
@@ -97,12 +98,18 @@ def state(engine, aegis):
             aegis("cluster status --json").partition('"cluster_id": "')[2].partition('"')[0]
         )
         temporary = Path(tempfile.gettempdir()).glob(f"aegis-streams-*/{cluster_id or '-'}/*")
+        durable = _durable_dir().glob(f"{cluster_id or '-'}/*")
         return {
             "schemas": [database.schema() for database in databases],
             "topics": engine.list_topics(),
             "groups": engine.list_groups(),
             "consumers": aegis("consumer list --json"),
-            "files": [*Path().glob("data/streams/*"), *Path().glob("state/*"), *temporary],
+            "files": [
+                *Path().glob("data/streams/*"),
+                *Path().glob("state/*"),
+                *temporary,
+                *durable,
+            ],
         }
 
     return look

@@ -89,7 +89,7 @@ def plan(
         if source is None or into is None:
             raise click.UsageError("Views need --source and --into, as in `aegis view run`.")
         given = GivenViews(file, source, existing, "source" if existing else dialect)
-        return ViewsProgram(given, into, name, refresh=refresh, memory=None, skip=())
+        return ViewsProgram(given, into, name, refresh=refresh)
 
     files = [Path(target) for target in targets if target.lower().endswith(".sql")]
     programs = [_program(target) for target in targets if Path(target) not in files]

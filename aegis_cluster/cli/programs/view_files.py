@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.cdc.configuration import source_at
@@ -45,12 +45,15 @@ class GivenViews:
 
     existing: the names of views in the source.
     dialect: whose SQL the queries are in: "source" (the source database) or "duckdb".
+    min_intervals: by the name of a view, and by "" for all others.
     """
 
     file: Path | None
     source: str
     existing: Sequence[str] = ()
     dialect: str | None = None
+    min_intervals: Mapping[str, Seconds] = field(default_factory=dict)
+    replica: str | None = None
 
     def __str__(self) -> str:
         return str(self.file or "views")
@@ -142,6 +145,8 @@ class GivenViews:
                 refresh=refresh,
                 dialect=self.dialect,
                 source=self.source if is_of_source else None,
+                min_interval=self.min_intervals.get(view.name, self.min_intervals.get("")),
+                replica=self.replica,
             )
         except ConfigError as error:
             if self.dialect is None and error.details.get("key") == "sql":

@@ -13,7 +13,7 @@ import shlex
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.background.discovery import FoundParts
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
@@ -60,6 +60,7 @@ class ViewsProgram(Program):
     into: the address of their target.
     name: that of their application, if the command has been given one.
     skip: the ids of bad changes to continue without.
+    options: those of the processor.
     """
 
     def __init__(
@@ -69,9 +70,8 @@ class ViewsProgram(Program):
         name: str | None,
         *,
         refresh: Seconds | None,
-        memory: str | None,
-        skip: Sequence[str],
-        on_error: Literal["stop", "skip", "dead_letter"] = "stop",
+        skip: Sequence[str] = (),
+        **options: Any,
     ) -> None:
         super().__init__(str(given))
         self.files = [given.file] if given.file else []
@@ -79,19 +79,20 @@ class ViewsProgram(Program):
         self._is_named = name is not None
         self._into = into
         self._refresh = refresh
-        self._memory = memory
         self._skip = skip
-        self._on_error = on_error
+        self._options = options
         self._application_id = given.application_id(name)
         self._shared: list[str] = []
         """The views that have the name of a table of the source."""
         self._feed = feed_of(self._application_id)
 
     def load(self) -> None:
-        self._processor = StreamProcessor(
-            None, self._application_id, view_memory=self._memory, on_error=self._on_error
-        )
+        self._processor = StreamProcessor(None, self._application_id, **self._options)
         self._views = self._given.read()
+        if unknown := self._given.min_intervals.keys() - {"", *(v.name for v in self._views)}:
+            raise ConfigError(
+                f"--min-interval names {min(unknown)!r}, which is no view of {self._given}."
+            )
         for view in self._views:
             table = self._given.add(view, self._processor, self._feed, self._refresh)
             table.sink(TableSink(self._into, view.name, migrate=True))

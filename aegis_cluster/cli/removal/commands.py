@@ -17,7 +17,7 @@ import click
 from aegis_cluster.cli.loading import processor_maker, users_code
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.removal.flow import removal_command
-from aegis_cluster.cli.view_checks import given_views, name_option
+from aegis_cluster.cli.view_checks import given_views, name_option, state_dir_option
 from aegis_cluster.errors import ConfigError, GroupNotFound, SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
@@ -212,10 +212,16 @@ async def remove_processor(
     help="The database with the views' tables.  [or AEGIS_VIEW_INTO]",
 )
 @name_option
+@state_dir_option
 @_KEEP_TABLES
 @removal_command
 async def remove_views(
-    engine: StreamingEngine, given: GivenViews, into: str, name: str | None, keep_tables: bool
+    engine: StreamingEngine,
+    given: GivenViews,
+    into: str,
+    name: str | None,
+    state_dir: Path | None,
+    keep_tables: bool,
 ) -> Removal:
     """Remove all that `aegis view run` has set up with the same arguments.
 
@@ -236,7 +242,12 @@ async def remove_views(
 
     name = given.application_id(name)
     removal = Removal(f"the views of {name!r}")
-    outputs = ExternalOutputs(name, [_address(into)], node_dirs=_node_directories(engine))
+    outputs = ExternalOutputs(
+        name,
+        [_address(into)],
+        state_dirs=[*filter(None, [state_dir])],
+        node_dirs=_node_directories(engine),
+    )
     consumers = await ConsumerIndex.of(engine)
     await plan_processor(removal, engine, consumers, outputs, drops_tables=not keep_tables)
     if not removal.obstacles:

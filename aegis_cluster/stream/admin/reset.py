@@ -40,7 +40,7 @@ from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.decisions import listed
 from aegis_cluster.stream.deployments.deployment import Deployment, topic_of
 from aegis_cluster.stream.deployments.gaps import gap_of
-from aegis_cluster.stream.running import state_directory
+from aegis_cluster.stream.running import durable_state_directory, state_directory
 from aegis_cluster.stream.runtime.state_offsets import read_entries
 from aegis_cluster.stream.topology import SINGLE
 
@@ -207,7 +207,8 @@ async def delete_application(
         await app.note(before)
         raise
     if engine.is_embedded:
-        await asyncio.to_thread(shutil.rmtree, state_directory(engine, app.id), ignore_errors=True)
+        for directory in (state_directory(engine, app.id), durable_state_directory(engine, app.id)):
+            await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
     for topic in dict.fromkeys([*topics, names.topology_topic]):
         with suppress(TopicNotFound):
             await engine.delete_topic(topic)

@@ -32,6 +32,7 @@ class ViewProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     which that result is current.
     confirmed: the last request of a waiter for which the view has checked its source's definitions
         and the clock; None if it answers no requests.
+    is_paced: its worker gathers changes, until a waiter sends a request.
     """
 
     log: int
@@ -46,6 +47,7 @@ class ViewProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     is_computed: bool = False
     current_ms: int | None = None
     confirmed: int | None = None
+    is_paced: bool = False
 
     def of_view(self, name: str) -> ViewProgress:
         return self.held.get(name) or self.others or self

@@ -14,10 +14,11 @@ from aegis_cluster.stream.views.dialects.definition_watch import DefinitionWatch
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.stream.runtime.pacing import ViewPacing
     from aegis_cluster.stream.topology import Topology
 
 
-async def watch_sources(engine: StreamingEngine, topology: Topology) -> None:
+async def watch_sources(engine: StreamingEngine, topology: Topology, pacing: ViewPacing) -> None:
     """Run until cancelled. A request's number is the offset after its record."""
     queries = [view.spec.origin for view in topology.views if view.spec.origin]
     partition = TopicPartition(topology.shown_topic, 0)
@@ -30,5 +31,6 @@ async def watch_sources(engine: StreamingEngine, topology: Topology) -> None:
         async with engine.subscribe(partition.topic, start=Offset.at(asked)) as messages:
             async for message in messages:
                 if message.key == KEY_OF_REQUEST:
+                    pacing.hurry(engine.cluster.now())
                     for watch in watches:
                         watch.ask(message.offset + 1)

@@ -102,7 +102,10 @@ class ProgressPublisher:
         offset = max(offset, read) if is_idle else offset
         confirmed = [view.confirmed for view in task.views if view.confirmed is not None]
         answered = None if self._is_stopping else min(confirmed, default=None)
-        return ViewProgress(task.log, offset, commit, generation, confirmed=answered)
+        is_paced = self._tasks.settings.view_freshness is not None
+        return ViewProgress(
+            task.log, offset, commit, generation, confirmed=answered, is_paced=is_paced
+        )
 
     async def _with_held_views(self, task: Task, shown: ViewProgress) -> ViewProgress:
         """Let each view that has failed, or waits for its source, stay where it has come to."""

@@ -45,6 +45,7 @@ from aegis_cluster.stream.runtime.feed_ends import FeedEnds
 from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.key_moves import KeyMoves
 from aegis_cluster.stream.runtime.membership import Membership
+from aegis_cluster.stream.runtime.pacing import ViewPacing
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
 from aegis_cluster.stream.runtime.replay import ReplayedLetters, Replayer
 from aegis_cluster.stream.runtime.reporting import definition_of, report_of, subject_of
@@ -126,6 +127,8 @@ class StreamWorker(BackgroundActivity):
         )
         self._table_sinks = TableSinks(tasks, self._committer.notices)
         self._shown = ProgressPublisher(tasks)
+        freshness = settings.view_freshness if layout.topology.views else None
+        self._pacing = ViewPacing(0 if freshness is None else arguments.seconds(freshness))
         self._end: EndOfInput | None = None
         # For the monitoring: the processor's identity, and what it reads and writes.
         self._subject = subject_of(layout.topology)
@@ -390,13 +393,14 @@ class StreamWorker(BackgroundActivity):
             yield self._query_router.serve()
         if self._tasks.layout.topology.views:
             yield self._shown.publish()
-            # A view has an `origin` if its query is in its source database's dialect.
-            if any(view.spec.origin for view in self._tasks.layout.topology.views):
-                from aegis_cluster.stream.runtime.source_watch import watch_sources
+            if has_origins := any(view.spec.origin for view in self._tasks.layout.topology.views):
                 from aegis_cluster.stream.runtime.view_verification import verify_first_loads
 
                 yield verify_first_loads(self._tasks)
-                yield watch_sources(self._tasks.engine, self._tasks.layout.topology)
+            if has_origins or self._tasks.settings.view_freshness is not None:
+                from aegis_cluster.stream.runtime.source_watch import watch_sources
+
+                yield watch_sources(self._tasks.engine, self._tasks.layout.topology, self._pacing)
             # Editing a view does not raise the application's `revision` number, so nothing else
             # says that this worker is to be replaced.
             app = Application(self._tasks.engine, self._tasks.application_id)
@@ -473,6 +477,10 @@ class StreamWorker(BackgroundActivity):
             if read := await self._member.until_stopped(reading):
                 await tasks.catalogs.give(fill)
                 await fill.fill(read[0], read[1], tasks.commit_cycle)
+        now = asyncio.get_running_loop().time
+        if self._pacing.is_gathering(now()) and not (self._end or due or self._is_filling):
+            await asyncio.sleep(POLL_S)
+            return
         wait_s = POLL_S if self._empty_polls < EMPTY_POLLS_MIN else IDLE_POLL_S
         if self._end and await self._end.advance(subscriber, self._time.present_ms()):
             self._member.stop()
@@ -483,6 +491,8 @@ class StreamWorker(BackgroundActivity):
             source = TopicPartition(batch.topic, batch.partition)
             fetched = fetcher.position(source) if fetcher.reads(source) else 0
             await tasks.process(batch, fetched, has_more=subscriber.consumer.buffer.has_more)
+            if not subscriber.consumer.buffer.has_more:
+                self._pacing.caught_up(now())
         else:
             self._empty_polls = 0 if tasks.commit_cycle.changed else self._empty_polls + 1
         for task in due:

@@ -92,6 +92,7 @@ class Programs:
             (sqlite3, "connect", self._open_file),
             (running, "StateFolder", self._lock_folder),
             (running, "_default_dir", self._default_state_dir),
+            (running, "_durable_dir", self._default_state_dir),
             (reporter, "without_passwords", _without_folders),
             (failures, "format_traceback", tracebacks.format_traceback),
             *aiokafka_parts.PARTS,

@@ -33,6 +33,8 @@ QUERIES_MAX: Final = 3
 """So many queries run on one source at the same time."""
 LOOK_S = 1.0
 """The interval between polls (looks) of the source, for changes that no feed reports."""
+REPLICA_POLL_S: Final = 0.05
+REPLICA_WAIT_S: Final = 30.0
 RETRY_S: Final = 30.0
 """A query that has failed is also tried again without a change, since it may have timed out."""
 
@@ -193,6 +195,7 @@ class Recomputation:
                         break
             finally:
                 self._load.busy.discard(self)
+            self._closed.wait(max(0, begun_ms + self._query.min_interval_ms - now_ms()) / 1000)
 
     def _has_writer_ended(self) -> bool:
         tables = self._query.outline.tables
@@ -216,13 +219,26 @@ class Recomputation:
             self._outcome = outcome
             self._looked_ms = begun_ms
 
+    def _await_replica(self, replica: SourceSession) -> bool:
+        """Wait until it has all that the source has committed. Returns False after `close`."""
+        position = self._load.look(lambda session: session.log_position())
+        deadline = system.monotonic() + REPLICA_WAIT_S
+        while not replica.has_replayed(position):
+            if system.monotonic() > deadline:
+                raise SourceUnavailable(f"Its replica is more than {REPLICA_WAIT_S:g} s behind.")
+            if self._closed.wait(REPLICA_POLL_S):
+                return False
+        return True
+
     def _answer(self, *, is_new: bool) -> AnswerRows | None:
         if self._closed.is_set():
             return None
         kind = session_class(self._query.address)
         interval = self._refresh_ms or REFRESH_MS * bool(self._query.outline.varying)
         again_at_ms = (now_ms() // interval + 1) * interval if interval else float("inf")
-        with kind.explained(), closing(kind(self._query.address)) as session:
+        with kind.explained(), closing(kind(self._query.replica or self._query.address)) as session:
+            if self._query.replica and not self._await_replica(session):
+                return None
             self._session = session
             started = system.monotonic()
             try:

@@ -125,6 +125,15 @@ class SourceSession(ABC):
         """Begin a read-only transaction with one snapshot. Returns the `writers` whose commits it
         may miss although the log has them; None if these are not known."""
 
+    def log_position(self) -> Hashable:
+        """Return a position in the log that is behind all commits so far."""
+        raise NotImplementedError
+
+    def has_replayed(self, position: Any) -> bool:
+        """Whether this replica shows the commits up to a `log_position` of its primary. Raises
+        `SourceError` if it is a replica of another database."""
+        raise NotImplementedError
+
     def writers(self, tables: Sequence[str]) -> frozenset[Hashable] | None:
         """Return the open transactions that have written to these tables."""
         return frozenset()

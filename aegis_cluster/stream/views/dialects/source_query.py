@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.databases.address import Address
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.schemas.catalog import POSTGRES
 from aegis_cluster.stream.views.database import ViewError, bound
 from aegis_cluster.stream.views.dialects.macros import expanded_size
 from aegis_cluster.stream.views.dialects.session import CapturedInput, ResultColumn, SourceSession
@@ -95,11 +96,23 @@ class SourceQuery:
         self.definition = definition
         self.objection = ""
         self.confirmed = 0
+        self.min_interval_ms = 0
+        self.replica: str | None = None
         with session_at(address) as session:
             self.title = session.title
             self.outline: ViewOutline = session.outline(text)
         self._observed: object = _essentials(self.outline)
         self._known: tuple[object, ViewPlan] | None = None
+
+    def limit_load(self, min_interval_ms: int, replica: str | None) -> None:
+        """Say how often and where the source may compute the view. Raises `ConfigError`."""
+        connectors = {
+            session_class(address).connector for address in (self.address, replica) if address
+        }
+        if replica is not None and connectors != {POSTGRES}:
+            raise ConfigError("Only PostgreSQL can compute views on a replica.", key="replica")
+        self.min_interval_ms = min_interval_ms
+        self.replica = replica
 
     @property
     def premises(self) -> object:

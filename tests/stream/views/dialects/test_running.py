@@ -83,9 +83,9 @@ class RunningViews:
 
 
 @asynccontextmanager
-async def running(directory, source, queries, into=None, tables=None, **options):
+async def running(directory, source, queries, into=None, tables=None, freshness=None, **options):
     into = into or f"sqlite:{directory}/report.db"
-    app = StreamProcessor(None, "app")
+    app = StreamProcessor(None, "app", view_freshness=freshness)
     for name, query in queries.items():
         view = app.sql(query, name=name, feed="shop", dialect="source", source=source, **options)
         view.sink(TableSink(into, name))

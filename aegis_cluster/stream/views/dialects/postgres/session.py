@@ -119,6 +119,11 @@ FROM (
     UNION ALL SELECT xmin::text FROM pg_inherits
     UNION ALL SELECT xmin::text FROM pg_policy) AS written (version)
 """
+_LOG_POSITION: Final = """
+SELECT system_identifier, current_database()::text, CASE WHEN pg_is_in_recovery()
+    THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END - '0/0'
+FROM pg_control_system()
+"""
 _INDEX: Final = """
 SELECT relname, 'USING ' || substring(pg_get_indexdef(c.oid) FROM ' USING (.*)'),
     ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum <= indnkeyatts
@@ -272,6 +277,15 @@ class PostgresSession(SourceSession):
         writers = self.writers(tables)
         self._ask("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT")
         return writers
+
+    def log_position(self) -> Hashable:
+        return tuple(self._ask(_LOG_POSITION)[0])
+
+    def has_replayed(self, position: Any) -> bool:
+        *identity, lsn = self._ask(_LOG_POSITION)[0]
+        if identity != [*position[:-1]]:
+            raise SourceError("The replica is no physical standby of the view's source database")
+        return bool(lsn >= position[-1])
 
     def writers(self, tables: Sequence[str]) -> frozenset[Hashable]:
         return frozenset(self._ask(_WRITERS, [name.rpartition(".")[2] for name in tables]))

@@ -1,0 +1,123 @@
+"""The options that lower the cost of views, and the work that is left out without any."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+
+import pytest
+
+from aegis_cluster.errors import ConfigError, ProcessingFailed, RequestTimeout
+from aegis_cluster.stream import MaterializedView, StreamProcessor
+from aegis_cluster.stream.runtime.pacing import HURRY_S, ViewPacing
+from aegis_cluster.stream.views.dialects import recomputation
+from aegis_cluster.stream.views.dialects.postgres.session import PostgresSession
+from aegis_cluster.testing.postgres_server import postgres
+from chaos.cdc.databases import run
+from tests.databases.servers import standby_of
+from tests.needs import needs_postgres
+from tests.stream.views.dialects.test_running import _quick, running, shop, until  # noqa: F401
+from tests.waiting import WAIT_MAX_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+MEDIAN = "SELECT percentile_disc(0.5) WITHIN GROUP (ORDER BY total) AS median FROM orders"
+ORDERS = "CREATE TABLE orders (id int PRIMARY KEY, total int)", "INSERT INTO orders VALUES (1, 7)"
+
+
+def test_a_worker_gathers_changes_unless_somebody_waits():
+    pacing = ViewPacing(60)
+    assert not pacing.is_gathering(0)
+    pacing.caught_up(0)
+    assert [pacing.is_gathering(now) for now in (1, 59, 60)] == [True, True, False]
+    pacing.hurry(10)
+    assert [pacing.is_gathering(now) for now in (10, 10 + HURRY_S)] == [False, True]
+
+
+def test_wait_does_not_wait_for_the_freshness(shop, tmp_path):  # noqa: F811
+    queries = {"v": "SELECT sum(total) AS n FROM orders", "w": "SELECT hex(item) AS h FROM orders"}
+
+    async def work():
+        async with running(tmp_path, shop, queries, freshness="1h") as views:
+            await views.check()
+            await until(lambda: views.worker._pacing.is_gathering(views.engine.cluster.now()))
+            await views.commit("INSERT INTO orders VALUES (4, 'b', 100)")
+            await views.check()
+
+    asyncio.run(work())
+
+
+def test_a_view_is_not_computed_again_within_its_interval(shop, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(recomputation, "now_ms", lambda: 0)
+    app = StreamProcessor(None, "app")
+    query = "SELECT hex(item) FROM orders"
+    app.sql(query, name="v", dialect="source", source=shop, min_interval="1m")
+    origin = app.builder.nodes[-1].spec.origin
+    pauses = []
+    with closing(recomputation.Recomputation("v", origin, (), None)) as work:
+        monkeypatch.setattr(work._closed, "wait", pauses.append)
+        work.request(1)
+        asyncio.run(until(lambda: 60 in pauses))
+        assert work.take().request == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"min_interval": 1}, 'need dialect="source"'),
+        ({"dialect": "source", "replica": "postgresql://replica/shop"}, "Only PostgreSQL"),
+    ],
+)
+def test_options_that_would_have_no_effect_are_refused(shop, options, text):  # noqa: F811
+    source = shop if "dialect" in options else None
+    with pytest.raises(ConfigError, match=text):
+        StreamProcessor(None, "app").sql(
+            "SELECT id FROM orders", name="v", source=source, **options
+        )
+
+
+@pytest.fixture
+def answers(monkeypatch):
+    """Whether the server was a standby, for each query of a result."""
+    standbys = []
+    begin = PostgresSession.begin
+
+    def noting(session, tables):
+        standbys.append(session._ask("SELECT pg_is_in_recovery()")[0][0])
+        return begin(session, tables)
+
+    monkeypatch.setattr(PostgresSession, "begin", noting)
+    return standbys
+
+
+@needs_postgres()
+def test_a_replica_computes_a_view_once_it_has_the_commits(tmp_path, answers):
+    async def work(primary, standby):
+        async with running(tmp_path, primary.dsn, {"v": MEDIAN}, replica=standby.dsn) as views:
+            await views.check()
+            run(standby.dsn, "SELECT pg_wal_replay_pause()")
+            await views.commit("UPDATE orders SET total = 9")
+            with pytest.raises(RequestTimeout):
+                await MaterializedView(views.engine, "v").wait(timeout=1)
+            run(standby.dsn, "SELECT pg_wal_replay_resume()")
+            assert await views.rows("v") == [[9]]
+
+    with postgres() as primary, standby_of(primary) as standby:
+        run(primary.dsn, *ORDERS)
+        follow = f"ALTER SYSTEM SET primary_conninfo = 'host={primary.directory} user=postgres'"
+        run(standby.dsn, follow, "SELECT pg_reload_conf()")
+        asyncio.run(work(primary, standby))
+    assert {*answers} == {True}
+
+
+@needs_postgres()
+def test_another_database_is_refused_as_a_replica(new_database, tmp_path):
+    run(source := new_database("postgres"), *ORDERS)
+    run(other := new_database("postgres"), *ORDERS)
+
+    async def work():
+        async with running(tmp_path, source, {"v": MEDIAN}, replica=other) as views:
+            await MaterializedView(views.engine, "v").wait(timeout=WAIT_MAX_S)
+
+    with pytest.raises(ProcessingFailed, match="no physical standby"):
+        asyncio.run(work())
