@@ -69,7 +69,9 @@ def test_a_continued_capture_reads_no_row_again(folder, name, read_again) -> Non
     new = [change for change in changes if change.offset >= ends[change.partition]]
     assert {change.source.table for change in new} > {"users", "pairs", "notes", "stamped"}
     assert {change.source.table for change in new if change.is_snapshot} == read_again
-    assert {change.source.table for change in new if isinstance(change, Truncate)} == read_again
+    # The release that wrote the feed may have sent the truncate just before it stopped.
+    truncated = [change.source.table for change in changes if isinstance(change, Truncate)]
+    assert truncated == [*read_again]
 
 
 @pytest.mark.slow

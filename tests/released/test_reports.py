@@ -189,7 +189,8 @@ def test_djangos_results_are_kept_and_its_tasks_run(file, folder):
 @every("django.tar.gz")
 def test_only_a_new_option_of_djangos_tasks_finalizes_a_directory(file, folder):
     releases, result_ttl = json.loads(record.with_django(TODAY, "grow", folder))
-    assert releases == [versions.release_of(file.parent.name), 5]
+    written = versions.release_of(file.parent.name)
+    assert releases == [written, max(written, 5)]
     assert result_ttl == "30d"
 
 

@@ -240,7 +240,7 @@ class ConnectorEdits:
         return bool(self._next.snapshots)
 
     async def decide(self) -> Decision:
-        """Raises `ConfigError` if this connector must not write to the feed."""
+        """Compare settings. Raises `ConfigError` if the connector must not write to the feed."""
         name = self._feed.name
         stored, decision = await self._planner.decision(self._engine, self._feed)
         if stored is not None and decision.changes and stored.started_ms > self._started_ms:

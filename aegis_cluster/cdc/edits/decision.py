@@ -331,7 +331,7 @@ class _TableEdit:
 
     @property
     def _leftovers(self) -> str:
-        """What a snapshot without a truncate would leave in the copies of the table."""
+        """The data that a snapshot without a truncate would leave in the copies of the table."""
         if self._would_repeat_rows:
             return "each row twice, since the rows have other keys or none"
         if dropped := self._dropped_columns:

@@ -107,7 +107,7 @@ def as_json(value: msgspec.Struct) -> Definition:
 
 
 def from_json(saved: Definition, kind: type[T]) -> T:
-    """Raises `ConfigError` for a definition that was damaged or belongs to another kind of part."""
+    """Decode a definition. Raises `ConfigError` if it is damaged, or of another kind of part."""
     try:
         return msgspec.convert(saved, kind)
     except msgspec.ValidationError as error:

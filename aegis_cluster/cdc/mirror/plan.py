@@ -53,7 +53,7 @@ class Resumption(NamedTuple):
 async def resumption(
     engine: StreamingEngine, info: TopicInfo, have: offsets.Rows, name: str
 ) -> Resumption:
-    """Raises `SourceError` or `OffsetOutOfRange` if the feed does not continue there."""
+    """Find where to continue. Raises `SourceError` or `OffsetOutOfRange` if the feed cannot."""
     cluster = engine.cluster
     deadline = engine.deadline(None)
     # The tables of a name are as far as any pattern that includes them.

@@ -27,7 +27,7 @@ class Tls(NamedTuple):
 
     @classmethod
     def of(cls, given: Mapping[str, str]) -> Tls:
-        """Raises `ConfigError`, also for options that contradict each other."""
+        """Read the options. Raises `ConfigError`, also for options that contradict each other."""
         files = {name: given[name] for name in _FILES if name in given}
         if empty := [name for name, file in files.items() if not file]:
             raise _refused(f"an empty {empty[0]}; name a file, or leave it out")

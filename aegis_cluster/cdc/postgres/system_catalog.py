@@ -62,7 +62,7 @@ _TABLES: Final = (
     f" {_COLUMNS_OF.format(_IS_FILLED)}, {_COLUMNS_OF.format(_IS_GENERATED)},"
     " c.relkind = 'r' AND c.relpersistence = 'p', quote_ident(pg_get_userbyid(c.relowner)),"
     " quote_ident(current_user), EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND"
-    " attgenerated = 'v' AND NOT attisdropped)"
+    " attgenerated = 'v' AND NOT attisdropped), has_table_privilege(c.oid, 'SELECT')"
     " FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'f')"
     " AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND"
     " n.nspname NOT LIKE 'pg\\_%%' ORDER BY 1, 2"
@@ -107,6 +107,7 @@ class _Listed(NamedTuple):
     owner: str
     user: str
     has_virtual: bool
+    is_readable: bool
 
 
 class SystemCatalog:
@@ -212,13 +213,14 @@ class SystemCatalog:
                 "is UNLOGGED or foreign, so the server's log does not have its changes, and it is"
                 " not captured. Make it LOGGED, or exclude it."
             )
-        if not row.is_ours:
+        is_published = (row.schema, row.table) in self._publication.tables
+        if not (row.is_ours or (is_published and row.is_readable)):
             return (
                 "is somebody else's, so it is not captured. To capture it, make its owner the"
                 f" connector's user, or a role that the user is in: GRANT {row.owner} TO"
                 f" {row.user}, or ALTER TABLE {row.quoted} OWNER TO {row.user}."
             )
-        if row.is_hidden and (row.schema, row.table) not in self._publication.tables:
+        if row.is_hidden and not (is_published and row.is_ours):
             return (
                 f"{HIDDEN} Without a superuser: ALTER TABLE {row.quoted} NO FORCE ROW LEVEL"
                 " SECURITY. Until then it is not captured."

@@ -85,7 +85,7 @@ def _source_view(
         )
         if others := [n for n in earlier if n not in alike and ViewName("", n).key in named]:
             raise _mixed(name, others[0])
-        query = SourceQuery(address, whole, definition)
+        query = SourceQuery(address, whole, definition, feed)
     except SourceError as error:
         raise ConfigError(f"View {name} is wrong. {str(error).rstrip('.')}.", key="sql") from error
     outline = query.outline

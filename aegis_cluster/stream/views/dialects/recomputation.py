@@ -33,6 +33,10 @@ QUERIES_MAX: Final = 3
 """So many queries run on one source at the same time."""
 LOOK_S = 1.0
 """The interval between polls (looks) of the source, for changes that no feed reports."""
+COUNTS_DELAY_MS: Final = 11_000
+"""PostgreSQL counts the writes of a connection at the latest ten seconds after it became idle."""
+DOUBT_MS: Final = 60_000
+"""After this time a commit to other tables counts too, since statistics can miss writes."""
 REPLICA_POLL_S: Final = 0.05
 REPLICA_WAIT_S: Final = 30.0
 RETRY_S: Final = 30.0
@@ -88,6 +92,11 @@ class SourceLoad:
 _LOADS: Final[WeakValueDictionary[str, SourceLoad]] = WeakValueDictionary()
 
 
+class _PollResult(NamedTuple):
+    version: Hashable
+    counts: Hashable
+
+
 class SourceOutcome(NamedTuple):
     """The end of one query.
 
@@ -104,12 +113,19 @@ class Recomputation:
     """Runs one view's query after each `request`, and also when the clock or something that no feed
     reports may have changed its result.
 
+    targets: the tables that its processor writes.
     requested: the number of the last request.
     """
 
     def __init__(
-        self, name: str, query: SourceQuery, key: Sequence[str], refresh_ms: int | None
+        self,
+        name: str,
+        query: SourceQuery,
+        key: Sequence[str],
+        refresh_ms: int | None,
+        targets: Sequence[str] = (),
     ) -> None:
+        self._targets = [table.rpartition(".")[2] for table in targets]
         self._name = name
         self._key = key
         self._query = query
@@ -121,10 +137,11 @@ class Recomputation:
         self._outcome: SourceOutcome | None = None
         self._took_s = 0.0
         self._looked_ms = 0
+        self._compared_ms = 0
         self._current_ms = 0
         self._again_at_ms: float = float("inf")
-        # A value of the source that changes with each commit.
-        self._version: Hashable = None
+        self._polled = _PollResult(None, None)
+        self._confirmed = query.confirmed
         self._writers: frozenset[Hashable] = frozenset()
         """The transactions whose commits the last result may lack, although the feed has them."""
         self._session: SourceSession | None = None
@@ -179,23 +196,37 @@ class Recomputation:
 
     def _look(self) -> None:
         begun_ms = now_ms()
-        version = self._version
-        if self._query.outline.unfollowed:
-            version = self._load.look(lambda session: session.version())
+        confirmed = self._query.confirmed
+        polled = self._load.look(self._poll) if self._query.outline.unfollowed else self._polled
         is_due = self.requested > self._served or begun_ms >= self._again_at_ms
-        if not (is_due or version != self._version or self._has_writer_ended()):
-            self._looked_ms = begun_ms
+        is_due = is_due or polled.counts != self._polled.counts or self._has_writer_ended()
+        # The counts come late, so any commit on the server matters to somebody who waits.
+        is_awaited = confirmed != self._confirmed or begun_ms >= self._compared_ms + DOUBT_MS
+        if not is_due and polled.version == self._polled.version:
+            self._looked_ms = self._compared_ms = begun_ms
+            self._confirmed = confirmed
+        elif not (is_due or is_awaited):
+            self._looked_ms = max(self._looked_ms, begun_ms - COUNTS_DELAY_MS)
         elif self.requested:
             self._load.busy.add(self)
             try:
                 self._run(begun_ms)
-                self._version = version
+                self._polled = polled
+                self._compared_ms = begun_ms
+                self._confirmed = confirmed
                 for pause_s in self._load.pauses_after(self._took_s):
                     if self._closed.wait(pause_s):
                         break
             finally:
                 self._load.busy.discard(self)
             self._closed.wait(max(0, begun_ms + self._query.min_interval_ms - now_ms()) / 1000)
+
+    def _poll(self, session: SourceSession) -> _PollResult:
+        version = session.version()
+        tables = self._query.outline.polled
+        return _PollResult(
+            version, session.write_counts(tables, self._targets) if tables else version
+        )
 
     def _has_writer_ended(self) -> bool:
         tables = self._query.outline.tables

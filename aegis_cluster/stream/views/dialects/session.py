@@ -6,9 +6,9 @@ A feed is that database's CDC topic, and its catalog has the table definitions.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.verify.holds import SnapshotPosition
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
 def unchanged(value: Any) -> Any:
     return value
+
+
+ANY_TABLE: Final = "*"
 
 
 class ResultColumn(NamedTuple):
@@ -47,6 +50,7 @@ class ViewOutline(NamedTuple):
     varying: names something by which it changes with the time alone.
     definitions: changes with the settings, and with the views, functions and policies that it uses.
     not_null: the columns that are known to have no nulls.
+    polled: the names of all tables that it may read, also `ANY_TABLE`; none if it reads more.
     """
 
     tables: tuple[str, ...]
@@ -56,6 +60,7 @@ class ViewOutline(NamedTuple):
     varying: str = ""
     definitions: Hashable = None
     not_null: frozenset[str] = frozenset()
+    polled: frozenset[str] = frozenset()
 
 
 class CapturedInput(NamedTuple):
@@ -104,8 +109,8 @@ class SourceSession(ABC):
     def __init__(self, address: str) -> None: ...
 
     @abstractmethod
-    def outline(self, query: str) -> ViewOutline:
-        """Describe a query without running it."""
+    def outline(self, query: str, feed: str = "") -> ViewOutline:
+        """Describe a query without running it. Some tables can be captured only by one feed."""
 
     @abstractmethod
     def catalog(self, tables: Sequence[str]) -> Catalog:
@@ -149,6 +154,13 @@ class SourceSession(ABC):
     @abstractmethod
     def version(self) -> Hashable:
         """Return a value that changes with each commit of another session."""
+
+    def write_counts(self, tables: Collection[str], ignored: Collection[str]) -> Hashable:
+        """Return a value that changes some seconds after a commit to these tables, at the latest.
+
+        ignored: those that `ANY_TABLE` leaves out.
+        """
+        return self.version()
 
     @abstractmethod
     def definitions_version(self) -> Hashable:

@@ -90,7 +90,8 @@ class SourceQuery:
     confirmed: the last request of a waiter after which `observe` has seen the source.
     """
 
-    def __init__(self, address: str, text: str, definition: ViewDefinition) -> None:
+    def __init__(self, address: str, text: str, definition: ViewDefinition, feed: str) -> None:
+        self._feed = feed
         self.address = address
         self.text = text
         self.definition = definition
@@ -100,7 +101,7 @@ class SourceQuery:
         self.replica: str | None = None
         with session_at(address) as session:
             self.title = session.title
-            self.outline: ViewOutline = session.outline(text)
+            self.outline: ViewOutline = session.outline(text, feed)
         self._observed: object = _essentials(self.outline)
         self._known: tuple[object, ViewPlan] | None = None
 
@@ -128,7 +129,7 @@ class SourceQuery:
         """Update `premises`. Raises `SourceUnavailable`."""
         try:
             with session.explained():
-                self._observed = _essentials(session.outline(self.text))
+                self._observed = _essentials(session.outline(self.text, self._feed))
         except SourceUnavailable:
             raise
         except SourceError as error:
@@ -158,13 +159,15 @@ class SourceQuery:
         connector: str,
         found: Mapping[str, CatalogTable | None],
     ) -> ViewPlan:
-        outline = session.outline(self.text)
+        outline = session.outline(self.text, self._feed)
         if lost := [name for name in view.key if name not in [c.name for c in outline.columns]]:
             raise ViewError(f"It has no column {lost[0]!r} for its key any more")
         captured = {_unqualified(name) for name, table in found.items() if table is not None}
         others = sorted(name for name in outline.tables if _unqualified(name) not in captured)
         unfollowed = outline.unfollowed or (others and f"{others[0]}, which its feed lacks") or ""
-        self.outline = self.outline._replace(unfollowed=unfollowed, varying=outline.varying)
+        self.outline = self.outline._replace(
+            unfollowed=unfollowed, varying=outline.varying, polled=outline.polled
+        )
         computed = f"computed by {self.title}"
         if unfollowed:
             way = f"{computed} at any change of the database, because of {unfollowed}"

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.stream.common import verbatim
+from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.tables.logged import outputs_to_tables
 from aegis_cluster.stream.views.dialects.macros import guard_in
 from aegis_cluster.stream.views.dialects.recomputation import Recomputation, SourceOutcome
@@ -140,8 +141,10 @@ class SourceViewStep(ViewStep):
             return
         if self._recomputation is None:
             view = self._view
+            specs = (node.spec for node in self.context.topology.nodes)
+            targets = [spec.target.table for spec in specs if isinstance(spec, WriteTable)]
             self._recomputation = Recomputation(
-                self.node.name, self._query, view.key, view.refresh_ms
+                self.node.name, self._query, view.key, view.refresh_ms, targets
             )
         if has_news:
             self.requested += 1

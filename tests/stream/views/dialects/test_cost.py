@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import closing
 
 import pytest
@@ -16,6 +17,7 @@ from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.databases import run
 from tests.databases.servers import standby_of
 from tests.needs import needs_postgres
+from tests.stream.views.dialects.judging import answer_of
 from tests.stream.views.dialects.test_running import _quick, running, shop, until  # noqa: F401
 from tests.waiting import WAIT_MAX_S
 
@@ -78,12 +80,13 @@ def test_options_that_would_have_no_effect_are_refused(shop, options, text):  # 
 
 @pytest.fixture
 def answers(monkeypatch):
-    """Whether the server was a standby, for each query of a result."""
+    """Whether the server was a standby, for each query by which a worker got a result."""
     standbys = []
     begin = PostgresSession.begin
 
     def noting(session, tables):
-        standbys.append(session._ask("SELECT pg_is_in_recovery()")[0][0])
+        if threading.current_thread().name.startswith("view "):
+            standbys.append(session._ask("SELECT pg_is_in_recovery()")[0][0])
         return begin(session, tables)
 
     monkeypatch.setattr(PostgresSession, "begin", noting)
@@ -120,4 +123,96 @@ def test_another_database_is_refused_as_a_replica(new_database, tmp_path):
             await MaterializedView(views.engine, "v").wait(timeout=WAIT_MAX_S)
 
     with pytest.raises(ProcessingFailed, match="no physical standby"):
+        asyncio.run(work())
+
+
+LOGGED = (
+    "CREATE TABLE log (n int); CREATE TABLE other (n int PRIMARY KEY);"
+    " CREATE FUNCTION logged() RETURNS bigint"
+    " LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT count(*) FROM log); END'"
+)
+
+
+@needs_postgres()
+@pytest.mark.parametrize(
+    ("query", "unrelated"),
+    [
+        ("SELECT logged() AS n, now() AS at", "SELECT"),
+        ("SELECT count(*) AS n, now() AS at FROM log", "INSERT INTO other VALUES (1)"),
+    ],
+    ids=["function", "table without a key"],
+)
+def test_a_polled_view_ignores_other_commits_and_its_own(
+    query, unrelated, new_database, tmp_path, answers, monkeypatch
+):
+    run(source := new_database("postgres"), LOGGED)
+    elsewhere = new_database("postgres")
+    polls = []
+    poll = recomputation.Recomputation._poll
+    monkeypatch.setattr(
+        recomputation.Recomputation, "_poll", lambda *given: polls.append(0) or poll(*given)
+    )
+    monkeypatch.setattr(recomputation, "DOUBT_MS", 10**12)
+
+    async def after_polls():
+        begun = len(polls)
+        await until(lambda: len(polls) > begun + 5)
+
+    async def work():
+        async with running(
+            tmp_path, source, {"v": query}, into=source, tables=["other"], refresh="3650d"
+        ) as views:
+            assert (await views.rows("v"))[0][0] == 0
+            await after_polls()
+            before = len(answers)
+            run(elsewhere, "CREATE TABLE t AS SELECT 1")
+            await views.commit(unrelated)
+            await after_polls()
+            assert len(answers) == before
+            for write, rows in (("INSERT INTO log VALUES (1)", 1), ("TRUNCATE log", 0)):
+                await views.commit(write)
+                await until(lambda n=rows: answer_of(source, "SELECT n FROM v")[0] == [[n]])
+
+    asyncio.run(work())
+
+
+@needs_postgres()
+def test_wait_sees_a_write_that_the_statistics_lack(new_database, tmp_path):
+    run(source := new_database("postgres"), LOGGED)
+
+    async def work():
+        async with running(tmp_path, source, {"v": "SELECT count(*) AS n FROM log"}) as views:
+            await views.check()
+            await views.commit("SET track_counts = off", "INSERT INTO log VALUES (1)")
+            assert await views.rows("v") == [[1]]
+
+    asyncio.run(work())
+
+
+@needs_postgres()
+@pytest.mark.parametrize(("publication", "is_polled"), [("aegis_shop", False), ("aegis_x", True)])
+def test_a_reader_captures_what_an_administrator_has_published_for_it(
+    publication, is_polled, new_database, tmp_path
+):
+    user = f"reader_of_{publication}"
+    run(
+        admin := new_database("postgres"),
+        *ORDERS,
+        f"CREATE ROLE {user} LOGIN REPLICATION; GRANT SELECT ON orders TO {user}",
+        f"CREATE PUBLICATION {publication} FOR TABLE orders",
+        f"ALTER PUBLICATION {publication} OWNER TO {user}",
+    )
+    source = admin.replace("//postgres@", f"//{user}@")
+    query = "SELECT sum(total) AS n FROM orders"
+    app = StreamProcessor(None, "app")
+    app.sql(query, name="v", feed="shop", dialect="source", source=source)
+    assert bool(app.builder.nodes[-1].spec.origin.outline.unfollowed) == is_polled
+
+    async def work():
+        async with running(tmp_path, source, {"v": query}, tables=["orders"]) as views:
+            await views.check()
+            run(admin, "INSERT INTO orders VALUES (2, 1)")
+            assert (await views.rows("v"), await views.is_computed("v")) == ([[8]], False)
+
+    if not is_polled:
         asyncio.run(work())

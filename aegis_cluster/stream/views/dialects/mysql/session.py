@@ -142,7 +142,7 @@ class MySQLSession(SourceSession):
 
     # ---- describing
 
-    def outline(self, query: str) -> ViewOutline:
+    def outline(self, query: str, feed: str = "") -> ViewOutline:
         columns = self._described(query).columns
         listed = {name: rest for name, *rest in self._ask(_TABLES)}
         texts = [query, *(view.query for view in self._views(query, listed))]

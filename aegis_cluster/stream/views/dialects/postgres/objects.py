@@ -50,7 +50,11 @@ SELECT nspname, relname, relkind, relrowsecurity, pg_has_role(relowner, 'USAGE')
     concat_ws(' ', c.oid, relowner, relrowsecurity, row_security_active(c.oid), relacl, reloptions,
         (SELECT string_agg(xmin::text, ' ' ORDER BY oid) FROM pg_policy WHERE polrelid = c.oid),
         (SELECT string_agg(xmin::text, ' ' ORDER BY oid) FROM pg_rewrite WHERE ev_class = c.oid)),
-    ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND attnotnull)
+    ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND attnotnull),
+    ARRAY(SELECT pubname::text FROM pg_publication u WHERE pg_has_role(pubowner, 'USAGE')
+        AND pubname ~ '^aegis_' AND NOT EXISTS (
+            SELECT FROM parts JOIN pg_class p USING (oid) WHERE p.relkind = 'r'
+            AND p.oid NOT IN (SELECT relid FROM pg_get_publication_tables(u.pubname::text))))
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = %s
 """
 _ATTRIBUTES: Final = "SELECT attnum, attname FROM pg_attribute WHERE attrelid = %s AND attnum > 0"
@@ -102,8 +106,10 @@ class PgRelation(NamedTuple):
     query: that of a plain view.
     version: changes with its definition, owner and policies.
     not_null: the numbers of its columns without nulls.
+    publications: those of the user that have it; None if the user can add it to any.
     """
 
+    name: str
     full_name: str
     feed_name: str
     obstacle: str
@@ -113,6 +119,12 @@ class PgRelation(NamedTuple):
     query: PgNode | None
     version: str
     not_null: list[int]
+    publications: list[str] | None
+
+    def obstacle_in(self, publication: str) -> str:
+        if self.obstacle or self.publications is None or publication in self.publications:
+            return self.obstacle
+        return "belongs to another user"
 
 
 class PgObjects:
@@ -154,7 +166,7 @@ class PgObjects:
         (row,) = self._ask(_RELATION, oid, oid)
         (
             schema, name, kind, has_policies, has_owner_role, is_owner, has_parts,
-            is_name_ambiguous, has_key, tree, version, not_null,
+            is_name_ambiguous, has_key, tree, version, not_null, publications,
         ) = row  # fmt: skip
         full_name = f"{schema}.{name}"
         obstacle = ""
@@ -162,13 +174,12 @@ class PgObjects:
             obstacle = "is no table of the database's users"
         elif not has_key:
             obstacle = "has no primary key, no log, or row security"
-        elif not has_owner_role:
-            obstacle = "belongs to another user"
         elif {*full_name} & {*"*?["} or "." in name:
             obstacle = "has a name that looks like a pattern"
         feed_name = name if schema == "public" and not is_name_ambiguous else full_name
         query = tree and tree_in(tree)[0]
         return PgRelation(
+            name,
             full_name,
             feed_name,
             obstacle,
@@ -178,6 +189,7 @@ class PgObjects:
             query,
             version,
             not_null,
+            None if has_owner_role else publications,
         )
 
     def label(self, oid: int) -> str:

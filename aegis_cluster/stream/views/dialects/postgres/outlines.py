@@ -10,8 +10,10 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.cdc.postgres.types import FIRST_USER_OID
 from aegis_cluster.stream.views.dialects.postgres import trees
 from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, nodes_below, results_of
+from aegis_cluster.stream.views.dialects.session import ANY_TABLE
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.views.dialects.postgres.objects import PgFunction, PgObjects
@@ -31,14 +33,17 @@ _LAST_OF_THE_CLOCK: Final = 8
 class PgDependencies:
     """The tables that a query reads, and what makes it `unfollowed` or `varying`."""
 
-    def __init__(self, query: PgNode, objects: PgObjects) -> None:
+    def __init__(self, query: PgNode, objects: PgObjects, publication: str) -> None:
         self._objects = objects
+        self._publication = publication
+        self._read_names: set[str] = set()
+        self._reads_server = False
         self._seen: set[int] = set()
         self.tables: list[str] = []
         self.unfollowed = ""
         self.varying = ""
         self.versions: set[str] = set()
-        """Those of the relations and functions that it uses."""
+        """The versions of the relations and functions that it uses."""
         for node in self._nodes(query):
             self._note(node)
         relations = [*map(objects.relation, self._seen)]
@@ -46,6 +51,10 @@ class PgDependencies:
         if any(each.query and each.is_of_another_user for each in relations):
             for relation in (each for each in relations if each.has_policies):
                 self.unfollowed = f"the row security of {relation.full_name}"
+
+    @property
+    def polled(self) -> frozenset[str]:
+        return frozenset(() if self._reads_server else self._read_names)
 
     def _nodes(self, query: PgNode) -> Iterator[PgNode]:
         for node in nodes_below(query):
@@ -55,12 +64,14 @@ class PgDependencies:
                 self._seen.add(node["relid"])
                 relation = self._objects.relation(node["relid"])
                 self.versions.add(relation.version)
+                self._reads_server |= node["relid"] < FIRST_USER_OID or node["relkind"] == "S"
+                self._read_names.add(relation.name)
+                if relation.has_policies:
+                    self._read_names.add(ANY_TABLE)
                 if relation.query is not None:
                     yield from self._nodes(relation.query)
-                # `obstacle` says why CDC cannot capture a table, and `feed_name` is its name for
-                # CDC.
-                elif relation.obstacle:
-                    self.unfollowed = f"{relation.full_name}, which {relation.obstacle}"
+                elif obstacle := relation.obstacle_in(self._publication):
+                    self.unfollowed = f"{relation.full_name}, which {obstacle}"
                 else:
                     self.tables.append(relation.feed_name)
 
@@ -76,12 +87,14 @@ class PgDependencies:
         if function.is_built_in:
             if _OF_THE_DATABASE.fullmatch(function.name):
                 self.unfollowed = f"{name}, which reads the database"
+                self._reads_server = True
             if function.volatility == "v" or _OF_THE_CLOCK.fullmatch(function.signature):
                 self.varying = name
             return
         self.versions.add(function.version)
         if function.volatility != "i" or function.has_query:
             self.unfollowed = f"{name}, which may read any table"
+            self._read_names.add(ANY_TABLE)
         if function.volatility != "i":
             self.varying = name
 

@@ -6,7 +6,7 @@ An answer is a query's result in a snapshot, which CDC knows by its `SnapshotPos
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from decimal import Decimal
 from functools import cache, partial
@@ -16,6 +16,7 @@ from uuid import UUID
 from aegis_cluster.cdc.mysql.values import shortest_float32
 from aegis_cluster.cdc.postgres.connection import query_runner
 from aegis_cluster.cdc.postgres.description import PublishedColumns, read_catalog
+from aegis_cluster.cdc.postgres.source import default_slot
 from aegis_cluster.cdc.postgres.types import FIRST_USER_OID, TypeTable
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.cdc.verify.holds import SnapshotPosition
@@ -37,6 +38,7 @@ from aegis_cluster.stream.views.dialects.postgres.outlines import (
 from aegis_cluster.stream.views.dialects.postgres.queries import PgQuery
 from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, tree_in
 from aegis_cluster.stream.views.dialects.session import (
+    ANY_TABLE,
     ResultColumn,
     SourceAnswer,
     SourceSession,
@@ -119,6 +121,19 @@ FROM (
     UNION ALL SELECT xmin::text FROM pg_inherits
     UNION ALL SELECT xmin::text FROM pg_policy) AS written (version)
 """
+_WRITE_COUNTS: Final = """
+WITH RECURSIVE counted (oid) AS (
+    SELECT oid FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'p', 'm', 'f') AND (
+        relname = ANY (%s) OR %s AND relname <> ALL (%s::text[]) AND relname !~ '^aegis_'
+        AND relpersistence <> 't')
+    UNION SELECT inhrelid FROM pg_inherits JOIN counted ON inhparent = counted.oid)
+SELECT CASE WHEN current_setting('track_counts')::bool AND NOT pg_is_in_recovery()
+    AND bool_and(relkind <> 'f') THEN sum(hashtextextended(concat_ws(' ', oid, relfilenode,
+        pg_stat_get_tuples_inserted(oid), pg_stat_get_tuples_updated(oid),
+        pg_stat_get_tuples_deleted(oid)), 0)) END
+FROM counted JOIN pg_class USING (oid)
+"""
+"""Selects null where the statistics miss writes."""
 _LOG_POSITION: Final = """
 SELECT system_identifier, current_database()::text, CASE WHEN pg_is_in_recovery()
     THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END - '0/0'
@@ -166,10 +181,10 @@ class PostgresSession(SourceSession):
 
     # ---- describing
 
-    def outline(self, query: str) -> ViewOutline:
+    def outline(self, query: str, feed: str = "") -> ViewOutline:
         columns = self._answer(_without_rows(query)).columns
         tree = self._tree(query)
-        found = PgDependencies(tree, self._objects)
+        found = PgDependencies(tree, self._objects, default_slot(feed))
         key = [columns[number] for number in dict.fromkeys(key_places(tree))]
         if any(column.kind.startswith("JSON") for column in key):
             key = []
@@ -180,7 +195,9 @@ class PostgresSession(SourceSession):
         definitions = frozenset(found.versions), *(self._ask(sql)[0][0] for sql in settings)
         not_null = frozenset(columns[n].name for n in not_null_places(tree, self._objects))
         tables = tuple(sorted(found.tables))
-        return ViewOutline(tables, columns, names, found.unfollowed, varying, definitions, not_null)
+        return ViewOutline(
+            tables, columns, names, found.unfollowed, varying, definitions, not_null, found.polled
+        )
 
     def _analyze(self, query: str) -> PgNode:
         """Return the tree of a query, which the server stores for a view that is rolled back."""
@@ -296,6 +313,10 @@ class PostgresSession(SourceSession):
 
     def version(self) -> Hashable:
         return str(self._ask("SELECT pg_current_snapshot()::text")[0][0])
+
+    def write_counts(self, tables: Collection[str], ignored: Collection[str]) -> Hashable:
+        counts = self._ask(_WRITE_COUNTS, [*tables], ANY_TABLE in tables, [*ignored])
+        return counts[0][0] or self.version()
 
     def definitions_version(self) -> Hashable:
         return str(self._ask(_DEFINITIONS_HASH)[0][0])

@@ -77,7 +77,7 @@ class SQLiteSession(SourceSession):
 
     # ---- describing
 
-    def outline(self, query: str) -> ViewOutline:
+    def outline(self, query: str, feed: str = "") -> ViewOutline:
         columns = self._described(query)
         tables = {name.lower(): name for name in user_tables(self._connection)}
         read: set[str] = set()
