@@ -239,7 +239,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "stream plan": ["processor:processor"],
     "stream replay": ["processor:processor"],
     "plan": ["processor:processor"],
-    "view plan": ["views.sql", "--source", "sqlite:shop.db", "--into", "sqlite:report.db"],
+    "view plan": ["t.sql", "--source", "sqlite:shop.db", "--into", "sqlite:report.db"],
     "stream reset": ["app"],
     "stream remove": ["app"],
     "cdc remove": ["feed.toml"],
@@ -316,6 +316,7 @@ def fails_with_a_sentence(
     (tmp_path / "input.txt").write_text("a line\n")
     (tmp_path / "feed.toml").write_text('[cdc]\nsource = "sqlite:shop.db"\n')
     (tmp_path / "views.sql").write_text("CREATE MATERIALIZED VIEW v AS SELECT * FROM users")
+    (tmp_path / "t.sql").write_text("CREATE MATERIALIZED VIEW v AS SELECT * FROM t")
     node = '[node]\nname = "new"\nbase_port = 7900\ndata = "new"\njoin = "127.0.0.1:7100"\n'
     (tmp_path / "node.toml").write_text(node)
     (tmp_path / "processor.py").write_text(PROCESSOR)
