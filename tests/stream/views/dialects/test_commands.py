@@ -86,8 +86,10 @@ def test_views_run_as_pg_dump_prints_them_and_by_name(new_database, tmp_path):
         " percentile_disc(double precision, anyelement)",
         "ones": "computed by PostgreSQL, because of one()",
     }
-    keys = {each.name: each.key for each in GivenViews(file, source, (), "source").read()}
-    assert keys["Buyers"] == ("number",)
+    keys = {
+        each.name: each.unique_columns for each in GivenViews(file, source, (), "source").read()
+    }
+    assert keys["Buyers"] == [("number",)]
     (middle,) = GivenViews(None, source, ["sales.middle"], "source").read()
     run(source, "UPDATE users SET id = 7")  # no materialized view is refreshed
     assert answer_of(source, middle.query)[0] == [[7]]
