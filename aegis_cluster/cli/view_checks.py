@@ -7,6 +7,7 @@ maintained incrementally, or computed by the source. A feed is the CDC topic of 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
@@ -124,16 +125,19 @@ def plan(
     Example:
       aegis view plan views.sql --source sqlite:shop.db --dialect source
     """
+    from aegis_cluster.cli.programs.views import ViewsProgram, feed_of
     from aegis_cluster.stream import StreamProcessor
     from aegis_cluster.stream.tables.planner import with_repartitions
     from aegis_cluster.stream.tables.shapes import Shapes
     from aegis_cluster.stream.views.dialects.source_query import session_at
 
     processor = StreamProcessor(None, "views")
+    # A file can be planned even if its name cannot be that of a topic.
+    feed = re.sub(r"[^\w.-]", "_", feed_of(given.application_id(name)), flags=re.ASCII)[:200]
     refusals = []
     for view in given.read():
         try:
-            given.add(view, processor, "source", "1m")
+            given.add(view, processor, feed, "1m")
         except ConfigError as error:
             refusals.append(str(error))
     ways = {}
@@ -141,14 +145,13 @@ def plan(
     if views := [node for node in processor.builder.nodes if hasattr(node.spec, "queries")]:
         with session_at(given.source) as session:
             catalog = session.catalog([each.table for node in views for each in node.spec.sources])
-        topology = with_repartitions(processor.topology, {"source": 1})
-        shapes = Shapes(topology, {"source": catalog}, {"source": 1})
+        topology = with_repartitions(processor.topology, {feed: 1})
+        shapes = Shapes(topology, {feed: catalog}, {feed: 1})
         ways = shapes.ways
         warnings = shapes.warnings
         refusals += dict.fromkeys(refusal.text for refusal in shapes.refusals)
     if into is not None and not refusals:
         from aegis_cluster.cli.plan.preview import preview_on_cluster
-        from aegis_cluster.cli.programs.views import ViewsProgram
 
         program = ViewsProgram(given, into, name, refresh="1m")
         for part in preview_on_cluster([program], bootstrap, timeout_ms / 1000).plans:
@@ -225,7 +228,9 @@ async def verify(
     verdicts = []
     for view in (view for view in views if not chosen or view.name in chosen):
         verdicts.append(
-            found := await _verdict(verification, given, view, span_ms(refresh, "refresh"))
+            found := await _verdict(
+                verification, given, view, feed_of(name), span_ms(refresh, "refresh")
+            )
         )
         if not as_json:
             say(
@@ -239,7 +244,7 @@ async def verify(
 
 
 async def _verdict(
-    verification: ViewVerification, given: GivenViews, view: KeptView, refresh_ms: int
+    verification: ViewVerification, given: GivenViews, view: KeptView, feed: str, refresh_ms: int
 ) -> ViewVerdict:
     from aegis_cluster.stream.views.dialects.source_query import session_at
     from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVerdict
@@ -247,7 +252,7 @@ async def _verdict(
     def describe() -> CheckedView:
         with session_at(given.source) as session:
             return CheckedView.of(
-                view.name, view.whole_query, session.outline(view.whole_query), refresh_ms
+                view.name, view.whole_query, session.outline(view.whole_query, feed), refresh_ms
             )
 
     try:

@@ -222,7 +222,9 @@ def _changes(diff: Diff) -> Iterator[str]:
             continue
         old = diff.old[name]
         if old.shape != step.shape and not step.is_automatic:
-            yield f"{name} was {old.shape} and is {step.shape}"
+            is_view = old.shape.startswith("View ") and step.shape.startswith("View ")
+            edit = f"was {old.shape} and is {step.shape}"
+            yield f"{name} {'has another query or key' if is_view else edit}"
         for role in diff.edited_roles(name):
             what = "a step before" if role == "input" else f"the {role} of"
             yield f"{what} {name} is edited"

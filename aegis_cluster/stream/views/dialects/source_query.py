@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.databases.address import Address
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
-from aegis_cluster.schemas.catalog import POSTGRES
 from aegis_cluster.stream.views.database import ViewError, bound
 from aegis_cluster.stream.views.dialects.macros import expanded_size
 from aegis_cluster.stream.views.dialects.session import CapturedInput, ResultColumn, SourceSession
@@ -107,11 +106,10 @@ class SourceQuery:
 
     def limit_load(self, min_interval_ms: int, replica: str | None) -> None:
         """Say how often and where the source may compute the view. Raises `ConfigError`."""
-        connectors = {
-            session_class(address).connector for address in (self.address, replica) if address
-        }
-        if replica is not None and connectors != {POSTGRES}:
-            raise ConfigError("Only PostgreSQL can compute views on a replica.", key="replica")
+        addresses = () if replica is None else map(Address.of, (self.address, replica))
+        if not all(address and address.is_postgres for address in addresses):
+            text = "Only PostgreSQL can compute views on a replica; give postgresql://… for both."
+            raise ConfigError(text, key="replica")
         self.min_interval_ms = min_interval_ms
         self.replica = replica
 

@@ -18,6 +18,7 @@ from chaos.cdc.databases import run
 from tests.databases.servers import standby_of
 from tests.needs import needs_postgres
 from tests.stream.views.dialects.judging import answer_of
+from tests.stream.views.dialects.test_commands import planned, written
 from tests.stream.views.dialects.test_running import _quick, running, shop, until  # noqa: F401
 from tests.waiting import WAIT_MAX_S
 
@@ -216,3 +217,18 @@ def test_a_reader_captures_what_an_administrator_has_published_for_it(
 
     if not is_polled:
         asyncio.run(work())
+
+
+@needs_postgres()
+def test_a_plan_knows_the_publication_of_its_own_views(new_database, tmp_path):
+    run(
+        admin := new_database("postgres"),
+        *ORDERS,
+        "CREATE ROLE planner LOGIN REPLICATION; GRANT SELECT ON orders TO planner",
+        "CREATE PUBLICATION aegis_views_source FOR TABLE orders",
+        "ALTER PUBLICATION aegis_views_source OWNER TO planner",
+    )
+    file = written(tmp_path, "CREATE MATERIALIZED VIEW v AS SELECT sum(total) FROM orders")
+    words = file, "--source", admin.replace("//postgres@", "//planner@"), "--dialect", "source"
+    assert planned(*words)[0] == {"v": "incremental"}
+    assert "belongs to another user" in planned(*words, "--name", "other")[0]["v"]
