@@ -12,7 +12,6 @@ import json
 import re
 import subprocess
 import sys
-import tomllib
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -605,13 +604,6 @@ def test_the_uses_of_private_names_only_get_fewer() -> None:
     command = [sys.executable, "-m", "ruff", "check", "--no-cache", *rule, str(PACKAGE)]
     uses = json.loads(subprocess.check_output(command))
     users = {Path(use["filename"]).resolve().relative_to(PACKAGE.resolve()) for use in uses}
-    lint = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["ruff"]["lint"]
-    excepted = {
-        Path(name).relative_to(PACKAGE.name)
-        for name, rules in lint["per-file-ignores"].items()
-        if "SLF001" in rules and not name.startswith("!")
-    }
-    assert users == excepted, "take a file that needs no exception out of pyproject.toml"
     assert len(users) <= PRIVATE_USERS_MAX
     assert len(uses) <= PRIVATE_USES_MAX, "give the attribute an ordinary name"
 

@@ -1,8 +1,7 @@
 """Declares a worker without an engine, so that `aegis worker` can run it.
 
-An engine is the client of the cluster. A *queue* is a persistent subscription: the server delivers
-each message to one consumer. A `Service` is the running form of a worker, which a `Background`
-starts, watches and stops.
+A *queue* is a persistent subscription: the server delivers each message to one consumer. A
+`Service` is the running form of a worker, which a `Background` starts, watches and stops.
 """
 
 from __future__ import annotations
@@ -144,14 +143,14 @@ class _WorkerService(Service):
     async def start(self, engine: StreamingEngine) -> None:
         self._handler = await self._prepare(engine, self.block)
         jobs = self._queue(engine)
-        jobs._check_concurrency(self._config)
+        jobs._check_concurrency(self._config)  # noqa: SLF001
         await self._opened.check(jobs, engine.deadline(None))
         self.running = await self.block.enter_async_context(jobs)
         await self._opened.add(jobs, engine.deadline(None))
 
     async def wait(self) -> None:
         # Not `run`, which would keep SIGTERM from the rest of the application.
-        await self.running._run(self._handler, self._config, _MessageInThread)
+        await self.running._run(self._handler, self._config, _MessageInThread)  # noqa: SLF001
 
     def stop(self) -> None:
         if self.running is not None:

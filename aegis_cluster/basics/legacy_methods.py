@@ -17,9 +17,9 @@ class _LegacyAttribute:
         self._name = name
 
     def __get__(self, instance: LegacyMethods | None, owner: type[LegacyMethods]) -> Any:
-        if instance is None or self._name not in owner._EARLIER:
+        if instance is None or self._name not in owner._EARLIER:  # noqa: SLF001
             raise AttributeError(f"{owner.__name__!r} object has no attribute {self._name!r}")
-        return attrgetter(owner._EARLIER[self._name])(instance)
+        return attrgetter(owner._EARLIER[self._name])(instance)  # noqa: SLF001
 
 
 def _listed(names: Iterable[str], kind: type) -> list[str]:

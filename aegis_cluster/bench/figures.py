@@ -1,7 +1,7 @@
 """The benchmark's scenarios, their runs, and the figures that summarize several runs.
 
-A scenario runs on a `Stage`: a local cluster with a client. A shard is a node's worker process.
-A limit is the measured raw speed of the machine's disk, loopback or encoding.
+A scenario runs on a `Stage`: a local cluster with a client. A limit is the measured raw speed of
+the machine's disk, loopback or encoding.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@
 - `subscription`: one client acknowledges messages of a persistent subscription, many at a time.
 
 They run on the benchmark's cluster, the `Stage`. A persistent subscription is a work queue.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

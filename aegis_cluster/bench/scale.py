@@ -4,8 +4,6 @@ Partitions are created, left idle and restarted, and lose a node. A partition is
 leader serves and reports that all replicas hold what is committed.
 
 The `Stage` is the benchmark's cluster with its client. In a status, "group" is a Raft log's id.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

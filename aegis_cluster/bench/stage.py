@@ -1,7 +1,4 @@
-"""The benchmark's cluster: three nodes on this machine, with one client and clocks for both.
-
-A shard is one of a node's broker processes.
-"""
+"""The benchmark's cluster: three nodes on this machine, with one client and clocks for both."""
 
 from __future__ import annotations
 

@@ -110,7 +110,7 @@ async def restored(engine: StreamingEngine, folder: Path) -> float:
             keys = [record_key(before + key_bytes(f"customer-{number:08d}")) for number in numbers]
             async with producer.transaction() as tx:
                 values = [pack([number]) for number in numbers]
-                await tx._send_encoded(topic, Columns(0, keys, values, []))
+                await tx._send_encoded(topic, Columns(0, keys, values, []))  # noqa: SLF001
     store = SqliteStore(folder / "restored.sqlite", "bench")
     begin = time.perf_counter()
     await restore(engine.cluster, TopicPartition(topic, 0), store, lambda _: None, LIMIT_S)

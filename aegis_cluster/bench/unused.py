@@ -2,8 +2,6 @@
 
 A second cluster (`Stage`) gets all three kinds. Short runs then alternate between both clusters, so
 that the machine's noise affects both figures.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ other's marks, and show them in their handshake (greeting), which comes before a
 
 The rule it protects: a disk neither votes for, nor gets a vote from, a shard that has seen more of
 it.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

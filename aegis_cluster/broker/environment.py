@@ -3,8 +3,6 @@
 Every part receives this small object, and by name the few other parts that it works with. It
 registers its requests, jobs and report with `registry`. No part holds the whole shard: only
 `loop.py` knows `shard.py`, which makes the parts.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """A SQLite file that only repeats what logs contain, so that it can be built again.
 
 Only the shard's helper thread uses one, because its calls block.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Says in a sentence why the cluster has no controller, as far as this shard can see.
-
-A shard is one of a node's broker processes.
-"""
+"""Says in a sentence why the cluster has no controller, as far as this shard can see."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 The rule it protects: a message is attributed to the node incarnation that said hello on its
 connection. Only members of a partition and registered nodes are heard.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

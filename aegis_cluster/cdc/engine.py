@@ -432,7 +432,7 @@ class CDCEngine(ScopedTask):
         """
         form = parse_options(DebeziumConfig, config, {})
         publisher = DebeziumPublisher(self._engine, self.feed, self._source, form)
-        return self._watched(publisher, publisher._name)
+        return self._watched(publisher, publisher._name)  # noqa: SLF001
 
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether this process's connector captures changes, or stands by for another one."""
@@ -463,7 +463,7 @@ class CDCEngine(ScopedTask):
 
         subject: the key of the warning, which names the follower.
         """
-        follower._failure.on_change = lambda changed: (
+        follower._failure.on_change = lambda changed: (  # noqa: SLF001
             self._connector.show(subject, changed) if self._connector else None
         )
         return follower
@@ -543,4 +543,4 @@ def running_connector(engine: StreamingEngine, feed: str) -> Connector | None:
     """Return the connector of a feed, if it runs on this engine."""
     here = (work for work in engine.session.work if isinstance(work, CDCEngine))
     running = (cdc for cdc in here if cdc.state and cdc.state.role == "running")
-    return next((cdc._connector for cdc in running if cdc.feed == feed), None)
+    return next((cdc._connector for cdc in running if cdc.feed == feed), None)  # noqa: SLF001

@@ -8,8 +8,7 @@ Changes that are still to be captured may be older than the current names. Colum
 masked today under another name are left out (`outdated`). Rows whose columns were renamed are read
 again.
 
-A copy is a shadow table that an online migration tool fills, and then swaps with the original. The
-feed is the topic of the captured changes.
+A copy is a shadow table that an online migration tool fills, and then swaps with the original.
 """
 
 from __future__ import annotations

@@ -97,7 +97,7 @@ def message_to_json(message: ReceivedMessage, *, is_exact: bool = True) -> dict[
         "key": jsonable(key),
         "payload": jsonable(payload),
         "headers": {name: jsonable(content) for name, content in message.headers.items()},
-        "timestamp": _time_text(message._time_ms),
+        "timestamp": _time_text(message._time_ms),  # noqa: SLF001
     }
     if is_wrapped(payload):
         fields["payload_as"] = "json"

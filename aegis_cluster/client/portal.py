@@ -2,7 +2,6 @@
 
 The loop runs in a separate thread. A `Portal` runs a coroutine there and waits for its end;
 `blocking`, `blocking_wrapped` and the others turn a method of such an object into one that blocks.
-An engine is the application's cluster client, which creates the other objects.
 
 Whatever needs an object refers to its portal, so the end of the portal closes the object. A forked
 process has no such thread: there each object is made again, by the call that has made it.
@@ -290,17 +289,17 @@ class Blocking(Generic[Inner]):
 
 def portal_of(form: Blocking[Any]) -> Portal:
     """The portal of a blocking object in this process. Ask for it before `async_object_of`."""
-    return form._portal
+    return form._portal  # noqa: SLF001
 
 
 def async_object_of(form: Blocking[Inner]) -> Inner:
     """The object that a blocking one stands for."""
-    return form._inner
+    return form._inner  # noqa: SLF001
 
 
 def renew_after_fork(form: Blocking[Inner], again: Callable[[], Blocking[Inner]]) -> None:
     """Let a forked process make an equal object by this function."""
-    form._recreate = again
+    form._recreate = again  # noqa: SLF001
 
 
 class BlockingContext(Blocking[Inner]):

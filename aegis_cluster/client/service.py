@@ -139,7 +139,7 @@ class _BlockService(Service):
         await self.block.enter_async_context(self._work)
 
     async def wait(self) -> None:
-        failures = self._work._failures()
+        failures = self._work._failures()  # noqa: SLF001
         crashes = (failure.happened.wait() for failure in failures)
         async with background_tasks(self._work.stopped(), *crashes) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -1,7 +1,6 @@
 """The parts of an engine that its producers, subscribers, groups and subscriptions use.
 
-An engine is the application's client object, and links are its connections. A sandbox is a test
-cluster with a clock that tests can advance.
+A sandbox is a test cluster with a clock that tests can advance.
 """
 
 from __future__ import annotations
@@ -203,7 +202,7 @@ class Session:
         await cluster.connect(cluster.deadline(self.request_timeout))
 
     def is_sending(self) -> bool:
-        return any(producer._is_sending() for producer in self.producers)
+        return any(producer._is_sending() for producer in self.producers)  # noqa: SLF001
 
     def is_writing(self) -> bool:
         """Whether messages or events wait for their acknowledgement."""

@@ -3,8 +3,6 @@
 These are pure functions. The leader of the metadata log, `__cluster/0`, calls them on its *ahead*
 table, which also contains commands that are not yet committed, so requests need not wait for
 earlier ones.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

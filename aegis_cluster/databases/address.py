@@ -38,7 +38,7 @@ class Address(NamedTuple):
     def of(cls, given: object) -> Address | None:
         """Return the address of a URL, a path or a target; None for anything else."""
         if isinstance(given, HasAddress):
-            return given._address
+            return given._address  # noqa: SLF001
         if not isinstance(given, str | os.PathLike):
             return None
         if isinstance(given, str) and _POSTGRES.match(given):

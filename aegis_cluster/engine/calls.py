@@ -391,7 +391,7 @@ class EngineCalls:
         and those that may or may not be stored.
         """
         deadline = self.deadline(timeout)
-        sending = self._own_producer()._publish_many(topic, messages, keys, deadline)
+        sending = self._own_producer()._publish_many(topic, messages, keys, deadline)  # noqa: SLF001
         if tracing.tracer is None:
             return await sending
         with tracing.tracer.sending(topic):
@@ -424,13 +424,13 @@ class EngineCalls:
 
     def _own_producer(self) -> Producer:
         if self._publisher is None:
-            self._publisher = self.producer()._for_engine()
+            self._publisher = self.producer()._for_engine()  # noqa: SLF001
         return self._publisher
 
     def _delayed_producer(self) -> Producer:
         """A receipt needs the answer of a majority for its id, whatever `acks` is configured."""
         if self._delayed_publisher is None:
-            self._delayed_publisher = self.producer(acks="quorum")._for_engine()
+            self._delayed_publisher = self.producer(acks="quorum")._for_engine()  # noqa: SLF001
         return self._delayed_publisher
 
     # ---- tasks
@@ -559,7 +559,7 @@ class EngineCalls:
         if self._task_publisher is None:
             from aegis_cluster.client.tasks.enqueueing import BATCH_SIZE
 
-            self._task_publisher = self.producer(acks="quorum", batch_size=BATCH_SIZE)._for_engine()
+            self._task_publisher = self.producer(acks="quorum", batch_size=BATCH_SIZE)._for_engine()  # noqa: SLF001
         return self._task_publisher
 
     # ---- delayed messages

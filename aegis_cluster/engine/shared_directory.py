@@ -102,7 +102,7 @@ class SharedDirectory:
             await self.close()
             raise
         self._cluster = self.another_client()
-        self._cluster._tasks.start(self._watch(self._cluster))  # it ends with the client
+        self._cluster._tasks.start(self._watch(self._cluster))  # it ends with the client  # noqa: SLF001
         return self._cluster
 
     async def _join(self) -> None:

@@ -383,7 +383,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             return
         if home.is_closed:
             for producer in tuple(self.session.producers):
-                producer._abandon()
+                producer._abandon()  # noqa: SLF001
             await self.session.close()
             await self._close_node()
             return
@@ -414,7 +414,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             # Callers of `publish` still wait for their receipts.
             producer.close(timeout=min(left, CLOSE_TIMEOUT_S))
             if producer in publishers
-            else producer._close(left, outwaits_quota=outwaits_quota)
+            else producer._close(left, outwaits_quota=outwaits_quota)  # noqa: SLF001
             for producer in self.session.producers
         )
 

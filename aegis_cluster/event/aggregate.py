@@ -55,7 +55,7 @@ class AggregateRoot:
         """
         # A model is an application's record class, such as a dataclass.
         if is_model(type(event.data)):
-            event._decode_data(*event._encoded_data())
+            event._decode_data(*event._encoded_data())  # noqa: SLF001
         kept = copy_event(event)
         version = self.version
         try:

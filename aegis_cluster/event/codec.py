@@ -109,7 +109,7 @@ def _encoded(
     event: Event, keys: SubjectKeys | None
 ) -> tuple[bytes | None, list[tuple[str, bytes | None]]]:
     # `_types` declares the class and field types of data that was a typed record.
-    value, headers = encode_payload(event.data) if event._types is None else event._encoded_data()
+    value, headers = encode_payload(event.data) if event._types is None else event._encoded_data()  # noqa: SLF001
     if event.subject is not None:
         if keys is None:
             raise Misuse(
@@ -163,7 +163,7 @@ def _made(
     event.aggregate_id = stream
     event.partition = partition
     event.offset = offset
-    event._time_ms = time_ms
+    event._time_ms = time_ms  # noqa: SLF001
     try:
         _take_headers(event, dict(headers))
     except (KeyError, AttributeError, ValueError, TypeError, CorruptRecord) as error:
@@ -173,7 +173,7 @@ def _made(
             offset=offset,
         ) from error
     if event.subject is None:
-        event._decode_data(value, headers)
+        event._decode_data(value, headers)  # noqa: SLF001
     else:
         _decrypt(event, event.subject, value or b"", headers, keys)
     return event
@@ -181,7 +181,7 @@ def _made(
 
 def _take_headers(event: Event, headers: dict[str, bytes | None]) -> None:
     event.event_type = headers[TYPE_HEADER].decode()  # type: ignore[union-attr]
-    event._id = _checked_id(headers[ID_HEADER])
+    event._id = _checked_id(headers[ID_HEADER])  # noqa: SLF001
     metadata = headers.get(METADATA_HEADER)
     event.metadata = {} if metadata is None else _json(metadata)
     if metadata is not None and (types := headers.get(METADATA_TYPES_HEADER)):
@@ -202,12 +202,12 @@ def _decrypt(
     data = None if keys is None else keys.decrypt(subject, event.event_id, value)
     if keys is None or data is None:
         event.data = ERASED
-        event._types = None
+        event._types = None  # noqa: SLF001
         return
     sealed = [(PAYLOAD_HEADER, mark) for name, mark in headers if name == SEALED_HEADER]
     if types := dict(headers).get(SEALED_TYPES_HEADER):
         sealed.insert(0, (TYPES_HEADER, keys.decrypt(subject, event.event_id, types)))
-    event._decode_data(data, sealed)
+    event._decode_data(data, sealed)  # noqa: SLF001
 
 
 def events_of(

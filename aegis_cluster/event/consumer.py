@@ -267,7 +267,7 @@ class EventConsumer:
         for events in self._read[partition]:
             if offset in events:
                 return events.pop(offset)
-        read = await self._store._scan(partition, offset, READ_EVENTS)
+        read = await self._store._scan(partition, offset, READ_EVENTS)  # noqa: SLF001
         if not read:
             if offset < (await self._store.engine.offsets(self._store.topic))[partition].log_start:
                 raise OffsetOutOfRange(f"{self._store.topic}/{partition} starts after {offset}.")

@@ -368,14 +368,14 @@ def upcast(event: Event, upcasters: Mapping[str, Upcaster]) -> Event:
             raise Misuse(f"The upcaster of {before!r} returned no event.")
         is_new = event is not stored
         event = copy_event(event)  # the upcaster may give one object to many events
-        event._upcast_from = (*earlier, before)
+        event._upcast_from = (*earlier, before)  # noqa: SLF001
         if is_new:
             event.take_place_of(stored)
         event.subject = subject or event.subject
         if event.event_type == before:
             return event
         # The declared field types were those of the old event type.
-        event._types = None
+        event._types = None  # noqa: SLF001
     raise Misuse(f"The upcasters of {event.event_type!r} lead round in circles.")
 
 

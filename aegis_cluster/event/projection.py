@@ -116,7 +116,7 @@ def _target_of(given: Any) -> Target:
         # `place` is the database's path or URL.
         return SQLiteTarget(address.place)
     target = PostgresTarget(address.place)
-    target._address = address
+    target._address = address  # noqa: SLF001
     return target
 
 
@@ -299,7 +299,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
 
     def state(self, key: str) -> Any:
         """The state of one key of a `StateProjection`; None if there was no event for it."""
-        rows = self.query(self._states()._sql(GET_STATE, self._target), (key,))
+        rows = self.query(self._states()._sql(GET_STATE, self._target), (key,))  # noqa: SLF001
         return unpacked(rows[0][0]) if rows else None
 
     def states(self) -> dict[str, Any]:
@@ -474,7 +474,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         now = asyncio.get_running_loop().time
         look_at = now() + positions.LOOK_S
         while True:
-            polled = await events._poll_whole(EVENTS_PER_COMMIT, PASS_S)
+            polled = await events._poll_whole(EVENTS_PER_COMMIT, PASS_S)  # noqa: SLF001
             end = events.checkpoint
             is_done = events.has_ended and not polled
             if end != begin or is_done:
@@ -491,7 +491,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
                     return False
                 look_at = now() + positions.LOOK_S
             if is_done:
-                if events._closed and self._staging and self._staging.is_active:
+                if events._closed and self._staging and self._staging.is_active:  # noqa: SLF001
                     raise _Closed
                 return True
 
@@ -550,7 +550,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             for addition in (versions.PACKED_STATES, versions.STORED_TYPES)
             if versions.supports_feature(addition, cluster.metadata.release)
         }
-        projection._may_pack = None if versions.STORED_TYPES in allowed else allowed
+        projection._may_pack = None if versions.STORED_TYPES in allowed else allowed  # noqa: SLF001
         while True:
             try:
                 return await self._calls.retrying(self._writer.apply, events, begin, end)
@@ -605,11 +605,11 @@ class ProjectionService(Service):
     """Runs a projection, and opens its runner unless the application has."""
 
     def __init__(self, runner: ProjectionRunner) -> None:
-        super().__init__(runner.label, runner._store.engine)
+        super().__init__(runner.label, runner._store.engine)  # noqa: SLF001
         self.runner = runner
 
     async def start(self, engine: StreamingEngine) -> None:
-        if not self.runner._is_open:
+        if not self.runner._is_open:  # noqa: SLF001
             await self.block.enter_async_context(self.runner)
 
     async def wait(self) -> None:

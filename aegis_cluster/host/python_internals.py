@@ -27,24 +27,24 @@ if TYPE_CHECKING:
 
 # ---- asyncio
 
-running_loop: Final[Callable[[], asyncio.AbstractEventLoop | None]] = asyncio._get_running_loop
+running_loop: Final[Callable[[], asyncio.AbstractEventLoop | None]] = asyncio._get_running_loop  # noqa: SLF001
 """A function that returns this thread's running loop, or None."""
-set_running_loop: Final = asyncio._set_running_loop
-enter_task: Final = asyncio._enter_task
+set_running_loop: Final = asyncio._set_running_loop  # noqa: SLF001
+enter_task: Final = asyncio._enter_task  # noqa: SLF001
 """Makes a task the current one of a loop."""
-leave_task: Final = asyncio._leave_task
-run_callback: Final = asyncio.Handle._run
+leave_task: Final = asyncio._leave_task  # noqa: SLF001
+run_callback: Final = asyncio.Handle._run  # noqa: SLF001
 """Runs a callback of a loop in its context, and reports its exception to the loop."""
 
 
 def abandon(task: asyncio.Task[Any]) -> None:
     """Let a task be collected unfinished, without a line in the log."""
-    task._log_destroy_pending = False  # type: ignore[attr-defined]
+    task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001
 
 
 def unseen_error(task: asyncio.Task[Any]) -> BaseException | None:
     """Return the error of a task if nobody has asked for it. The task no longer logs it."""
-    return task.exception() if task._log_traceback else None
+    return task.exception() if task._log_traceback else None  # noqa: SLF001
 
 
 def must_cancel(task: asyncio.Task[Any]) -> bool:
@@ -62,7 +62,7 @@ def run_nested(
 ) -> None:
     """Run this thread's loop from within one of its callbacks or tasks, until `is_done`. The other
     tasks are suspended meanwhile."""
-    ready = loop._ready
+    ready = loop._ready  # noqa: SLF001
     count = len(ready)
     suspended = []
     caller = asyncio.current_task(loop)
@@ -71,11 +71,11 @@ def run_nested(
     try:
         while not is_done():
             for handle in list(ready):
-                task = getattr(handle._callback, "__self__", None)
+                task = getattr(handle._callback, "__self__", None)  # noqa: SLF001
                 if isinstance(task, asyncio.Task) and not may_run(task):
                     ready.remove(handle)
                     suspended.append(handle)
-            loop._run_once()
+            loop._run_once()  # noqa: SLF001
     finally:
         ready.extendleft(reversed(suspended))
         while len(ready) < count:  # the interrupted turn has counted its callbacks
@@ -129,7 +129,7 @@ def watch_unawaited(dropped: Callable[[Any, FrameType | None], None]) -> None:
     warn = getattr(warnings, name, lambda _: None)
 
     def report(coroutine: Any) -> None:
-        dropped(coroutine, sys._getframe().f_back)
+        dropped(coroutine, sys._getframe().f_back)  # noqa: SLF001
         if coroutine.cr_origin is not None:
             warn(coroutine)
         else:  # Python's own function would name this line, and not that of the call
@@ -141,7 +141,7 @@ def watch_unawaited(dropped: Callable[[Any, FrameType | None], None]) -> None:
 
 # ---- threads
 
-thread_frames: Final = sys._current_frames
+thread_frames: Final = sys._current_frames  # noqa: SLF001
 """A function that returns the innermost frame of each thread, by its `ident`."""
 
 
@@ -150,7 +150,7 @@ def before_joining_threads(call: Callable[[], object]) -> None:
     import concurrent.futures.thread  # noqa: F401 - it registers that wait, and the last is first
 
     with suppress(RuntimeError):  # the interpreter ends already
-        threading._register_atexit(call)  # type: ignore[attr-defined]
+        threading._register_atexit(call)  # type: ignore[attr-defined]  # noqa: SLF001
 
 
 def join_threads() -> None:
@@ -172,7 +172,7 @@ def forget_daemons_of_pools() -> None:
     """Keep Python from waiting for the daemon threads of pools when the process ends."""
     from concurrent.futures import thread as pools
 
-    known: Any = pools._threads_queues
+    known: Any = pools._threads_queues  # noqa: SLF001
     for thread in [thread for thread in known if thread.daemon]:
         del known[thread]
 
@@ -295,7 +295,7 @@ def awaited_program(frames: Iterable[FrameType]) -> int | None:
 
 def has_basic_format(formatter: logging.Formatter) -> bool:
     """Whether a formatter is like the one that `logging.basicConfig` makes by default."""
-    return formatter._fmt == logging.BASIC_FORMAT
+    return formatter._fmt == logging.BASIC_FORMAT  # noqa: SLF001
 
 
 def _module(frame: FrameType) -> object:

@@ -4,8 +4,7 @@ A library may create many objects, and each engine costs threads and connections
 an engine, which is closed with the last of them. A process may also end without closing it, since
 all acknowledged data is on disk.
 
-An engine is the Aegis client, with an embedded node if it opens a directory. A `Portal` runs its
-event loop in another thread.
+A `Portal` runs its event loop in another thread.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ class SharedEngine:
             raise
         if (engine := self._engine).is_embedded:
             # The processes of a directory share one node. If that fails, the engine joins again.
-            self._portal.repairs(lambda: engine.session.has_failed, engine._rejoin)
+            self._portal.repairs(lambda: engine.session.has_failed, engine._rejoin)  # noqa: SLF001
 
     @property
     def here(self) -> SharedEngine:

@@ -2,8 +2,6 @@
 
 The idea: the supervisor starts them again within a second, and soon nothing else shows that they
 died. It notes each death in a file, which outlives the supervisor too; shards report its content.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

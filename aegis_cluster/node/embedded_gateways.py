@@ -1,8 +1,6 @@
 """The Kafka and HTTP gateway processes of an embedded node, which has no TCP ports itself.
 
 They reach it through sockets in a directory that only this user may enter.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

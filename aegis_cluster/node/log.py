@@ -6,8 +6,6 @@ delayed.
 
 The rule it protects: the log has a maximum size in memory and on disk (the current file and the
 previous one).
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

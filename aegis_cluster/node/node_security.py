@@ -3,8 +3,6 @@
 The idea: besides its own key pair, a running node has an *operator* key, which is created at every
 start and stored in its data directory. With it, the supervisor and anyone who can read that
 directory can send requests to this node's shards. Other nodes do not accept it.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

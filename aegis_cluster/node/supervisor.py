@@ -6,8 +6,6 @@ its exit, so the reason for a crash is in the log before the crash is reported.
 
 The rule it protects: shards never outlive this process. They are started only from the main thread
 and end with it in any case (`orphans`).
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ DuckDB passes to a data set which columns it needs and which conditions the rows
 only these fields are decoded, and only these offsets fetched.
 
 Column types are inferred from a sample, and the query is repeated until the records confirm them.
-Remarks are the warnings that come with a result. A feed is a CDC topic.
+Remarks are the warnings that come with a result.
 """
 
 from __future__ import annotations
@@ -193,7 +193,7 @@ class _PreparedQuery(NamedTuple):
             if (narrow := self._narrowed()) == self:
                 raise
         with suppress(*_OF_WRONG_COLUMNS):
-            return narrow._confirmed(take)
+            return narrow._confirmed(take)  # noqa: SLF001
         return self._confirmed(take)
 
     def _narrowed(self) -> _PreparedQuery:

@@ -9,8 +9,8 @@ exception is a query for a part of a large topic, and its answer says so.
 
 A field's `InferredType` is `MIXED_TYPE` if no type holds all values, and forced if the user has
 declared it. A name's stem ignores case and the prefix `payload_`. Remarks are warnings, such as
-about values that became null (`NulledValues`). A feed is a CDC topic. A shape is a field's
-`InferredType`. A `part` has records of one partition, with headers and event columns in `more`.
+about values that became null (`NulledValues`). A shape is a field's `InferredType`. A `part` has
+records of one partition, with headers and event columns in `more`.
 """
 
 from __future__ import annotations

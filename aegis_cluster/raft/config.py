@@ -2,8 +2,6 @@
 
 The rule it protects: a leader that has lost its quorum stops leading before another one can be
 elected, so `quorum_ticks < election_ticks_min`.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

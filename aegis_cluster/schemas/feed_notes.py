@@ -1,8 +1,7 @@
 """A connector's notes about its feed besides the catalog, for readers that want whole tables.
 
-A feed is the topic to which a connector writes a database's captured changes. If its first records
-are gone, a reader needs a later snapshot of each table. The connector notes the offsets of these
-snapshots in its control topic.
+If its first records are gone, a reader needs a later snapshot of each table. The connector notes
+the offsets of these snapshots in its control topic.
 """
 
 from __future__ import annotations

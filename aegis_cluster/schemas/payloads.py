@@ -52,7 +52,7 @@ class Payloads(Decoder):
 
     async def decoded(self, message: ReceivedMessage) -> ReceivedMessage:
         """The message with the JSON value of its payload, and that of its key as text."""
-        key, payload, *rest = message._init_arguments()
+        key, payload, *rest = message._init_arguments()  # noqa: SLF001
         has_key = names_a_schema(key)
         has_payload = isinstance(payload, bytes)
         if not (has_key or (has_payload and names_a_schema(payload))):

@@ -9,8 +9,6 @@ Threads: one loop owns the store and its parts. Only methods that are documented
 other threads, and they use only their arguments.
 
 The rule it protects: after a failed write or sync, a marker records what was durable.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -343,7 +343,7 @@ class Together(Aggregator):
     def _fields_read(self, role: str) -> dict[str, str]:
         fields: dict[str, str] = {}
         for name, part in zip(self._names, self._parts, strict=True):
-            fields |= part._fields_read(f"{role} for {name!r}")
+            fields |= part._fields_read(f"{role} for {name!r}")  # noqa: SLF001
         return fields
 
     def initial(self) -> list[Any]:

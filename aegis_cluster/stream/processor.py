@@ -7,8 +7,7 @@ A live table is a materialized table that follows updates and deletes: a databas
 read from its CDC topic (its feed), or a join, group or view of such tables. To fill a step is to
 backfill its state from earlier records.
 
-A step is a node of the topology, and a port is one output of a step. An engine is a client of the
-cluster.
+A step is a node of the topology, and a port is one output of a step.
 """
 
 from __future__ import annotations

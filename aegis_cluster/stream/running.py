@@ -134,7 +134,7 @@ async def start(
         directory = _durable_if_writable(engine, topology.application_id) or directory
     state_folder = StateFolder(directory)
     running = Running(engine, layout, settings, folder=state_folder, on_restore=on_restore)
-    await running._start()
+    await running._start()  # noqa: SLF001
     return running
 
 
@@ -142,8 +142,8 @@ def state_directory(
     engine: StreamingEngine, application_id: str, state_dir: str | Path | None = None
 ) -> Path:
     """Return the directory with the state files of an application's workers on this machine."""
-    if not state_dir and engine._node is not None:  # it is copied and deleted with the logs
-        return embedded_state_directory(engine._node.path, application_id)
+    if not state_dir and engine._node is not None:  # it is copied and deleted with the logs  # noqa: SLF001
+        return embedded_state_directory(engine._node.path, application_id)  # noqa: SLF001
     folder = bounded_name(application_id, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
     return Path(state_dir or _default_dir(), engine.cluster.metadata.cluster_id, folder)
 

@@ -67,7 +67,7 @@ if not TYPE_CHECKING:  # applications may also import these from here
 def _receipt(portal: Portal, inner: message.Receipt) -> Receipt:
     from aegis_cluster.sync.messages import Receipt
 
-    return Receipt._of(portal, inner)
+    return Receipt._of(portal, inner)  # noqa: SLF001
 
 
 def _history_message(portal: Portal, inner: message.ReceivedMessage) -> ReceivedMessage:
@@ -327,7 +327,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         portal = Portal()
         inner = self._inner
         # This function tells whether the application has dropped its references to the engine.
-        inner._is_dropped = portal.drop_test()
+        inner._is_dropped = portal.drop_test()  # noqa: SLF001
         try:
             portal.run(opening())
         except BaseException:
@@ -354,13 +354,13 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         self._current_portal = NO_PORTAL
         self._recreate = None
         if portal.was_open_at_fork:
-            self._take_state_from(StreamingEngine(self._inner._unopened()))
+            self._take_state_from(StreamingEngine(self._inner._unopened()))  # noqa: SLF001
         portal.end_engine(work)
 
 
 def _connected_again(inherited: engine.StreamingEngine) -> StreamingEngine:
-    replacement = inherited._unopened()
-    return StreamingEngine(replacement)._opened_by(replacement._connect_again)
+    replacement = inherited._unopened()  # noqa: SLF001
+    return StreamingEngine(replacement)._opened_by(replacement._connect_again)  # noqa: SLF001
 
 
 def portal_and_engine(of: StreamingEngine) -> tuple[Portal, engine.StreamingEngine]:

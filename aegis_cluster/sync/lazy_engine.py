@@ -73,18 +73,18 @@ class LazyEngine(StreamingEngine):
             return False
         if portal.is_closed:  # the process ends, and only an `atexit` function may open it again
             return threading.current_thread() is not threading.main_thread()
-        return not self._inner._needs_successor()
+        return not self._inner._needs_successor()  # noqa: SLF001
 
     def _open(self) -> None:
         is_renewed = self._current_portal is not NO_PORTAL
         if is_renewed:
-            successor = self._inner._unopened()
+            successor = self._inner._unopened()  # noqa: SLF001
             super().close(timeout=0)
             self._inner = successor
         inner = self._inner
         waits = inner.is_embedded and not is_renewed
-        self._opened_by(inner.start if waits else inner._connect_again)
-        self._current_portal.repairs(lambda: inner.session.has_failed, inner._rejoin)
+        self._opened_by(inner.start if waits else inner._connect_again)  # noqa: SLF001
+        self._current_portal.repairs(lambda: inner.session.has_failed, inner._rejoin)  # noqa: SLF001
         self._current_portal.close_last()
 
     def __enter__(self) -> Self:

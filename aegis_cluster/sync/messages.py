@@ -68,7 +68,7 @@ class ReceivedMessage(message.ReceivedMessage[PayloadT]):
     __slots__ = ("_inner", "portal")
 
     def __init__(self, portal: Portal, inner: message.ReceivedMessage) -> None:
-        super().__init__(*inner._init_arguments(inner.source))
+        super().__init__(*inner._init_arguments(inner.source))  # noqa: SLF001
         self.portal = portal
         """Only this package uses the portal."""
         self._inner = inner

@@ -43,7 +43,7 @@ P = ParamSpec("P")
 class Pending(Blocking[pending.Pending]):
     """A message that is being sent; see `aegis_cluster.Pending`."""
 
-    result = blocking_wrapped(Receipt._of, pending.Pending.receipt)
+    result = blocking_wrapped(Receipt._of, pending.Pending.receipt)  # noqa: SLF001
 
     def __init__(self, portal: Portal, pending: pending.Pending) -> None:
         self._current_portal = portal  # a call of the base class would take a tenth of a `send`
@@ -60,7 +60,7 @@ class ThreadPosting(PostMixin, BlockingContext[Sender]):
 
     def _queue_for(self, topic: str, size: int, *, has_key: bool) -> PostQueue:
         queue: PostQueue = self._portal.run(
-            self._inner._queue_in_time(topic, size, has_key=has_key)
+            self._inner._queue_in_time(topic, size, has_key=has_key)  # noqa: SLF001
         )
         self._queues = queue.posts.queues
         return queue
@@ -96,7 +96,7 @@ def _queueing(method: Callable[Concatenate[Any, P], Any]) -> Method[P, Pending]:
         portal = self._portal
         inner = self._inner
         sending = functools.partial(inner_send, inner, topic, message, **keywords)
-        sent, self._queues = portal.run(inner._sent_by_thread(topic, sending))
+        sent, self._queues = portal.run(inner._sent_by_thread(topic, sending))  # noqa: SLF001
         return Pending(portal, sent)
 
     return cast("Method[P, Pending]", send)

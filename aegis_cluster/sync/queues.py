@@ -138,7 +138,7 @@ class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Gen
         config = RunConfig(concurrency, time_limit, retry_delay, max_retry_delay)
         portal = self._portal
         with process_end.stopped_by_sigterm(self.stop):
-            portal.run(self._inner._run(handler, config, functools.partial(LeasedMessage, portal)))
+            portal.run(self._inner._run(handler, config, functools.partial(LeasedMessage, portal)))  # noqa: SLF001
 
     def name_handler(self, handler: object) -> None:
         """Name the handler before the queue opens. It is for this package."""

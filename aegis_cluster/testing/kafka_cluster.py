@@ -141,7 +141,7 @@ def kafka_cluster(*, directory: Path | None = None, **keywords: Any) -> Iterator
                     servers,
                     engine,
                     urls,
-                    ",".join(async_object_of(engine)._bootstrap),
+                    ",".join(async_object_of(engine)._bootstrap),  # noqa: SLF001
                     brokers=brokers,
                     _keeper=keeper,
                 )

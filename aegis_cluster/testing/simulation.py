@@ -10,8 +10,6 @@ from the seed, and `Report.trace` is a hash of everything that was delivered.
 The `FaultScheduler` injects the faults of the `Plan`, and `ReplicaWatch` checks Raft's invariants.
 An `OffsetClient` polls end offsets, and `ShortLivedTopic` creates and deletes a topic again and
 again.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

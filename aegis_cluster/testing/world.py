@@ -11,8 +11,7 @@
 
 The rule it protects: the same seed always gives the same run.
 
-A shard is a worker process of a node. A cluster writes the formats of the release at which it is
-finalized.
+A cluster writes the formats of the release at which it is finalized.
 """
 
 from __future__ import annotations

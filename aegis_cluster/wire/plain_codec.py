@@ -499,9 +499,9 @@ def iter_messages(
         message: Any = new_instance(kind)
         is_json = headers and headers == json_headers
         if (headers and not is_json) or not key or not key.isascii():
-            message._key = decode_key(key, headers)
+            message._key = decode_key(key, headers)  # noqa: SLF001
         else:
-            message._key = key.decode()
+            message._key = key.decode()  # noqa: SLF001
         if is_json and value and len(value.translate(None, _NO_BRACKETS)) <= PAYLOAD_DEPTH_MAX:
             try:
                 payload = decoders.json(value)
@@ -509,13 +509,13 @@ def iter_messages(
                 payload = decode_payload(value, headers)
         else:
             payload = decode_payload(value, headers) if headers else value
-        message._payload = payload
-        message._headers = headers
-        message._time_ms = time_ms
-        message._offset = offset
-        message._place = place
-        message._stored_value = value
-        message._stored_headers = headers
+        message._payload = payload  # noqa: SLF001
+        message._headers = headers  # noqa: SLF001
+        message._time_ms = time_ms  # noqa: SLF001
+        message._offset = offset  # noqa: SLF001
+        message._place = place  # noqa: SLF001
+        message._stored_value = value  # noqa: SLF001
+        message._stored_headers = headers  # noqa: SLF001
         yield message
 
 

@@ -357,7 +357,11 @@ class Ticker(BackgroundActivity):
         started_ms = self._started_ms = self._started_ms or time_ms
         timing = schedule.timing
         ticks, state = advance(
-            stored.state, timing, schedule._policy, started_ms=started_ms, now_ms=time_ms
+            stored.state,
+            timing,
+            schedule._policy,  # noqa: SLF001
+            started_ms=started_ms,
+            now_ms=time_ms,
         )
         if not versions.supports_feature(
             versions.SCHEDULE_VERSIONS, self._session.cluster.metadata.release
@@ -377,7 +381,7 @@ class Ticker(BackgroundActivity):
         as_tasks = schedule.has_tasks or had_tasks
         state = replace(state, message=self._message_to_store(earlier, state, ticks))
         if state != stored.state:
-            messages = [] if as_tasks else list(map(schedule._message, ticks))
+            messages = [] if as_tasks else list(map(schedule._message, ticks))  # noqa: SLF001
             held = await self._enqueue(ticks) if as_tasks else {}
             planned = state
             ticks = [tick for tick in ticks if tick not in held]

@@ -93,7 +93,7 @@ class ScheduleStore:
         await self._engine.cluster.check_acls([need], self._engine.deadline(None))
 
     async def read(self, name: str) -> StoredSchedule:
-        page = await self._events._page(_stream(name), None, self._engine.deadline(None))
+        page = await self._events._page(_stream(name), None, self._engine.deadline(None))  # noqa: SLF001
         head = page.head
         state = None
         for version, record in page.records:

@@ -1,6 +1,6 @@
 """A decorated function, whose calls can be enqueued.
 
-An engine is a client of the cluster. The sender is the engine or transaction that enqueues a call.
+The sender is the engine or transaction that enqueues a call.
 """
 
 from __future__ import annotations

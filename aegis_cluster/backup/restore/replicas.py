@@ -2,8 +2,8 @@
 
 No write-ahead log is needed, because the next attempt writes them anew; see `downloads`.
 
-A frame is a log entry. Runs are the sorted files in which an event store keeps its table of
-streams, and scavenging removes its deleted events.
+Runs are the sorted files in which an event store keeps its table of streams, and scavenging removes
+its deleted events.
 """
 
 from __future__ import annotations

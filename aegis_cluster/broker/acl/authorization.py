@@ -9,8 +9,6 @@ The rule it protects: no handler gets a request whose permissions (needs) are un
 
 A `ResourcePermission` finds the resources in a request that need one permission. A client's `proof`
 is the authenticated identity of its key. An `Exchange` is a request with its reply.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Lists the client keys that a node accepts, warns of doubtful ones, issues and revokes keys.
-
-A shard is one of a node's broker processes.
-"""
+"""Lists the client keys that a node accepts, warns of doubtful ones, issues and revokes keys."""
 
 from __future__ import annotations
 

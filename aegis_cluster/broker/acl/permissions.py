@@ -7,8 +7,6 @@ request claims.
 In the names of requests, `Later` means delayed messages, `Letters` dead letters, `Parked` failed
 messages that a queue has set aside, and `Feed` a CDC topic. `Stamps` are the logical timestamps of
 events, and `hosted` groups are those of Kafka clients.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 A grant records the preset or ACL that a user was given with `aegis acl add`. Key users are those
 who can log in with a client key; one of them has to remain an administrator.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

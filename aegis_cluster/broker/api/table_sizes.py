@@ -1,7 +1,4 @@
-"""Counts the entries of a shard's tables that grow with use, for its status and metrics.
-
-A shard is one of a node's broker processes.
-"""
+"""Counts the entries of a shard's tables that grow with use, for its status and metrics."""
 
 from __future__ import annotations
 

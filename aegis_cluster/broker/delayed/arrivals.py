@@ -8,8 +8,6 @@ The rule it protects: an outbox batch is appended once, however often and late i
 
 A `ForwardBatch` request (`ship`) carries the batch, and a `DelayAnnotation` (`note`) is the
 metadata stored in a frame.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

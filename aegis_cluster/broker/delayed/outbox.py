@@ -3,8 +3,6 @@
 The batches go from `__subscriptions` to `__later+`. They have tasks with a caller-chosen id, and
 messages with long retry delays that were spilled out of a coordinator's memory.
 `broker.subscriptions.spilling` describes their whole way.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ delivers a batch from one log to another exactly once, and a `DelayAnnotation` i
 log entry.
 
 A follower here is a `TimetableReplica`, which follows its log on the Raft leader too.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -10,8 +10,6 @@ It works in rounds, one at a time:
 
 The rule it protects: every round decides on a timetable that has all earlier decisions, and only
 outbox batches that are committed here are sent.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

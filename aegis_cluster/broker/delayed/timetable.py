@@ -19,8 +19,6 @@ log's monotonic clock. A `DelayAnnotation` is a frame's metadata, and `CopyForwa
 to the log's end. `STAGED` entries are tasks of transactions, and `FILED` ones store task results.
 If the leader's clock seemed wrong, `doubted` is the requested time of day, and `least` the earliest
 due time.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -10,8 +10,6 @@ covers restarts, new replicas and a lost index file.
 
 The rule it protects: an answer contains every requested version, each from a frame whose own
 annotation confirms it. If the index does not match the log, it is deleted and rebuilt.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 The trees hold the versions and settings of streams. A `TableStorage` connects those of one
 partition to their runs (SSTables), and to the shard's memory budget.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

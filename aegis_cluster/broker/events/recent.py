@@ -4,8 +4,6 @@ A span locates consecutive events of one stream in a frame (log entry).
 
 The rule it protects: cached spans last for one term, in which the last append that got a version is
 the one that has it. So the span of an aborted transaction is replaced before anybody asks for it.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

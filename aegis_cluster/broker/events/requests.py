@@ -10,8 +10,6 @@ append to them have to retry.
 Each append gets a stamp, a hybrid logical timestamp by which readers merge partitions. Sealing a
 stamp promises that no lower one will be written. Marks are changes of a stream's settings, and a
 frame's annotation lists its streams and versions.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ each partition are written in one transaction, which a crash may undo. Entries a
 with the log when they are used, and the index is rebuilt if they do not match.
 
 Only the shard's helper thread uses this index, because its calls block.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Each append stores a point: the connector's fencing epoch, its position (`major`, `minor`) in the
 source database, and opaque data of its own (`mark`). `ahead_index` is the log index of the newest
 uncommitted point, and `moved_in` the term in which the position last advanced.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

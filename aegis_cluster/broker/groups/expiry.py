@@ -5,8 +5,6 @@ or commit takes that note away. So the time survives restarts and changes of the
 none of it passes before the setting is made.
 
 The rule it protects: a group with a member, an open transaction or a pending command stays.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 A subject identifies the reporting consumer. Until the cluster's upgrade is finalized, reports stay
 in the coordinator's memory.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

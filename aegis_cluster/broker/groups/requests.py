@@ -5,8 +5,6 @@ leadership (read index).
 
 Hosted members are Kafka clients, whose group protocol a gateway (their host) runs. The heading is
 the gateway's state of such a group as a whole.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

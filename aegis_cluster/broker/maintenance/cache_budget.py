@@ -2,8 +2,6 @@
 
 The first two have limits of their own, and frames (log entries) get what these leave. Frames yield
 because they are the cheapest to read again: the operating system has usually cached them too.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

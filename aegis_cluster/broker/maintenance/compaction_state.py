@@ -5,8 +5,6 @@
 `CleanPoint` is what the log records about all replicas: the frames (log entries) that they
 hold, how far they have compacted, and which tombstones have expired. A cluster writes it only once
 its upgrade is finalized. What a `CleanPoint` covers is called settled.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The advice for a full disk: what takes most of it, and which command frees that.
-
-A shard is one of a node's broker processes.
-"""
+"""The advice for a full disk: what takes most of it, and which command frees that."""
 
 from __future__ import annotations
 

@@ -8,8 +8,6 @@ removes them.
 
 The rule it protects: a reader that began at the start of the log gets the tombstone of every value
 that it has seen, if it ends within the tombstones' time, whichever replicas it has read from.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -9,8 +9,6 @@ The rule it protects: no node loses its way back to the older release without it
 consent. Every process of every node has to run the new program, and to answer unless the operator
 has given the node up. A node that is alone in its cluster may finalize by itself, once it is asked
 for something that the older program can't read, and only as far as that needs.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

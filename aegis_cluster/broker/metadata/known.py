@@ -7,8 +7,6 @@ A process that has just started only knows the old state on its disk. It must no
 does not exist until it has caught up with the controller once: a new client has no index yet that
 it could ask for. From then on the metadata is *fresh* until the process ends. While connected it is
 at most one heartbeat behind, and clients name the index that they need.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

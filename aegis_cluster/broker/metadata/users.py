@@ -1,7 +1,4 @@
-"""Handles requests about users: the controller changes them, and every shard can list them.
-
-A shard is one of a node's broker processes.
-"""
+"""Handles requests about users: the controller changes them, and every shard can list them."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 `LeaderReport` describes a partition that is led here. A `NodeDependency` is a reason why a node
 cannot be drained or removed yet.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ cache of this controller. Its successor makes a new one from the same metadata t
 The rule it protects: a node is removed only after a round of reports that began when it was already
 empty, and in which every node that answers knew that. A leader with older metadata could add it
 again.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

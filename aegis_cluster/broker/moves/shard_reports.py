@@ -2,8 +2,6 @@
 
 The rule it protects: a node counts as down only once it has missed requests for its report for a
 while. A link that is only just being opened says nothing about it.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

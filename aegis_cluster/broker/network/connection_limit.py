@@ -2,8 +2,6 @@
 
 The idea: a connection above the limit is accepted for a moment, so that its greeting can be
 answered with the reason. Then it is closed, and its client tries again.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """A request together with the way to answer it, which every handler of a shard gets.
 
 A handler calls `reply` or `refuse` exactly once, at once or later, or it raises its refusal.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

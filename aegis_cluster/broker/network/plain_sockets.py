@@ -11,8 +11,6 @@ The rules it protects:
 - Unidentified clients take no capacity from others: a handshake has a deadline, and if too many are
   under way, the oldest is cut.
 - The other ends hear from a busy shard, too.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ The rules it protects:
   sent on the next one.
 - No socket is reachable from other machines without keys, unless the node's file allows it.
 
-A shard is one of a node's broker processes. An origin identifies a connection to a listener.
+An origin identifies a connection to a listener.
 """
 
 from __future__ import annotations

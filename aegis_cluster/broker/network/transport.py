@@ -2,8 +2,6 @@
 
 The idea: a `Shard` decides and a `Transport` moves bytes. Every call returns at once. The transport
 never retries, so messages can be lost, and the callers have to expect that.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ One thread syncs the journal, one writes checkpoints, one reads from disk, and o
 Results return through a queue, and a pipe wakes the shard's loop. Errors that a job expects are
 part of its result. Any exception that it raises is raised again on the owner's thread, which ends
 the process.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

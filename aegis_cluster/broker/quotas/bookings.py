@@ -1,7 +1,4 @@
-"""Charges ("books") a shard's bytes to a quota at the controller, which tracks all rates.
-
-A shard is one of a node's broker processes.
-"""
+"""Charges ("books") a shard's bytes to a quota at the controller, which tracks all rates."""
 
 from __future__ import annotations
 

@@ -11,8 +11,6 @@ quota.
 
 A `Budget` identifies one quota. The `RateLimiter` pays for bytes by booking them at the controller,
 and a `ThrottledTransfer` is a callback that waits in its queue.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ of date. If a partition no longer needs its replica here, the log of that replic
 
 The rule it protects: a removed replica is never opened again, for it would vote with an empty log.
 The metadata on disk may be older than the removal, so nothing is opened until it has caught up.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ this replica keeps the write until it leads, or can name the leader.
 
 The rule it protects: a partition that finds no leader delays the others only briefly. A client gets
 one answer for all batches of a request, so they only wait for the first `WAIT_MS` of an election.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

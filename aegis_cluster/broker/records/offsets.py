@@ -3,8 +3,6 @@
 A client can also check whether its checkpoint (a stored offset) belongs to this log's history. It
 then gets the timeline, which has the first offset and the times of each recent term, and a
 fingerprint of the frame (log entry) before that offset.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

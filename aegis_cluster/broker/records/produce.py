@@ -6,8 +6,6 @@ reply fields:    [[code, base_offset, time_ms] or [code, message, details], ...]
 
 The broker decodes no record that it appends. It checks the header fields that it relies on
 (`check_client_batch`).
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

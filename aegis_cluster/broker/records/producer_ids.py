@@ -2,8 +2,6 @@
 
 A block belongs to one process for ever. When the process ends, the rest of its block is lost, so no
 id is ever assigned twice.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ crash, and reach a node that comes back much later.
 
 The rule it protects: an offset that a reader is known to have passed is never given to another
 record. The new leader skips such offsets with batches that have no records.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

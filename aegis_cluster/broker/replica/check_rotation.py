@@ -2,8 +2,6 @@
 
 The idea: it takes a millisecond just to touch a thousand replicas that are in no processor cache.
 So of hundreds, each check sees a share, and a shard's idle cost hardly grows with their number.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

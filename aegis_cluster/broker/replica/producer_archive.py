@@ -4,8 +4,6 @@ The idea: a page never changes. A bit mask in memory says which of its rows stil
 a producer writes nothing, and a snapshot only has to copy the list of pages.
 
 The rule it protects: rows keep the order in which they were added.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The state of one idempotent producer in a partition, and the check of its sequence numbers.
 
 `producers` keeps these states in a table, and describes the protocol.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -17,8 +17,6 @@ its contents nor its snapshots; see `producer_memory`.
 The rule it protects: a repeated batch gets its original offset, after any number of leader changes.
 A batch that may be a repeat is refused, and never silently accepted. An epoch accepts nothing after
 the marker that ends it, and no marker is appended twice.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

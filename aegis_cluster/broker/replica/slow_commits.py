@@ -7,8 +7,6 @@ in "The Tail at Scale"). With a fixed time, a busy machine would ask all members
 which makes it busier.
 
 The Raft core counts in ticks, which are much longer than a commit (`raft/lazy_replication.py`).
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

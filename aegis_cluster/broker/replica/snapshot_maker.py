@@ -6,8 +6,6 @@ then writes the file and syncs it. So the loop is never delayed by more than one
 
 The rule it protects: a snapshot is only reported once it is durable. So a log is only cut to a
 snapshot that survives a power failure.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

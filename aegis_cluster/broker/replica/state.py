@@ -4,8 +4,6 @@ Every replica applies the same frames in index order. Only the leader can also u
 (see `producers`). The whole state can be written to a snapshot and read again in *slices*. These
 are chunks of limited size that all belong to the same moment, so a large state never delays the
 shard's loop.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -8,8 +8,6 @@ the removed records end, so that a reader who lacks only transaction markers has
 
 The rule it protects: a timeline has only entries that are certain. A replica may know fewer entries
 than another, after an upgrade.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -10,8 +10,6 @@ A subscription is *live* while it is loaded for its consumers. Its token changes
 or reset, its periods are the times between those, and its rules are its options. Parked messages
 have failed and wait for an operator. A `manager` keeps the states of a topic's tasks, with their
 claims on unique names.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ A failed message is either a dead letter in another topic, or *parked* in the qu
 queue's loaded state, whose token changes with a reset.
 
 A settled message is not delivered again. A task's record is its stored state, and a `Lookup` holds
-the records that were read. A shard is one of a node's broker processes.
+the records that were read.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ gateways *offer* them in a poll. A *mark* is an ack, nack or lock extension. *Pa
 failed and wait for an operator, and *holds* keep retention from unfinished messages. New features
 need a cluster whose upgrade is finalized.
 
-A shard is one of a node's broker processes. A `LiveSubscription` is a subscription in use, with its
-uncommitted state and its consumers.
+A `LiveSubscription` is a subscription in use, with its uncommitted state and its consumers.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ The rule it protects (KIP-890, part 1): a partition accepts a transaction's batc
 coordinator knows that the transaction is open and includes this partition. So every transaction
 that is open here gets its marker. None can hold readers back for longer than its timeout, whatever
 a client sends and however late.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -10,8 +10,6 @@ sent before its decision is committed.
 An identity is a producer id and epoch. A producer either gets a new epoch with each transaction, or
 keeps it and numbers its transactions by a *serial*. A recovery from a lost majority may have lost
 the end of a log.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

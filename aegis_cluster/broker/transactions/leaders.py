@@ -1,7 +1,4 @@
-"""Our best guess at who leads a log. A wrong guess is corrected by the reply.
-
-A shard is one of a node's broker processes.
-"""
+"""Our best guess at who leads a log. A wrong guess is corrected by the reply."""
 
 from __future__ import annotations
 

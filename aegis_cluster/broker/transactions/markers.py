@@ -4,8 +4,6 @@ The sender calls the leader of each log over the links between shards. If a call
 replica that does not lead, the coordinator sends the marker again. The receiving leader appends the
 marker unless it is already there, and answers once it is committed. Both steps can be repeated
 safely.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

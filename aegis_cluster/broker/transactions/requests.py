@@ -2,8 +2,6 @@
 
 Every answer about a transaction's state depends on a committed log entry or a confirmed leadership
 (read index).
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

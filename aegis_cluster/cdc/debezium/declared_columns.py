@@ -57,16 +57,16 @@ class DeclaredColumns:
         self._connection: Any = None
         self._thread: ThreadPoolExecutor | None = None
         if isinstance(source, SQLiteSource):
-            uri = f"{source._path.resolve().as_uri()}?mode=rw"  # this mode creates no file
+            uri = f"{source._path.resolve().as_uri()}?mode=rw"  # this mode creates no file  # noqa: SLF001
             self._connect = partial(sqlite3.connect, uri, uri=True)
             self._declared = _sqlite
             self._error = sqlite3.Error
         elif isinstance(source, PostgresSource):
-            self._connect = partial(postgres.connect_reader, source._dsn)
+            self._connect = partial(postgres.connect_reader, source._dsn)  # noqa: SLF001
             self._declared = _postgres
             self._error = postgres_library().Error
         elif isinstance(source, MySQLSource):
-            address = source._address
+            address = source._address  # noqa: SLF001
             self.database = address.database
             self._connect = partial(mysql.connect, address)
             self._declared = _mysql

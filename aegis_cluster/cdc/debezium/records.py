@@ -7,7 +7,7 @@ converter writes them. An old row has all columns, even if the database sent onl
 columns are null, or have an empty value if they are declared NOT NULL.
 
 The `before_and_after` of a change are its rows before and after. `UNCHANGED` is a TOAST value that
-PostgreSQL has not sent. The feed is the CDC topic from which the changes come.
+PostgreSQL has not sent.
 """
 
 from __future__ import annotations

@@ -188,7 +188,7 @@ def connect(address: Address) -> Any:
 
 def drop(connection: Any) -> None:
     """Close a connection without a word to the server, which may not answer."""
-    connection._force_close()
+    connection._force_close()  # noqa: SLF001
 
 
 def is_mariadb(connection: Any) -> bool:
@@ -263,7 +263,7 @@ class LogReader:
             fetch_rows(
                 connection, "SET @slave_gtid_strict_mode = 0, @slave_gtid_ignore_duplicates = 0"
             )
-        connection._execute_command(command, request)
+        connection._execute_command(command, request)  # noqa: SLF001
         self._is_checked = False
         """Whether the events of this file end with a checksum."""
         self._packed: Iterator[Event] = iter(())
@@ -283,7 +283,7 @@ class LogReader:
 
     def _received(self) -> Event:
         try:
-            packet = self._connection._read_packet()
+            packet = self._connection._read_packet()  # noqa: SLF001
         except import_driver().MySQLError as error:
             if error.args and error.args[0] == _LOST_LOG:
                 raise LostLog(str(error.args[-1])) from error

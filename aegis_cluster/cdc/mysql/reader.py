@@ -451,7 +451,7 @@ class MySQLReader:
         """Whether the reader should not wait for the next transaction."""
         if self._stream.saw_ddl or self._overlap or (not self._is_live and self._is_settled):
             return True
-        self._is_behind = system.is_readable(self._dump._sock)
+        self._is_behind = system.is_readable(self._dump._sock)  # noqa: SLF001
         return not self._is_behind or system.monotonic() >= self._watched_at + 2 * WATCH_S
 
     def _watch(self, *, is_idle: bool) -> None:

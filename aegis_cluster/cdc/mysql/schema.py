@@ -5,9 +5,9 @@ by its text, and by the catalog as it was *settled*: as it was read at the strea
 Each time the stream gets there, the two catalogs are compared. A difference that no statement has
 explained has its table read again.
 
-A look is one reading of the catalog. A link is a cascading foreign key or a MERGE table, by which
-a write changes another table without the log. A mark is the connector's stored resume state,
-whose `Notes` describe the catalog. The feed is the topic that gets the captured changes.
+A look is one reading of the catalog. A link is a cascading foreign key or a MERGE table, by which a
+write changes another table without the log. A mark is the connector's stored resume state, whose
+`Notes` describe the catalog.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ connector finds what changed while none was running.
 An administrator may have created or altered it. Snapshots follow its lists of columns and its row
 filters. Any other setting that is not known to leave the stream whole is refused.
 
-A stamp is a `CatalogFingerprint`. The feed is the topic that gets the captured changes.
+A stamp is a `CatalogFingerprint`.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ class SourceTables:
             raise Misuse(f"A {type(source).__name__} cannot be verified.")
         self._source = source
         self._rate = rows_per_second
-        self._worker = InspectorThread(source.name, source._explained)
+        self._worker = InspectorThread(source.name, source._explained)  # noqa: SLF001
         self._probe: SourceInspector
 
     async def __aenter__(self) -> SourceTables:

@@ -3,8 +3,6 @@
 A `Rule` is one ACL, and a `Permission` is an operation on a resource. A `Grant` is what was asked
 for: one ACL, or a preset, the set of ACLs for a role. The cluster records grants, so that removing
 one keeps the ACLs of others. `separate` gives a CDC feed its own control topic.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The lags of many groups or subscriptions, for a list of them.
-
-A shard is one of a node's broker processes.
-"""
+"""The lags of many groups or subscriptions, for a list of them."""
 
 from __future__ import annotations
 

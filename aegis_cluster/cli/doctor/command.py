@@ -1,6 +1,6 @@
 """`aegis doctor`: finds the nodes to check, and prints the results, the worst first.
 
-The area "doors" covers network listeners. A shard is a worker process of a node.
+The area "doors" covers network listeners.
 """
 
 from __future__ import annotations

@@ -152,11 +152,11 @@ class ShownCapture(Service):
         capture = self._capture
         checked = None
         while True:
-            connector = capture._connector
+            connector = capture._connector  # noqa: SLF001
             tables = connector.tables if connector else None
             if tables and tables is not checked:
                 checked = tables
-                capture._warn("names", self._config.unmatched(tables))
+                capture._warn("names", self._config.unmatched(tables))  # noqa: SLF001
             await asyncio.sleep(LOOK_S)
 
 
@@ -180,7 +180,7 @@ class Follower(Service):
     async def start(self, engine: StreamingEngine) -> None:
         self.block.push(self._ended)
         follower = self.running = await self.block.enter_async_context(self._make())
-        follower._failure.on_change = lambda _: None  # it gets the name from the file
+        follower._failure.on_change = lambda _: None  # it gets the name from the file  # noqa: SLF001
         follower.on_progress = partial(self._warn, None)
         follower.on_problem = lambda error: self._warn(f"{self.name} waits: {error}")
 
@@ -191,7 +191,7 @@ class Follower(Service):
         return await self.running.healthy(timeout=timeout)
 
     def _warn(self, warning: str | None) -> None:
-        self._capture._warn(self.name, warning)
+        self._capture._warn(self.name, warning)  # noqa: SLF001
 
     def _ended(self, _kind: Any, error: BaseException | None, _trace: Any) -> None:
         if isinstance(error, Exception):

@@ -189,7 +189,7 @@ async def _require_plain_store(
     store: EventStore, runner: ProjectionRunner, name: str, topic: str | None
 ) -> None:
     """Refuse to read events in another way than the application that has built the tables."""
-    stored = await runner._how_built()
+    stored = await runner._how_built()  # noqa: SLF001
     upcast = await upcast_types(store, store.engine.deadline(None))
     if upcast and not (stored and stored.options):
         raise Misuse(

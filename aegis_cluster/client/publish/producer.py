@@ -6,8 +6,6 @@ one, or all at once with `flush`.
 
 After an unknown outcome the producer takes a new epoch before it continues (KIP-360). The cluster
 then refuses late copies of the message: it is stored before all newer messages, or never.
-
-The engine is the `StreamingEngine`, the client object that creates producers.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ class TransactionalProducer(ProducerIdentity):
 
     async def close(self) -> None:
         if self._open is not None:
-            await self._open._abandon()
+            await self._open._abandon()  # noqa: SLF001
 
 
 class Transaction(LoopPostMixin, LegacyMethods):

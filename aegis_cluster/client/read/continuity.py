@@ -6,8 +6,6 @@ snapshot has the ids, terms and offsets of its original.
 A checkpoint has a `Point` for each partition: the next offset, and a fingerprint (append time and
 hash) of the batch before it. `FoundHistory` is the leader's account of that offset and of the times
 of its Raft terms.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -12,8 +12,6 @@ for them; every reply of a leader lists the aborted ranges.
 
 Leaders return frames: Raft log entries with a batch and optional metadata (the annotation). A
 fingerprint identifies a frame, so that a reader detects a restored log.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 The rule it protects: each leader first confirms its leadership, so the offsets were true at a
 moment after the request was sent. A reader that reads up to the high watermark gets every message
 that was acknowledged before.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

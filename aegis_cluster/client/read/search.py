@@ -70,7 +70,7 @@ class FoundMessage(ReceivedMessage):
     __slots__ = ("stored",)
 
     def __init__(self, stored: ReceivedMessage, shown: ReceivedMessage) -> None:
-        super().__init__(*shown._init_arguments())
+        super().__init__(*shown._init_arguments())  # noqa: SLF001
         self.stored = stored
 
 
@@ -277,7 +277,7 @@ class Searcher:
         found = FoundMessage(stored, shown)
         if not (exact_json.keeps_digits() or isinstance(stored.payload, bytes)):
             # Applications get the payload as their other readers do.
-            found._payload = message_of(stored.topic, stored.partition, record).payload
+            found._payload = message_of(stored.topic, stored.partition, record).payload  # noqa: SLF001
         return found
 
     def remarks(self) -> list[str]:

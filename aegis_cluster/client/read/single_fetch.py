@@ -1,7 +1,4 @@
-"""Fetches from one partition with one request, for readers that need no fetch session.
-
-A shard is one of a node's broker processes.
-"""
+"""Fetches from one partition with one request, for readers that need no fetch session."""
 
 from __future__ import annotations
 

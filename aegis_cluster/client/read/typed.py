@@ -62,8 +62,8 @@ class TypedDecoder:
     ) -> ReceivedMessage[Any]:
         """Decode a record as the reader's type. Raises `CorruptRecord`."""
         message = from_record(topic, partition, record, source, _left_out)
-        if self._filter is None or self._filter._matches_envelope(message):
-            message._payload = self.schemas.decode(self.model, topic, record.value, record.headers)
+        if self._filter is None or self._filter._matches_envelope(message):  # noqa: SLF001
+            message._payload = self.schemas.decode(self.model, topic, record.value, record.headers)  # noqa: SLF001
         return message
 
     def apply_to(self, call: BoundArguments) -> None:

@@ -138,7 +138,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
     def __init__(
         self, record: ReceivedMessage, lease: MessageLock, subscription: PersistentSubscription
     ) -> None:
-        super().__init__(*record._init_arguments())
+        super().__init__(*record._init_arguments())  # noqa: SLF001
         self.lock = lease  # the argument has its name from release 0.1.0
         """The lock that this consumer holds. It is for this package."""
         self.subscription = subscription
@@ -185,7 +185,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         results = [(*self.lock[:2], encode_value(result))] if has_result else ()
         decision = ACK._replace(function=counted_function(self))
         # The acknowledgement is sent even if the caller is cancelled.
-        await asyncio.shield(self.subscription._settled(decision, [self.lock], timeout, results))
+        await asyncio.shield(self.subscription._settled(decision, [self.lock], timeout, results))  # noqa: SLF001
 
     async def nack(
         self,
@@ -956,4 +956,4 @@ def lose(subscription: PersistentSubscription, message: LeasedMessage) -> None:
 
 def session_of(subscription: PersistentSubscription) -> SubscriptionSession | None:
     """The consumer of an open subscription, for integrations that run the tasks themselves."""
-    return subscription._consumer
+    return subscription._consumer  # noqa: SLF001

@@ -2,8 +2,6 @@
 
 The idea: a consumer that reads ahead for its subscription already has most of its messages in
 memory (`remember`), and fetches the rest. The cache is limited by size and by age.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -183,7 +183,7 @@ class Backend(KeyValueStoreBackend):
         self, result: Any, *, callback: Any = None, propagate: bool = True, **how: Any
     ) -> Any:
         for _, meta in self._ready([result.id], **how):
-            result._maybe_set_cache(meta)
+            result._maybe_set_cache(meta)  # noqa: SLF001
             if meta["status"] in states.PROPAGATE_STATES and how.get("on_interval"):
                 how["on_interval"]()  # it raises the error of a parent, which comes first
         return result.maybe_throw(propagate=propagate, callback=callback)
@@ -193,15 +193,15 @@ class Backend(KeyValueStoreBackend):
         for member in result.results:
             if isinstance(member, ResultSet):
                 yield member.id, member.results
-            elif member._cache:
-                yield member.id, member._cache
+            elif member._cache:  # noqa: SLF001
+                yield member.id, member._cache  # noqa: SLF001
             else:
                 waiting.setdefault(member.id, []).append(member)
         for task_id, meta in self._ready(waiting, **how):
             self._cache[task_id] = meta
             for member in waiting[task_id]:
-                member._maybe_set_cache(dict(meta))
-                yield task_id, member._cache
+                member._maybe_set_cache(dict(meta))  # noqa: SLF001
+                yield task_id, member._cache  # noqa: SLF001
 
     def _ready(
         self,

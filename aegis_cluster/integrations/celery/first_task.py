@@ -4,8 +4,7 @@ the rest. Airflow sends each batch from new processes, and allows a send one sec
 It takes only the usual case: a small task without options, for a queue that exists on a cluster.
 Each call has its own event loop and links, so nothing is left that a fork or a thread could share.
 
-The engine is the full Aegis client. `ClusterClient` is the layer below it, which only keeps
-metadata and links (connections to nodes).
+`ClusterClient` is the layer below it, which only keeps metadata and links (connections to nodes).
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Runs a node with an empty disk until it has a cluster, before any shard starts.
-
-A shard is one of a node's broker processes.
-"""
+"""Runs a node with an empty disk until it has a cluster, before any shard starts."""
 
 from __future__ import annotations
 

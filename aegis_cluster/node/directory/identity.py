@@ -13,8 +13,6 @@ Otherwise a directory that is wiped later would get its old incarnation again.
 
 The rule it protects: two incarnations of one node never count as one voter, and one set of nodes
 never creates two clusters.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

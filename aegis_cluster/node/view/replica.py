@@ -242,7 +242,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         """Close the sockets, and descriptors that PySyncObj does not close."""
         self.destroy()
         notifier = self._SyncObj__pipeNotifier
-        for descriptor in (notifier._PipeNotifier__pipeR, notifier._PipeNotifier__pipeW):
+        for descriptor in (notifier._PipeNotifier__pipeR, notifier._PipeNotifier__pipeW):  # noqa: SLF001
             with contextlib.suppress(OSError):
                 os.close(descriptor)
 

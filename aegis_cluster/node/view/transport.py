@@ -12,8 +12,6 @@ for peers does.
 The rules it protects: PySyncObj ignores whether a message was sent, so a failed send must count
 as a lost link at once. A restarted node is never confused with its earlier start, because it has
 lost its state (`replica`).
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

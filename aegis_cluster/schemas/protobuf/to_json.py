@@ -22,11 +22,11 @@ def as_json_values(message: Any) -> Any:
     if _CAN_UNQUOTE:
         return json_format.MessageToDict(message, **options, unquote_int64_if_possible=True)
     # Only protobuf 6 and the first of 7 get here, so these private names no longer change.
-    printer = json_format._Printer(**options)
-    quoted = printer._FieldToJsonObject
+    printer = json_format._Printer(**options)  # noqa: SLF001
+    quoted = printer._FieldToJsonObject  # noqa: SLF001
 
     def unquoted(field: Any, value: Any) -> Any:
         return value if field.cpp_type in _LONG and float(value) == value else quoted(field, value)
 
-    printer._FieldToJsonObject = unquoted
-    return printer._MessageToJsonObject(message)
+    printer._FieldToJsonObject = unquoted  # noqa: SLF001
+    return printer._MessageToJsonObject(message)  # noqa: SLF001

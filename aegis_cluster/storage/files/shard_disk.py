@@ -13,8 +13,6 @@ The rules it protects:
 
 Any thread may use a file. An operation keeps the descriptor with which it began, so no lock is
 needed.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 A replica's frames (log entries) are in its segments, and the newest also in the write-ahead journal
 of its shard. `proves_all` makes recovery verify the checksum of every frame. In reports, `group` is
 the id of the Raft log, and `watermark` the last index that was ever durable.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

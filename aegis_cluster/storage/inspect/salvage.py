@@ -7,8 +7,6 @@ gap between them. Nothing is written.
 
 The rule it protects: every batch was once appended here, byte for byte, and every gap between two
 batches is reported with its offsets.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 A shard's write-ahead journal consists of rounds (group commits). Each checkpoint starts a new
 generation of rounds, and is written to one of two alternating files, the slots.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -14,8 +14,6 @@ the other one intact. Layout of a slot, little endian:
     bytes 32..    body       msgpack
 
 The rule it protects: a slot is written only after everything that it describes was synced.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

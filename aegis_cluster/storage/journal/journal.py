@@ -28,8 +28,6 @@ little endian:
 The rules it protects: a damaged round at or below a later `synced up to` is a loss of durable data.
 A damaged round above all of them is a torn tail, whatever follows it. Header and body have separate
 CRCs, so `synced up to` counts even if the rest of its round is torn.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

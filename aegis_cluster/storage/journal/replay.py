@@ -8,8 +8,6 @@ The idea: rounds continue the checkpoint's number without a gap. The first missi
 ends the replay. If no later `synced up to` reaches it, it is a torn tail, whatever follows it on
 disk; otherwise it is damage. The remaining rounds are combined into one final state per log: its
 hard state, its durable watermark, the truncations of its log, and its frames in the journal.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

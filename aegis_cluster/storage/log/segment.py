@@ -15,8 +15,6 @@ first segments were dropped still has its start. Layout, little endian, 64 bytes
     bytes 48..55  chain before
     bytes 56..59  compactions     how often records were taken out; its index says the same
     bytes 60..63  crc             CRC-32C of the 60 bytes before
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

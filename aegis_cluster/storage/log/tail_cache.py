@@ -3,8 +3,6 @@
 The idea: followers, consumers and the leader nearly always read frames (log entries) that were just
 written. Frames of all logs are in one queue by age; above the limit, the oldest is removed. A frame
 that is not yet in its segment stays, because it can only be read from memory.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

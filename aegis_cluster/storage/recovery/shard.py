@@ -5,8 +5,6 @@ and a new checkpoint completes the recovery. After a crash before that, recovery
 
 The rule it protects: a change to a segment must not survive without the journal round (group
 commit) that requires it, so nothing is changed before the journal is synced.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

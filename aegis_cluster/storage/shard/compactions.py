@@ -1,7 +1,4 @@
-"""Replaces the segments of a running store by the files that `storage.compaction` has written.
-
-A shard is one of a node's broker processes.
-"""
+"""Replaces the segments of a running store by the files that `storage.compaction` has written."""
 
 from __future__ import annotations
 

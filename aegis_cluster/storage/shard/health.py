@@ -2,8 +2,6 @@
 
 The rule it protects: after a failed write or sync, the files are not used again until the next
 start. The kernel may have dropped the data, and a second sync would succeed without it.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 A round is a group commit to the shard's write-ahead journal. A log has frames (its entries), and
 may have runs (SSTables that belong to its snapshot).
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ replaces the whole log, and takes `begin_install`, `write` and `install`.
 A snapshot has a small body, slices (chunks of the bulk state), and references to runs (SSTables).
 A ticket is a `PendingSnapshot`, whose `aside` is the name of the temporary file. `Health.guard`
 stops the use of the store after an `OSError`.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ The reserve is a preallocated ballast file, which shrinks to let essential write
 
 The rule it protects: users' appends stop while there is still space, so that deletes, offset
 commits and membership changes work on a full disk.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -304,7 +304,7 @@ def _fields(topology: Topology, step: Node) -> dict[str, str]:
     roles = zip(("key", "second key"), step.inputs, strict=False)
     fields = {role: _key_field(topology, port) for role, port in roles}
     if (aggregator := step.aggregator) is not None:
-        read = aggregator._fields_read("value")
+        read = aggregator._fields_read("value")  # noqa: SLF001
         fields |= {role: f"the field {name!r}" for role, name in read.items()}
     return {role: name for role, name in fields.items() if name}
 

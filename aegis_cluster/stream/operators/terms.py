@@ -65,7 +65,7 @@ def batch_aggregator_of(aggregate: Any) -> BatchAggregator | None:
         parts = [batch_aggregator_of(part) for part in aggregate.parts.values()]
         return None if None in parts else _together(aggregate, [part for part in parts if part])
     # `_by` is the field name or function from which an aggregate gets its term.
-    if kind not in _BATCH_FUNCTIONS or (callable(by := aggregate._by) and not is_pure(by)):
+    if kind not in _BATCH_FUNCTIONS or (callable(by := aggregate._by) and not is_pure(by)):  # noqa: SLF001
         return None
     terms, takes, add = _BATCH_FUNCTIONS[kind]
     rest = aggregate.initial, takes, add

@@ -219,7 +219,7 @@ class Committer:
             if records is None:
                 await transaction.send_many(topic, messages, partition=number)
             else:
-                sent[topic, number] = await transaction._send_encoded(
+                sent[topic, number] = await transaction._send_encoded(  # noqa: SLF001
                     topic, records, partition=number
                 )
         positions = self._subscriber.consumer.transactional

@@ -337,7 +337,7 @@ class OwnOffsets:
         if any(entry != self._entries[partition] for partition, entry in self._sent.items()):
             keys = [str(partition).encode() for partition in self._sent]
             records = Columns(now_ms(), keys, [*map(msgspec.json.encode, self._sent.values())], [])
-            await transaction._send_encoded(self._topology.offsets_topic, records, partition=0)
+            await transaction._send_encoded(self._topology.offsets_topic, records, partition=0)  # noqa: SLF001
 
     async def send_written(
         self, transaction: Transaction, written: Mapping[TopicPartition, dict[str, Written]]
@@ -347,7 +347,7 @@ class OwnOffsets:
         if any(rows != self.written.get(partition) for partition, rows in written.items()):
             values = [*map(msgspec.json.encode, written.values())]
             records = Columns(now_ms(), [*map(_written_key, written)], values, [])
-            await transaction._send_encoded(self._topology.offsets_topic, records, partition=0)
+            await transaction._send_encoded(self._topology.offsets_topic, records, partition=0)  # noqa: SLF001
 
     def committed(self, changed: Iterable[TopicPartition]) -> None:
         """Note that the last `send` is committed, with the state of these tasks."""

@@ -390,7 +390,7 @@ class FencedWriter:
             if not self._is_fenced[id(sink)]:
                 break
             try:
-                return await in_thread_to_end(partial(sink._write, rows, batch))
+                return await in_thread_to_end(partial(sink._write, rows, batch))  # noqa: SLF001
             except _Unclaimed:
                 del self._is_fenced[id(sink)]
         else:

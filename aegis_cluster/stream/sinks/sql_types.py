@@ -107,7 +107,7 @@ def converter(
         _Table(target, sink, rows).fit(names, key, expected)
         types = target.types_of(sink.table)
     else:
-        target._declared = sink.columns
+        target._declared = sink.columns  # noqa: SLF001
     target.prepare(sink.table, names, key)
     return lambda row: {
         n: _converted(n, v, types.get(n, ""), n in documents) for n, v in row.items()
@@ -230,7 +230,7 @@ class _Table:
 
     def _change_type(self, column: str, old: str, new: str) -> None:
         """PostgreSQL alters no column that a view reads, so views are created again as they are."""
-        catalog = Catalog(self._target._database.execute, "pg_catalog")
+        catalog = Catalog(self._target._database.execute, "pg_catalog")  # noqa: SLF001
         name = quoted(column)
         ((table,),) = self._target.ask(f"SELECT to_regclass({PLACEHOLDER})::oid", self._name)
         views = catalog.views_on([(RELATIONS, table)], column)

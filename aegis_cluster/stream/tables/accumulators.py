@@ -186,7 +186,7 @@ def accumulator_for(aggregator: Any, store: TaskState, prefix: bytes) -> Accumul
     if kind not in (Avg, Count, Max, Min, Sum):
         return None
     # The function that reads the aggregated value from a row.
-    read = aggregator._term_of
+    read = aggregator._term_of  # noqa: SLF001
     if kind in (Min, Max):
         return _Extreme(read, ascending if kind is Min else descending, store, prefix)
     return {Count: Accumulator, Sum: _Total, Avg: _Mean}[kind](read)

@@ -1,8 +1,8 @@
 """Follows the consistent points of a task's feed, at which its tables may show their changes.
 
-A feed is a CDC topic. A consistent point is a transaction boundary at which no snapshot of the
-task's tables is under way. The connector marks these points; see `cdc.consistency`. Any other topic
-is consistent after each batch.
+A consistent point is a transaction boundary at which no snapshot of the task's tables is under way.
+The connector marks these points; see `cdc.consistency`. Any other topic is consistent after each
+batch.
 
 A step is an operator of the task's topology, and a view is a table that a SQL query defines.
 """

@@ -369,7 +369,7 @@ class Shapes:
         kind = type(aggregate)
         if kind not in (Count, Sum, Avg, Min, Max):
             return Field(Column(name))
-        by = aggregate._by
+        by = aggregate._by  # noqa: SLF001
         read = (rows.value if by is None else None) or self._field(node, rows, by, in_key=False)
         if kind is Count:
             return Field(Column(name, "bigint"), POSTGRES)
@@ -413,7 +413,7 @@ def steps_with_types(topology: Topology, readings: Mapping[int, TableReadPlan]) 
             reached.add(node.number)
             aggregate = getattr(node.spec, "aggregate", None)
             parts = aggregate.parts.values() if isinstance(aggregate, Together) else [aggregate]
-            read = (part._by for part in parts if isinstance(part, Sum | Avg | Min | Max))
+            read = (part._by for part in parts if isinstance(part, Sum | Avg | Min | Max))  # noqa: SLF001
             if not all(isinstance(by, str) and by in plain for by in read):
                 steps.append(node.name)
     return steps

@@ -60,7 +60,7 @@ def _append(builder: Any, *, timestamp: int | None, **record: Any) -> Any:
     return _APPEND(builder, timestamp=timestamp, **record)
 
 
-_UPDATE_METADATA: Final = client.AIOKafkaClient._metadata_update
+_UPDATE_METADATA: Final = client.AIOKafkaClient._metadata_update  # noqa: SLF001
 FAILED_UPDATE_S: Final = 0.01
 
 

@@ -1,7 +1,4 @@
-"""A machine of a simulated cluster: its disk, its clocks, and the parameters of its processes.
-
-A shard is one of the node's worker processes.
-"""
+"""A machine of a simulated cluster: its disk, its clocks, and the parameters of its processes."""
 
 from __future__ import annotations
 

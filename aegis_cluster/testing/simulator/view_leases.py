@@ -38,7 +38,7 @@ class ViewLeases:
 
     async def ask(self, leases: Leases, action: str, lease: Lease, timeout: float) -> LeaseState:
         """Replaces `Leases.ask`."""
-        cluster = leases._cluster
+        cluster = leases._cluster  # noqa: SLF001
         permission = Permission(Operation.READ, Kind.GROUP, lease.name)
         await cluster.check_acls([permission], cluster.deadline(timeout))
         await asyncio.sleep(random.random() * WAY_S)

@@ -4,8 +4,6 @@ A topic's task table has the records (rows) of its tasks, and their claims on un
 moves the table to the queue that runs the tasks; a renamed queue *succeeds* the old one. New tasks
 travel to their topic as delayed messages (schedules), and are *placed* once their offset is known.
 Tasks need a cluster whose upgrade is finalized.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

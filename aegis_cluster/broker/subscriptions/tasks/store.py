@@ -6,8 +6,6 @@ The rule it protects: a row is in its table, on disk or in both until it is forg
 twice does no harm, because the highest version counts.
 
 A manager (`TaskManager`) is such a table with its uncommitted changes.
-
-A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Makes the spec of a view in the dialect that its author has chosen.
 
 A view's `origin` is its query in the source database's dialect. The query's `outline` has its
-tables, columns and key, and is `varying` if time alone changes the result. The feed is that
-database's CDC topic.
+tables, columns and key, and is `varying` if time alone changes the result.
 """
 
 from __future__ import annotations
