@@ -214,6 +214,13 @@ SCENARIOS: Final = (
              capture.in_checkout("cdc_views_large", "views", "growth"), {
         FSYNC: (Goal(capture.CHANGE_BESIDE_MANY, None, 2.0), Goal(capture.PEAK_MB, None, 500.0)),
     }, apart=True),
+    Scenario("cdc_views_cost", "the CPU time of aegis view run, 500,000 orders",
+             capture.in_checkout("cdc_views_cost", "view_cost", "cost"), {
+        FSYNC: (
+            Goal(capture.LOAD_CPU_OF_RELEASE, None, 0.5), Goal(capture.WRITING_CPU, None, 10.0),
+            Goal(capture.IDLE_QUERIES, None, 0.0),
+        ),
+    }, apart=True),
     Scenario("cdc_rebuild", "rebuilds of a live table of 100,000 rows", rebuilds.rebuild_tables, {
         FSYNC: tuple(Goal(ratio, None, 1.5) for ratio in rebuilds.RATIOS.values()),
     }, apart=True),

@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Self, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
@@ -86,6 +86,17 @@ Follower = TypeVar("Follower", bound="FeedFollower")
 log = logging.getLogger(__name__)
 
 
+class Tuning(NamedTuple):
+    """The options of a connector whose feed only views read.
+
+    pause_s: see `Checkpoints.pause_s`.
+    buffer_size: the least, whatever the settings say.
+    """
+
+    pause_s: float = 0.0
+    buffer_size: int = 0
+
+
 class CDCEngine(ScopedTask):
     """Captures one database into its feed, and reads the feed; an async context manager.
 
@@ -141,6 +152,8 @@ class CDCEngine(ScopedTask):
         self._started_ms = 0
         self.first_start: FirstStart | None = None
         """Set if it has created its feed. It is for this package."""
+        self.tuning = Tuning()
+        """It is for this package."""
         name = f"The connector of feed {self.feed}"
         super().__init__(engine, FirstError(name, log, engine.session.failures))
         self._news = asyncio.Event()
@@ -196,12 +209,13 @@ class CDCEngine(ScopedTask):
             self._engine,
             self._source,
             info,
-            buffer_size=self._engine.settings.cdc.buffer_size,
+            buffer_size=max(self._engine.settings.cdc.buffer_size, self.tuning.buffer_size),
             tracker=ColumnFilter(self.feed, self._tables),
             skip=self._skip,
             edits=edits,
         )
         self._connector.on_change = self._news.set
+        self._connector.checkpoints.pause_s = self.tuning.pause_s
         self._running = self._tasks.start(self._run(self._connector), name=f"cdc {self.feed}")
         if not self._engine.is_exclusive:
             self._control = ConnectorControl(

@@ -32,6 +32,10 @@ def main() -> None:
 
     # Before and after the command there is nothing to clean up, so Ctrl-C ends us at once.
     on_interrupt(signal.SIG_DFL)
+    if sys.argv[1:2] == ["view"]:
+        from aegis_cluster.host.libraries import prepare_for_views
+
+        prepare_for_views()
     from aegis_cluster.cli.app import run
     from aegis_cluster.host import system
 

@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
-from aegis_cluster.cdc.envelope import SNAPSHOT_OP
 from aegis_cluster.cdc.names import table_hint
 from aegis_cluster.cdc.postgres.rows import parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import (
@@ -287,7 +286,7 @@ class Snapshots:
         if upto is None:
             end = key_of(target, lines[-1]) if lines else before
         is_last = upto is None and len(lines) < self._reader.rows_next
-        self._reader.adapt(lines)
+        self._reader.adapt(target, lines)
         window = Window(target.oid, seen, keyless=False)
         self._announce(PendingRows(target, window, lines, before, end, is_last, only))
 
@@ -351,15 +350,15 @@ class Snapshots:
         self, target: SnapshotTable, lines: Sequence[bytes], window: Window | None
     ) -> list[EncodedChange]:
         rows = target.rows
-        # The LSN and time that these changes share.
-        moment = self._output.moment()
-        changes = []
-        for line in lines:
-            values = parse_copy_line(line)
-            key = rows.record_key(values)
-            if window is None or not window.is_newer(key):
-                position = self._output.next()
-                changes.append(rows.change(SNAPSHOT_OP, position, moment, None, values, key=key))
+        output = self._output
+        if window is not None and window.newer:
+            keys = map(rows.record_key, map(parse_copy_line, lines))
+            lines = [
+                line for line, key in zip(lines, keys, strict=True) if not window.is_newer(key)
+            ]
+        changes = rows.snapshot(lines, output.position, output.moment())
+        if changes:
+            output.position = changes[-1].position
         return changes
 
     def _empty(self, asked: RequestedTable) -> None:

@@ -91,7 +91,7 @@ def _chunks(reader: TableReader, target: SnapshotTable) -> Iterator[list[bytes] 
             return
         if lines is not None:
             target.after = key_of(target, lines[-1])
-            reader.adapt(lines)
+            reader.adapt(target, lines)
         yield lines
 
 

@@ -55,7 +55,6 @@ from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
 from aegis_cluster.cdc.postgres.table_watch import LOOK_S, TableWatch
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
-    CHUNK_ROWS_MAX,
     NEW_FEED_ADVICE,
     RESNAPSHOT_ADVICE,
     BatchBoundary,
@@ -162,6 +161,7 @@ class PostgresReader:
         self._wal_end = 0
         # Chooses the linger time from the rate of changes.
         self._pace = AdaptiveLinger()
+        self._has_read_all = False
         self._failure: SourceUnavailable | None = None
         """The error that ended reading, or None."""
 
@@ -304,7 +304,7 @@ class PostgresReader:
         # The feed may have these transactions, while other readers do not see them yet.
         self._stream.given.update((int(xid), None) for (xid,) in self._ask(_WAITING, self._slot))
         self._reading = connect_reader(self._options.dsn)
-        self._snapshots.begin(self._reading, min(self._rows_max, CHUNK_ROWS_MAX))
+        self._snapshots.begin(self._reading, self._rows_max)
 
     # ---- reading
 
@@ -342,6 +342,8 @@ class PostgresReader:
             if snapshots.is_reading_whole:
                 return
         changes = self._streamed(slot)
+        is_behind = bool(changes) and slot.sent_ms - changes[-1].ts_ms > BEHIND_MS
+        self._has_read_all = not (is_behind or slot.is_awaited or stream.has_stopped_early)
         # Request a snapshot if a row has changed its key without its TOAST values.
         mark = snapshots.read_torn() if changes else None
         if changes:
@@ -468,6 +470,12 @@ class PostgresReader:
     def is_busy(self) -> bool:
         """See `LogReader.is_busy`."""
         return self._snapshots.is_busy
+
+    @property
+    def may_pause(self) -> bool:
+        """Whether it has returned all that the server has sent, and no commit waits for it."""
+        is_done = self._stream.is_between_transactions and not self._output.batches
+        return self._has_read_all and is_done and not self.is_busy
 
     def consistency(self) -> ConsistentPoint | None:
         """Return which tables are incomplete after the last transaction; None if unknown."""

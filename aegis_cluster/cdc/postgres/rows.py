@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import count, cycle
+from contextlib import suppress
+from itertools import count, cycle, repeat
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.envelope import (
+    SNAPSHOT_OP,
     VERSION,
     EncodedChange,
     RowChange,
@@ -43,6 +45,8 @@ TextRow = Sequence["bytes | Unchanged | None"]
 
 _KEY_TYPES: Final = frozenset({16, 20, 21, 23, 26, 2950, 18, 19, 25, 1042, 1043})
 """Types that have the same form in keys and rows."""
+_RECORD_BYTES: Final = 250
+"""The size of a record's framing and of the fields that all envelopes have."""
 
 
 class _Form:
@@ -148,6 +152,9 @@ class TableRows:
             types = b',"types":' + to_json(dict.fromkeys(halves.split(), tags)) if tags else b""
             types += b"" if declared is None else b',"declared":' + to_json(declared)
             self._types[halves] = types
+        names = to_json([self.names, self.names, self.key])
+        self.overhead = _RECORD_BYTES + len(self._head) + len(names) + len(self._types["after"])
+        """More than the bytes that the record of a row has beside its values."""
 
     # ---- one row
 
@@ -237,35 +244,92 @@ class TableRows:
         Returns the indexes of those that are left as they were. Raises `UnicodeDecodeError` before
         it changes any.
         """
+        op = changes[0].op
         failed: set[int] = set()
         written = [write_column(*pair, failed) for pair in zip(cycle(self._writers), columns)]
         if len(failed) == len(changes):
             return failed
-        op = changes[0].op
-        width = len(self.names)
-        keys: Iterable[bytes | None] = map(self.record_key, zip(*columns[-width:], strict=True))
-        if self.key and self._key_form is not None:
-            keys = rows_of(self._key_form.fragments(written[-width:]))
-        halves = {}
-        if op == "d" or len(columns) > width:
-            halves["before"] = (self._identity_form if key_only else self._row_form).fragments(
-                written
-            )
-        if op != "d":
-            halves["after"] = self._row_form.fragments(written[-width:])
-        old, new = (halves.get(half, [b"null"]) for half in ("before", "after"))
-        values = rows_of([
-            b'{"before":', *old, b',"after":', *new, self._head,
+        envelopes = self._envelopes(
+            op,
+            written,
             [moment.source for moment in moments],
-            b'"sequence":', _digits([change.position[1] for change in changes]),
-            b'},"op":"%b","ts_ms":' % op.encode(), _digits([moment.now_ms for moment in moments]),
-            self._types[" ".join(halves)], [change.value for change in changes],
-        ])  # fmt: skip
-        for index, change, key, value in zip(count(), changes, keys, values):
+            _digits([change.position[1] for change in changes]),
+            _digits([moment.now_ms for moment in moments]),
+            key_only=key_only,
+        )
+        values = rows_of([*envelopes, [change.value for change in changes]])
+        for index, change, key, value in zip(
+            count(), changes, self._keys(columns, written), values
+        ):
             if index not in failed:
                 change.record_key = key
                 change.value = value
         return failed
+
+    def snapshot(
+        self, lines: Sequence[bytes], after: Position, moment: TransactionFields
+    ) -> list[EncodedChange]:
+        """Return lines of COPY as `change` would, at the positions that follow one."""
+        lsn, last = after
+        sequences = range(last + 1, last + 1 + len(lines))
+        changes: list[Any] = [None] * len(lines)
+        failed = {*range(len(lines))}
+        if lines and self.names:
+            values = parse_copy_line(b"\t".join(lines))
+            columns = [values[index :: len(self.names)] for index in range(len(self.names))]
+            with suppress(UnicodeDecodeError):  # the row is found below
+                changes, failed = self._snapshot_of(columns, lsn, sequences, moment)
+        for index in failed:
+            row = parse_copy_line(lines[index])
+            changes[index] = self.change(SNAPSHOT_OP, (lsn, sequences[index]), moment, None, row)
+        return changes
+
+    def _snapshot_of(
+        self, columns: Sequence[list[Any]], lsn: int, sequences: range, moment: TransactionFields
+    ) -> tuple[list[EncodedChange], set[int]]:
+        """Return rows as changes, and the indexes of those that a writer has failed at."""
+        failed: set[int] = set()
+        written = [write_column(*pair, failed) for pair in zip(self._writers, columns, strict=True)]
+        envelopes = self._envelopes(
+            SNAPSHOT_OP, written, moment.source, _digits([*sequences]), b"%d" % moment.now_ms
+        )
+        changes = map(
+            EncodedChange, repeat(self.source), repeat(SNAPSHOT_OP), zip(repeat(lsn), sequences),
+            repeat(moment.ts_ms), self._keys(columns, written), rows_of([*envelopes, b"}"]),
+        )  # fmt: skip
+        return [*changes], failed
+
+    def _keys(
+        self, columns: Sequence[list[Any]], written: Sequence[Fragments]
+    ) -> Iterable[bytes | None]:
+        width = len(self.names)
+        if self.key and self._key_form is not None:
+            return rows_of(self._key_form.fragments(written[-width:]))
+        return map(self.record_key, zip(*columns[-width:], strict=True))
+
+    def _envelopes(
+        self,
+        op: str,
+        written: Sequence[Fragments],
+        sources: bytes | list[bytes],
+        sequences: list[bytes],
+        times: bytes | list[bytes],
+        *,
+        key_only: bool = False,
+    ) -> Fragments:
+        """Return the envelopes of written columns, without their closing braces."""
+        width = len(self.names)
+        halves = {}
+        if op == "d" or len(written) > width:
+            form = self._identity_form if key_only else self._row_form
+            halves["before"] = form.fragments(written)
+        if op != "d":
+            halves["after"] = self._row_form.fragments(written[-width:])
+        old, new = (halves.get(half, [b"null"]) for half in ("before", "after"))
+        return [
+            b'{"before":', *old, b',"after":', *new, self._head, sources, b'"sequence":', sequences,
+            b'},"op":"%b","ts_ms":' % op.encode(), times, self._types[" ".join(halves)],
+        ]  # fmt: skip
 
     def _slowly(
         self,
@@ -331,12 +395,12 @@ def parse_copy_line(line: bytes) -> list[bytes | None]:
     values = line.split(b"\t")
     if b"\\" not in line:
         return values  # type: ignore[return-value] # a list of bytes is one
-    return [None if value == b"\\N" else _unescaped(value) for value in values]
+    return [value if 92 not in value else _unescaped(value) for value in values]  # a backslash
 
 
-def _unescaped(value: bytes) -> bytes:
-    if b"\\" not in value:
-        return value
+def _unescaped(value: bytes) -> bytes | None:
+    if value == b"\\N":
+        return None
     fragments = value.split(b"\\\\")
     for letter, meant in _ESCAPES:
         fragments = [fragment.replace(letter, meant) for fragment in fragments]

@@ -101,14 +101,15 @@ class Window:
         again: its row is too old, and the stream's row lacks values."""
         self._seen = seen
         self._keyless = keyless
-        self._newer: set[bytes | None] = set()
+        self.newer: set[bytes | None] = set()
+        """The keys of the rows that are newer in the stream than in the chunk."""
 
     def passes(self, key: bytes | None, xid: int, *, is_whole: bool) -> bool:
         """Note a change. Returns whether to keep it in the stream."""
         if self._seen.sees(xid):
             return not self._keyless
         if not self._keyless:
-            self._newer.add(key)
+            self.newer.add(key)
             self.is_torn = self.is_torn or not is_whole
         return True
 
@@ -117,12 +118,12 @@ class Window:
         if self._seen.sees(xid):
             return not self._keyless
         self.is_void = True
-        self._newer.clear()
+        self.newer.clear()
         return True
 
     def is_newer(self, key: bytes | None) -> bool:
         """Whether the stream has a newer row with this key than the chunk."""
-        return key in self._newer
+        return key in self.newer
 
 
 @dataclass(slots=True)

@@ -144,6 +144,11 @@ class PostgresSource(LogSource[PostgresReader]):
         if isinstance(token, MarkToken):
             self._opened().confirm(token)
 
+    @property
+    def may_pause(self) -> bool:
+        """Whether the next changes may wait in the server, to be read together."""
+        return self._database is not None and self._database.may_pause
+
     async def lag(self) -> PostgresLag:
         """Return the feed's lag behind the server. Raises `SourceUnavailable`."""
         return await self._run(self._opened().lag)

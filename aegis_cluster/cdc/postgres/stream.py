@@ -127,6 +127,8 @@ class ChangeStream:
         self._message: bytes | None = None
         self._open: dict[int, _Spool] = {}
         self._block_xid: int | None = None
+        self.has_stopped_early = False
+        """Whether `take_from` may have left messages."""
         self.is_replaying = False
         """Whether a streamed transaction is being read from its file. Call `replay` before the next
         `take_from`."""
@@ -162,6 +164,7 @@ class ChangeStream:
         runs = self._runs
         size = 0
         head = slice(pgoutput.ROW_HEAD)
+        self.has_stopped_early = True
         try:
             for data in messages:
                 size += len(data)
@@ -185,6 +188,8 @@ class ChangeStream:
                         break
                 if size >= bytes_max or len(out) > rows_max:
                     break
+            else:
+                self.has_stopped_early = False
         except _DECODING_ERRORS as error:
             _raise_malformed(error)
         self._bytes_since_pause += size

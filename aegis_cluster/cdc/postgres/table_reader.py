@@ -29,6 +29,8 @@ ROWS_AT_FIRST: Final = 200
 chunks."""
 LINES_BYTES_MAX: Final = 32 << 20
 """The size in bytes above which a chunk is read again with fewer rows."""
+ENVELOPES_BYTES: Final = 4 << 20
+"""The approximate limit of what a chunk's envelopes add to its rows, so that it fits one frame."""
 PAGE_BYTES: Final = 8192
 
 
@@ -152,11 +154,11 @@ class TableReader:
                 for value, (_, kind) in zip(values, key, strict=True)
             )
 
-    def adapt(self, lines: Sequence[bytes]) -> None:
+    def adapt(self, target: SnapshotTable, lines: Sequence[bytes]) -> None:
         """Adapt the number of rows, so that chunks keep about the same size in bytes."""
         if lines:
             average = sum(map(len, lines)) / len(lines)
-            fit = int(CHUNK_BYTES / (average + 1))
+            fit = min(int(CHUNK_BYTES / (average + 1)), ENVELOPES_BYTES // target.rows.overhead)
             self.rows_next = max(1, min(self._rows_max, fit, 4 * self.rows_next))
 
     def pages(self, target: SnapshotTable) -> Iterator[list[bytes]]:
@@ -176,7 +178,7 @@ class TableReader:
             else:
                 at = at + step
                 skipped = 0
-            self.adapt(lines.rows)
+            self.adapt(target, lines.rows)
             for start in range(0, len(lines.rows), self.rows_next):
                 yield lines.rows[start : start + self.rows_next]
 

@@ -92,6 +92,9 @@ class Checkpoints:
     """The newest one that the source has reported."""
     _own: _Request | None = None
     """The request that the connector itself has made with `want`."""
+    pause_s: float = 0.0
+    """How long a source that has caught up is left unread, unless there is a request."""
+    _requested: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def reach(
         self, rows: Sequence[Change] = (), watch: Watch | None = None
@@ -106,6 +109,7 @@ class Checkpoints:
             raise SourceUnavailable(_INTERRUPTED)
         request = _Request(asyncio.get_running_loop().create_future(), rows, watch)
         self._requests.append(request)
+        self._requested.set()
         try:
             return await request.answer
         finally:
@@ -127,9 +131,11 @@ class Checkpoints:
         """Have a checkpoint follow, for which nobody waits."""
         if self._own is None and hasattr(self._source, "log_end"):
             self._own = _Request(asyncio.get_running_loop().create_future(), (), None)
+            self._requested.set()
 
     async def read(self) -> SourceBatch:
         """Return the source's next batch, or the batch of a request whose time has come."""
+        await self._pause()
         batch = await self._read()
         # Find the last transaction boundary, and the tables with unfinished snapshots there.
         if hasattr(self._source, "consistency"):
@@ -137,6 +143,14 @@ class Checkpoints:
         else:  # a source of the application's own
             point = None if self._source.progress() else ConsistentPoint(frozenset(), batch.more)
         return replace(batch, consistency=point and point.within(batch.changes))
+
+    async def _pause(self) -> None:
+        if self.pause_s and getattr(self._source, "may_pause", False):
+            self._requested.clear()
+            if self._own is None and not self._requests:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self.pause_s):
+                        await self._requested.wait()
 
     async def _read(self) -> SourceBatch:
         self.is_sending = True

@@ -16,10 +16,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.background.discovery import FoundParts
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.basics.concurrency.tasks import background_tasks
+from aegis_cluster.cdc import PostgresSource, planners_of
 from aegis_cluster.cdc import engine as capturing
-from aegis_cluster.cdc import planners_of
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
 from aegis_cluster.cdc.source import NEW_FEED_ADVICE
 from aegis_cluster.cli.output.bars import ProgressLine
@@ -47,6 +48,10 @@ if TYPE_CHECKING:
 
 RETENTION: Final = "7d"
 """After a longer stop, the tables are read again."""
+BUFFER_SIZE: Final = 40_000
+"""Lets a snapshot have larger chunks, each of which costs the nodes some milliseconds."""
+PAUSE_S_MAX: Final = 2.0
+"""The part of `--freshness` for which changes wait in PostgreSQL, which also spares the nodes."""
 
 
 def feed_of(application_id: str) -> str:
@@ -87,7 +92,13 @@ class ViewsProgram(Program):
         self._feed = feed_of(self._application_id)
 
     def load(self) -> None:
-        self._processor = StreamProcessor(None, self._application_id, **self._options)
+        options = self._options
+        self._pause_s = 0.0
+        freshness_s = arguments.seconds(options.get("view_freshness") or 0)
+        if freshness_s > 0 and isinstance(source_at(self._given.source), PostgresSource):
+            self._pause_s = min(freshness_s, PAUSE_S_MAX)
+            options = options | {"view_freshness": freshness_s - self._pause_s or None}
+        self._processor = StreamProcessor(None, self._application_id, **options)
         self._views = self._given.read()
         if unknown := self._given.min_intervals.keys() - {"", *(v.name for v in self._views)}:
             raise ConfigError(
@@ -117,6 +128,7 @@ class ViewsProgram(Program):
     async def run(self, engine: StreamingEngine, host: Host) -> None:
         config = self._config
         capture = capturing.CDCEngine(engine, config.source, topic=config.topic, skip=self._skip)
+        capture.tuning = capturing.Tuning(self._pause_s, BUFFER_SIZE)
         # The owner is the SQL file from which the application's views were last started.
         owner = FileOwner(engine, self._application_id, self._given.file)
         if not self._is_named:

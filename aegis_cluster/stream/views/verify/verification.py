@@ -316,8 +316,10 @@ async def _against_source(
     )
     connector = source.kind.connector
     if difference and ties.may_have_ties(view.query, connector):
+        from aegis_cluster.stream.views.verify.shuffling import shuffled  # it imports sqlglot
+
         try:
-            query = ties.shuffled(view.query, connector)
+            query = shuffled(view.query, connector)
             answers = partial(_shuffled_rows, source, query, comparison)
             difference = await ties.beyond_ties(difference, comparison, answers)
         except (Unsupported, SourceError):
