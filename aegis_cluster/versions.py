@@ -647,6 +647,11 @@ TASK_FUNCTIONS: Final = FormatFeature(
 VIEW_CHECKS: Final = FormatFeature(
     "the progress of views", "requests of waiters to check the source, and their answers", 7, True
 )
+VIEW_SIGNALS: Final = FormatFeature(
+    "the feed of `aegis view run`, and its control topic",
+    "tables without rows, for views that their source computes",
+    7,
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

@@ -38,6 +38,7 @@ from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.cdc.edits.connector import ConnectorEdits, ConnectorPlanner
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.feed_sender import FeedSender
+from aegis_cluster.cdc.signals import SignalChoice, SignalTables
 from aegis_cluster.cdc.snapshot_notes import NotedSnapshots
 from aegis_cluster.cdc.source import PartitionResumeState, SourceBatch
 from aegis_cluster.cdc.verify.checkpoints import Checkpoints
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.client.leases import Lease
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.feeds import FeedPosition
 
@@ -123,6 +125,7 @@ class Connector:
         tracker: ColumnFilter | None = None,
         skip: Sequence[str] = (),
         edits: ConnectorEdits | None = None,
+        signals: SignalChoice | None = None,
     ) -> None:
         self.state = ConnectorState()
         # Identifies the connector in the monitoring.
@@ -148,6 +151,8 @@ class Connector:
         self.edits = edits or ConnectorEdits(engine, ConnectorPlanner(source, {}), info)
         source.on_tables = self._take_tables
         self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
+        chosen = getattr(source, "signal_tables", set[str]())
+        self.signals = SignalTables(engine, info.name, signals, chosen, self._take_catalog)
         self.holds = Holds(source, self.checkpoints)
         # Takes requested snapshots, and records their ranges of offsets.
         self.snapshots = NotedSnapshots(engine, source, info, self.checkpoints)
@@ -162,8 +167,11 @@ class Connector:
     def _take_tables(self, tables: Tables) -> None:
         """Note what the source reports, in its thread."""
         self._tracker.settings.look(tables)
-        catalog = tables.catalog and as_in_feed(tables.catalog, self._tracker.settings)
-        if catalog not in (None, self.checkpoints.catalog):
+        if tables.catalog is not None:
+            self.signals.look(as_in_feed(tables.catalog, self._tracker.settings))
+
+    def _take_catalog(self, catalog: Catalog) -> None:
+        if catalog != self.checkpoints.catalog:
             self.checkpoints.catalog = catalog
 
     @property
@@ -289,6 +297,7 @@ class Connector:
         points = list(map(_point_of, fenced))
         identity = identity_of(self._engine, self._info.name)
         await self._load_copies()
+        await self.signals.load()
         try:
             await self.source.open(identity, points, self._rows_max)
             await self.edits.begin(decision, self._tracker)
@@ -297,7 +306,8 @@ class Connector:
             await keeper.note(self.checkpoints.catalog)
             self._set_role("running")
             snapshots = self.edits.take_snapshots(self.snapshots, self.checkpoints)
-            async with background_tasks(snapshots, on_failure=self.helpers.report):
+            signals = self.signals.follow(self.snapshots, is_new=not any(points[0].position))
+            async with background_tasks(snapshots, signals, on_failure=self.helpers.report):
                 await self._copy(FeedSender(self._engine, feed, points, self._skips), keeper, lease)
         finally:
             with contextlib.suppress(AegisError):
@@ -313,6 +323,8 @@ class Connector:
                 if not keeper.is_settled:
                     self.checkpoints.want()
                 batch = self.checkpoints.passing(self._tracker.tracked(await ahead.take()))
+                batch = self.signals.reduced(batch)
+                await self.signals.save()
                 await self._save_copies()
                 if lease is not None:
                     lease.check()

@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.feed_follower import FeedFollower
     from aegis_cluster.cdc.mirror.mirror import Target
     from aegis_cluster.cdc.progress import SnapshotProgress
+    from aegis_cluster.cdc.signals import SignalChoice
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.cdc.verify.report import VerifyProgress, VerifyReport
     from aegis_cluster.client.plans import Planner
@@ -91,10 +92,12 @@ class Tuning(NamedTuple):
 
     pause_s: see `Checkpoints.pause_s`.
     buffer_size: the least, whatever the settings say.
+    signals: chooses the tables whose rows are left out.
     """
 
     pause_s: float = 0.0
     buffer_size: int = 0
+    signals: SignalChoice | None = None
 
 
 class CDCEngine(ScopedTask):
@@ -213,6 +216,7 @@ class CDCEngine(ScopedTask):
             tracker=ColumnFilter(self.feed, self._tables),
             skip=self._skip,
             edits=edits,
+            signals=self.tuning.signals,
         )
         self._connector.on_change = self._news.set
         self._connector.checkpoints.pause_s = self.tuning.pause_s

@@ -86,6 +86,8 @@ class SourceThread(Generic[D]):
         """See `Source.on_tables`."""
         self.warnings: dict[str, str] = {}
         """Problems that last, by subject. The connector shows them in its state and metrics."""
+        self.signal_tables: set[str] = set()
+        """The full names of the tables of which a snapshot needs only one row; see `signals`."""
         self._thread: ThreadPoolExecutor | None = None
         self._database: D | None = None
 

@@ -22,6 +22,7 @@ MYSQL = "mysql"
 SQLITE = "sqlite"
 NOT_CHOSEN: Final = "is not among the connector's `tables`, or is excluded"
 IS_VIEW: Final = "is a view, whose changes no database reports; read its tables instead"
+ONLY_SIGNALS: Final = "is captured without its rows, for views that their source computes"
 _BYTES_MAX: Final = 256 << 20
 _FILTER_BYTES = 15
 _FILTER_HASHES = 4
@@ -112,7 +113,7 @@ class Catalog(Struct, frozen=True, dict=True):
         return [table for table in found if self._is_captured(table)] or found
 
     def _is_captured(self, table: CatalogTable) -> bool:
-        return not any(part.obstacle for part in self.parts(table))
+        return all(part.obstacle in ("", ONLY_SIGNALS) for part in self.parts(table))
 
     def parts(self, table: CatalogTable) -> list[CatalogTable]:
         """Return the tables under whose names the feed has the rows that a query of this one

@@ -377,6 +377,7 @@ def test_large_rows_of_a_table_without_a_key_are_returned_in_small_parts() -> No
     reader: Any = TableReader.__new__(TableReader)
     reader._ask, reader._lines = (lambda *_: [(8192,)]), (lambda *_: lines)
     reader._rows_max, reader.rows_next = 2_000, 200
-    parts = [len(part) for part in reader.pages(SimpleNamespace(oid=1))]
+    table = SimpleNamespace(oid=1, rows=SimpleNamespace(overhead=400))
+    parts = [len(part) for part in reader.pages(table)]
     assert sum(parts) == 100
     assert max(parts) <= 4

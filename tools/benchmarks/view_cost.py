@@ -15,7 +15,6 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import psutil
@@ -31,6 +30,8 @@ from chaos.rolling.programs import TODAY, Program, released
 from tools.benchmarks.view_worker import QUERY
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from aegis_cluster.bench.stage import Stage
     from aegis_cluster.testing.postgres_server import PostgresServer
 

@@ -16,7 +16,7 @@ import logging
 import time
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
@@ -169,6 +169,10 @@ class MySQLReader:
         return self._output.stream
 
     # ---- starting
+
+    def share_signal_tables(self, names: Collection[str]) -> None:
+        """See `SourceThread.signal_tables`."""
+        self._snapshots.signal_tables = names
 
     def start(self, points: Sequence[PartitionResumeState]) -> None:
         """Continue the stream and snapshots, or begin at the end of the log."""

@@ -13,7 +13,7 @@ Such changes come from cascading foreign keys, whose tables are the schema's `ch
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Collection, Generator, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import IO, TYPE_CHECKING, Any, Final
 
@@ -97,6 +97,7 @@ class Snapshots:
         self._rows_max = rows_max
         self.lacking: frozenset[int] = frozenset()
         """The partitions that lack the last chunk."""
+        self.signal_tables: Collection[str] = ()
         self.work: Generator[None] | None = None
         """Work in steps, between which the stream must stand still."""
         self._pending: _PendingChunk | None = None
@@ -356,6 +357,12 @@ class Snapshots:
             self._finish(name)
         elif not table.key:
             self.work = self._read_whole(name, table)
+        elif name in self.signal_tables and name not in self._schema.children:
+            # The rows of a child are compared to find cascades, so it has to be read whole.
+            self._rows_next = 1
+            if pending := self._read(name, table, None):
+                pending.is_last = True
+                self._pending = pending
         elif chunk is None or (chunk.table, chunk.key) != (name, list(table.key)):
             self._pending = self._read(name, table, None)
         elif self.lacking:

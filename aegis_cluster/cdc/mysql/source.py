@@ -84,6 +84,7 @@ class MySQLSource(LogSource[MySQLReader]):
                 self._address, self._name, feed, self._tables, self.on_tables, self.warnings,
                 again_if_lost=self.may_start_over, rows_max=rows_max,
             )  # fmt: skip
+            self._database.share_signal_tables(self.signal_tables)
             self._database.start(points)
 
         await self._begin(start)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -69,6 +69,7 @@ class Snapshots:
     partitions: int = 1
     lacking: frozenset[int] = frozenset()
     """Partitions that lack the last chunk of the previous connector."""
+    signal_tables: Collection[str] = ()
     _reader: TableReader = field(init=False)
     _requests: deque[RequestedTable] = field(default_factory=deque)
     _target: SnapshotTable | None = None
@@ -277,6 +278,8 @@ class Snapshots:
             target.after = have[2]
         self.lacking = frozenset()
         before = target.after
+        if is_signal := ".".join(target.name) in self.signal_tables:
+            self._reader.rows_next = 1
         # `given` has the ids of the streamed transactions, which the snapshot has to see.
         with self._reader.locked(target, self._stream.given) as seen:
             lines = None if seen is None else self._reader.chunk(target, upto)
@@ -285,7 +288,7 @@ class Snapshots:
         end = upto
         if upto is None:
             end = key_of(target, lines[-1]) if lines else before
-        is_last = upto is None and len(lines) < self._reader.rows_next
+        is_last = upto is None and (is_signal or len(lines) < self._reader.rows_next)
         self._reader.adapt(target, lines)
         window = Window(target.oid, seen, keyless=False)
         self._announce(PendingRows(target, window, lines, before, end, is_last, only))

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.checks import require
@@ -166,6 +166,10 @@ class PostgresReader:
         """The error that ended reading, or None."""
 
     # ---- starting
+
+    def share_signal_tables(self, names: Collection[str]) -> None:
+        """See `SourceThread.signal_tables`."""
+        self._snapshots.signal_tables = names
 
     def start(self, points: Sequence[PartitionResumeState], *, is_stuck: bool = False) -> None:
         """Continue the stream and snapshots, or begin with a new slot.

@@ -133,6 +133,7 @@ class PostgresSource(LogSource[PostgresReader]):
             self._database = PostgresReader(
                 self._options, self.on_tables, self.warnings, rows_max, slot_ms, self.blocked
             )
+            self._database.share_signal_tables(self.signal_tables)
             is_stuck = self._is_stuck
             self._is_stuck = False
             self._database.start(points, is_stuck=is_stuck)

@@ -7,7 +7,7 @@ keys, which the change feed stores with the rows, so that a snapshot resumes aft
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -76,6 +76,7 @@ class Snapshots:
     def __init__(self, file: CapturedFile, rows_max: int) -> None:
         self._file = file
         self._rows_max = rows_max
+        self.signal_tables: Collection[str] = ()
         self._done = 0
         """Snapshots up to this number are complete, since they are made in order."""
         self.pending: list[tuple[int, TableSchema]] = []
@@ -130,6 +131,7 @@ class Snapshots:
         """Return the next rows of the table that is being read."""
         snapshot, table = self.pending[0]
         last = self._chunk
+        is_signal = table.name in self.signal_tables and not self._lacking
         again = False
         only = None
         if last is not None and last.snapshot == snapshot:
@@ -146,7 +148,7 @@ class Snapshots:
                 return SourceBatch()
             try:
                 end = chunk.end if again else None
-                most = min(self._rows_max, CHUNK_ROWS_MAX)
+                most = 1 if is_signal else min(self._rows_max, CHUNK_ROWS_MAX)
                 selected, more = rows_between(self._file.connection, table, chunk.after, end, most)
             except sqlite3.DatabaseError as error:
                 if isinstance(error, sqlite3.OperationalError):
@@ -155,6 +157,7 @@ class Snapshots:
                     f"SQLite cannot read table {table.name!r} of {self._file.name}: {error}."
                     " Fix it, or leave it out (exclude=[…])."
                 ) from error
+        more = more and not is_signal
         rows = [image_of(table, columns, number) for number, *columns in selected]
         self._lacking = frozenset()
         if rows and not again:

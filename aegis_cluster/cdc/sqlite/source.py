@@ -26,7 +26,7 @@ import logging
 import shlex
 import sqlite3
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -141,6 +141,7 @@ class SQLiteSource(SourceThread["_Database"]):
             self._database = _Database(
                 self._path, self._choice, feed, points, rows_max, self.on_tables, self.warnings
             )
+            self._database.share_signal_tables(self.signal_tables)
 
         await self._begin(start)
 
@@ -337,6 +338,10 @@ class _Database:
         self._data_version = -1  # `data_version` ignores the writes of this connection
 
     # ---- reading
+
+    def share_signal_tables(self, names: Collection[str]) -> None:
+        """See `SourceThread.signal_tables`."""
+        self._snapshots.signal_tables = names
 
     def read(self) -> SourceBatch | None:
         """Return the next batch, or None if there is none yet."""

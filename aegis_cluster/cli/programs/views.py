@@ -13,8 +13,10 @@ import shlex
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster import versions
 from aegis_cluster.background.discovery import FoundParts
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
@@ -30,11 +32,13 @@ from aegis_cluster.cli.programs.processor import ShownProcessor
 from aegis_cluster.cli.programs.view_files import OTHER_DIALECT, GivenViews
 from aegis_cluster.cli.programs.view_indexes import create_indexes
 from aegis_cluster.cli.programs.view_owner import FileOwner
+from aegis_cluster.cli.programs.view_signals import plan_ahead, signal_tables
 from aegis_cluster.cli.runner.program import Program
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.removal.view_tables import drop_removed_views
 from aegis_cluster.stream import StreamProcessor, TableSink
 from aegis_cluster.stream.node_specs import WriteTable
@@ -44,13 +48,15 @@ from aegis_cluster.stream.tables.specs import NO_TABLE, CapturedTable
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.cdc.signals import SignalChoice
     from aegis_cluster.cli.runner.program import Host
 
 RETENTION: Final = "7d"
 """After a longer stop, the tables are read again."""
 BUFFER_SIZE: Final = 40_000
 """Lets a snapshot have larger chunks, each of which costs the nodes some milliseconds."""
-PAUSE_S_MAX: Final = 2.0
+OWED_WAIT_S = 30.0
+PAUSE_S_MAX = 2.0
 """The part of `--freshness` for which changes wait in PostgreSQL, which also spares the nodes."""
 
 
@@ -128,7 +134,7 @@ class ViewsProgram(Program):
     async def run(self, engine: StreamingEngine, host: Host) -> None:
         config = self._config
         capture = capturing.CDCEngine(engine, config.source, topic=config.topic, skip=self._skip)
-        capture.tuning = capturing.Tuning(self._pause_s, BUFFER_SIZE)
+        capture.tuning = capturing.Tuning(self._pause_s, BUFFER_SIZE, await self._signals(engine))
         # The owner is the SQL file from which the application's views were last started.
         owner = FileOwner(engine, self._application_id, self._given.file)
         if not self._is_named:
@@ -148,6 +154,17 @@ class ViewsProgram(Program):
             if advice := self._advice_for(str(error)):
                 error.add_note(advice)
             raise
+
+    async def _signals(self, engine: StreamingEngine) -> SignalChoice | None:
+        """Release 0.6 would take a table without rows for an empty one."""
+        views = [node.spec for node in self._processor.topology.views]
+        is_possible = (
+            self._given.dialect == "source"
+            and versions.supports_feature(versions.VIEW_SIGNALS, engine.cluster.metadata.release)
+            and await in_thread_to_end(partial(plan_ahead, views, self._given.source, self._feed))
+            and not all(view.origin.needs_rows for view in views)
+        )
+        return partial(signal_tables, views) if is_possible else None
 
     async def find_parts(self, engine: StreamingEngine) -> FoundParts:
         return FoundParts([*planners_of(self._config, engine), *self._processor.planners()])
@@ -209,6 +226,7 @@ class ShownViews(ShownProcessor):
         self._sinks = [spec.target for spec in specs if isinstance(spec, WriteTable)]
 
     async def start(self, engine: StreamingEngine) -> None:
+        await self._await_requested_rows(engine)
         try:
             await super().start(engine)
         except AegisError as error:
@@ -216,6 +234,13 @@ class ShownViews(ShownProcessor):
             raise
         work = self._show_load(engine), self._drop_removed_views(), self._after_start()
         await self.block.enter_async_context(background_tasks(*work))
+
+    async def _await_requested_rows(self, engine: StreamingEngine) -> None:
+        """A view in DuckDB's dialect would be refused a table that has given only signals."""
+        connector = capturing.running_connector(engine, self._capture.feed)
+        until = engine.cluster.now() + OWED_WAIT_S
+        while connector and connector.signals.owed and engine.cluster.now() < until:  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
 
     async def _drop_removed_views(self) -> None:
         """Wait for a task, which a worker with the earlier views has to give up first."""

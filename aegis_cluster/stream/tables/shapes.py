@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.schemas.catalog import POSTGRES, SQLITE, Column
+from aegis_cluster.schemas.catalog import ONLY_SIGNALS, POSTGRES, SQLITE, Column
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, Together
 from aegis_cluster.stream.common.declared import MOMENT
 from aegis_cluster.stream.node_specs import Repartition, Source, WriteTable
@@ -165,7 +165,7 @@ class Shapes:
             if not may_lack:
                 self.refusals += [Refusal(text, feed, views)]
             return Shape()
-        if problem := next(self._problems(feed, catalog, found), None):
+        if problem := next(self._problems(node, catalog, found), None):
             self.refusals.append(Refusal(f"Table {name} of feed {feed} {problem}.", feed, views))
             return Shape()
         table = found[0]
@@ -176,14 +176,18 @@ class Shapes:
         key = tuple(fields.get(name, Field(Column(name))) for name in catalog.key_of(table))
         return Shape(fields, not may_lack, key, source=table)
 
-    def _problems(self, feed: str, catalog: Catalog, found: list[CatalogTable]) -> Iterator[str]:
+    def _problems(self, node: Node, catalog: Catalog, found: list[CatalogTable]) -> Iterator[str]:
+        feed = node.spec.feed
+        may_lack_rows = logged.is_only_for_views(self._topology, node) and all(
+            view.spec.origin for view in logged.views_of(self._topology, node)
+        )
         table, *others = found
         if others:
             yield f"is both {table.full_name} and {others[0].full_name}. Name it with its schema"
         key = catalog.key_of(table)
         for part in catalog.parts(table):
             subject = "" if part is table else f"has rows in {part.full_name}, which "
-            if part.obstacle:
+            if part.obstacle and not (may_lack_rows and part.obstacle == ONLY_SIGNALS):
                 yield subject + part.obstacle
             # `record_key` has the columns by which the feed's records are keyed.
             elif not part.record_key:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.databases.address import Address
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.schemas.catalog import ONLY_SIGNALS
 from aegis_cluster.stream.views.database import ViewError, bound
 from aegis_cluster.stream.views.dialects.macros import expanded_size
 from aegis_cluster.stream.views.dialects.session import CapturedInput, ResultColumn, SourceSession
@@ -87,6 +88,7 @@ class SourceQuery:
     objection: why its translation is not to be used, if a verification has found a reason.
     outline: as of the last plan, with the tables that were captured at the start.
     confirmed: the last request of a waiter after which `observe` has seen the source.
+    needs_rows: whether any of its plans has had a translation.
     """
 
     def __init__(self, address: str, text: str, definition: ViewDefinition, feed: str) -> None:
@@ -96,6 +98,7 @@ class SourceQuery:
         self.definition = definition
         self.objection = ""
         self.confirmed = 0
+        self.needs_rows = False
         self.min_interval_ms = 0
         self.replica: str | None = None
         with session_at(address) as session:
@@ -137,7 +140,9 @@ class SourceQuery:
         """Ask the source, unless nothing has changed since the last call. Raises `ViewError`."""
         catalog = catalogs[view.feeds[0]]
         found = {source.table: _captured(catalog, source.table) for source in view.sources}
-        inputs = found, self.premises
+        parts = (part for table in found.values() if table for part in catalog.parts(table))
+        has_rows = not any(part.obstacle for part in parts)
+        inputs = found, has_rows, self.premises
         if self._known is None or self._known[0] != inputs:
             try:
                 with session_at(self.address) as session:
@@ -147,6 +152,10 @@ class SourceQuery:
                 return ViewPlan(way, self.outline.columns, is_provisional=True)
             except SourceError as error:
                 raise ViewError(str(error).rstrip(".")) from error
+            self.needs_rows |= plan.view is not None
+            if plan.view is not None and not has_rows:
+                way = f"computed by {self.title}, until its feed has the rows of its tables"
+                plan = ViewPlan(way, plan.columns)
             self._known = inputs, plan
         return self._known[1]
 
@@ -199,11 +208,12 @@ def _unqualified(table: str) -> str:
 
 
 def _captured(catalog: Catalog, name: str) -> CatalogTable | None:
-    """Return the table with a name, if the feed has all its rows, with their keys."""
+    """Return the table with a name, if the feed has all its rows with their keys, or signals."""
     found = catalog.named(name)
     if len(found) != 1 or not catalog.key_of(found[0]):
         return None
-    is_whole = all(part.record_key and not part.obstacle for part in catalog.parts(found[0]))
+    parts = catalog.parts(found[0])
+    is_whole = all(part.record_key and part.obstacle in ("", ONLY_SIGNALS) for part in parts)
     return found[0] if is_whole else None
 
 

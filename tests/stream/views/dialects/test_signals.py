@@ -1,0 +1,223 @@
+"""Tables that only the source's own computations read have no rows in the feed or the worker."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+
+from aegis_cluster import StreamingEngine, versions
+from aegis_cluster.basics.concurrency.tasks import background_tasks
+from aegis_cluster.cdc import signals
+from aegis_cluster.cdc.engine import running_connector
+from aegis_cluster.cli.programs import views as program_module
+from aegis_cluster.cli.programs.view_files import GivenViews
+from aegis_cluster.cli.programs.views import ViewsProgram
+from aegis_cluster.errors import SourceUnavailable
+from aegis_cluster.stream import MaterializedView
+from chaos.cdc.databases import run
+from tests.needs import needs_mariadb, needs_postgres
+from tests.stream.views.dialects.test_running import RunningViews, _quick, until  # noqa: F401
+from tests.waiting import WAIT_MAX_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+COMPUTED = {
+    "sqlite": "SELECT hex(sum(total)) AS n FROM orders",
+    "postgres": "SELECT percentile_disc(0.5) WITHIN GROUP (ORDER BY total) AS n FROM orders",
+    "mariadb": "SELECT hex(sum(total)) AS n FROM orders",
+}
+TOP = "SELECT count(*) AS n, max(total) AS top FROM orders"
+USERS = "SELECT count(*) AS n FROM users"
+KINDS = [
+    "sqlite",
+    pytest.param("postgres", marks=needs_postgres()),
+    pytest.param("mariadb", marks=needs_mariadb()),
+]
+
+
+@pytest.fixture(autouse=True)
+def _quick_signals(monkeypatch):
+    monkeypatch.setattr(signals, "POLL_S", 0.05)
+
+
+def shop_in(address):
+    run(
+        address,
+        "CREATE TABLE orders (id INTEGER PRIMARY KEY, total INTEGER)",
+        "CREATE TABLE users (id INTEGER PRIMARY KEY)",
+        "INSERT INTO orders VALUES " + ", ".join(f"({n}, {n})" for n in range(1, 301)),
+        "INSERT INTO users VALUES (1), (2)",
+    )
+    return address
+
+
+class Command(RunningViews):
+    """Runs the program of `aegis view run` in this process."""
+
+    async def serve(self, engine, parts):
+        async with AsyncExitStack() as stack:
+            for part in parts:
+                await stack.enter_async_context(part.block)
+                await part.start(engine)
+            self.worker = parts[-1].running
+            self.is_started.set()
+            await asyncio.Future()
+
+    async def operations(self, table):
+        """Return those that the feed has of a table."""
+        found = []
+        end = (await self.engine.offsets("app-source"))[0].high_watermark
+        async with self.engine.subscribe("app-source", start="earliest") as messages:
+            async for message in messages:
+                if message.payload and message.payload["source"]["table"] == table:
+                    found.append(message.payload["op"])
+                if message.offset + 1 == end:
+                    return found
+
+    def stored_rows(self):
+        """Return the numbers of rows in DuckDB, by table."""
+        (task,) = self.worker._tasks.values()
+        return {step.source.table: rows.size for step, rows in task.task_views._tables.items()}
+
+
+@asynccontextmanager
+async def started(directory, source, queries, dialect="source", **options):
+    file = directory / "app.sql"
+    file.write_text("".join(f"CREATE MATERIALIZED VIEW {n} AS {q};" for n, q in queries.items()))
+    into = f"sqlite:{directory}/report.db"
+    program = ViewsProgram(
+        GivenViews(file, source, (), dialect), into, None, refresh=None, **options
+    )
+    program.load()
+    async with StreamingEngine.open(directory / "data") as engine:
+        command = Command(engine, source, into, queries)
+        command.is_started = asyncio.Event()
+        async with background_tasks(program.run(engine, command)) as (running,):
+            await until(lambda: command.is_started.is_set() or running.done())
+            if running.done():
+                running.result()
+            yield command
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_rows_are_kept_only_while_an_incremental_view_reads_them(kind, new_database, tmp_path):
+    source = shop_in(new_database(kind))
+    computed = {"v": COMPUTED[kind], "u": USERS}
+
+    async def work():
+        async with started(tmp_path, source, computed) as views:
+            await views.check()
+            await views.commit("UPDATE orders SET total = total + 1000")
+            await views.check()
+            assert await views.operations("orders") == ["t", "t"]
+            assert views.stored_rows() == {"orders": 0, "users": 2}
+        run(source, "DELETE FROM orders WHERE id < 100")
+        async with started(tmp_path, source, computed) as views:
+            await views.check()
+            assert await views.operations("orders") == ["t", "t", "t"]
+        async with started(tmp_path, source, computed | {"top": TOP}) as views:
+            await views.check()
+            assert not await views.is_computed("top")
+            assert views.stored_rows() == {"orders": 201, "users": 2}
+        async with started(tmp_path, source, computed) as views:
+            await views.check()
+            await until(lambda: views.stored_rows()["orders"] == 0)
+        async with started(tmp_path, source, {"top": TOP}, dialect="duckdb") as views:
+            await views.check()
+
+    asyncio.run(work())
+
+
+def test_a_snapshot_that_is_owed_survives_a_stop(new_database, tmp_path, monkeypatch):
+    source = shop_in(new_database("sqlite"))
+
+    async def fail(*_, **__):
+        raise SourceUnavailable("It is away.")
+
+    async def work():
+        async with started(tmp_path, source, {"v": COMPUTED["sqlite"]}) as views:
+            await views.check()
+        with monkeypatch.context() as patch:
+            patch.setattr("aegis_cluster.cdc.snapshot_notes.NotedSnapshots.take", fail)
+            patch.setattr(program_module, "OWED_WAIT_S", 0)
+            async with started(tmp_path, source, {"v": TOP}) as views:
+                await views.commit("INSERT INTO orders VALUES (0, 0)")
+                await views.check()
+                assert await views.is_computed("v")
+        async with started(tmp_path, source, {"v": TOP}) as views:
+            await views.check()
+            assert not await views.is_computed("v")
+
+    asyncio.run(work())
+
+
+def test_rows_stay_until_the_upgrade_is_finalized(new_database, tmp_path, monkeypatch):
+    source = shop_in(new_database("sqlite"))
+    queries = {"v": COMPUTED["sqlite"]}
+    unreleased = versions.FormatFeature("a feed", "signals", versions.NEWEST + 1)
+
+    async def work():
+        with monkeypatch.context() as patch:
+            patch.setattr(versions, "VIEW_SIGNALS", unreleased)
+            async with started(tmp_path, source, queries) as views:
+                await views.check()
+                assert views.stored_rows() == {"orders": 300}
+        async with started(tmp_path, source, queries) as views:
+            await views.check()
+            await until(lambda: views.stored_rows() == {"orders": 0})
+            await views.commit("DELETE FROM orders WHERE id = 1")
+            await views.check()
+
+    asyncio.run(work())
+
+
+@needs_postgres()
+def test_a_migration_that_makes_a_view_incremental_brings_its_rows(new_database, tmp_path):
+    run(
+        source := new_database("postgres"),
+        "CREATE TABLE orders (id int PRIMARY KEY, total money) PARTITION BY RANGE (id)",
+        "CREATE TABLE early PARTITION OF orders FOR VALUES FROM (0) TO (100)",
+        "INSERT INTO orders SELECT n, n FROM generate_series(1, 50) n",
+    )
+    query = "SELECT count(DISTINCT total) AS n FROM orders"
+
+    async def work():
+        async with started(tmp_path, source, {"v": query}) as views:
+            await views.check()
+            await views.commit(
+                "CREATE TABLE late PARTITION OF orders DEFAULT",
+                "INSERT INTO orders VALUES (100, 0)",
+            )
+            await views.check()
+            assert {*await views.operations("early"), *await views.operations("late")} == {"t"}
+            await views.commit("ALTER TABLE orders ALTER total TYPE int USING total::numeric")
+            async with asyncio.timeout(WAIT_MAX_S):
+                while await views.is_computed("v"):
+                    await views.check()
+            await views.commit("DELETE FROM orders WHERE id = 1")
+            await views.check()
+            assert views.stored_rows() == {"orders": 50}
+        async with started(tmp_path, source, {"v": query}) as views:
+            await views.check()
+            assert (await views.operations("early"))[-1] == "d"
+
+    asyncio.run(work())
+
+
+@needs_postgres()
+def test_changes_wait_in_postgres_unless_somebody_waits(new_database, tmp_path, monkeypatch):
+    monkeypatch.setattr(program_module, "PAUSE_S_MAX", 3600)
+    source = shop_in(new_database("postgres"))
+
+    async def work():
+        async with started(tmp_path, source, {"v": TOP}, view_freshness=3600) as views:
+            await views.check()
+            connector = running_connector(views.engine, "app-source")
+            await until(lambda: connector.checkpoints._requested._waiters)
+            await views.commit("DELETE FROM orders WHERE id = 300")
+            await MaterializedView(views.engine, "v").wait(timeout=WAIT_MAX_S)
+            assert await views.rows("v") == [[299, 299]]
+
+    asyncio.run(work())
