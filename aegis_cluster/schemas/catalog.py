@@ -144,6 +144,15 @@ class Catalog(Struct, frozen=True, dict=True):
                 children.setdefault(parent, []).append(table)
         return children
 
+    @cached_property
+    def with_rows(self) -> Catalog:
+        """The catalog as it is once the tables that give only signals are read again."""
+        tables = (
+            msgspec.structs.replace(table, obstacle="") if table.obstacle == ONLY_SIGNALS else table
+            for table in self.tables
+        )
+        return Catalog(self.connector, tuple(tables))
+
     # ---- its stored form
 
     @cached_property

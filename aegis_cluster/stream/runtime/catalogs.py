@@ -183,8 +183,10 @@ class Catalogs:
             if self._catalogs.pop(feed, None):
                 await self._derive(deadline)
             return None
-        if found.catalog is not known or self._is_released != self._is_finalized:
-            self._catalogs[feed] = found.catalog
+        # The start that is previewed has its connector read the rows that its views need.
+        catalog = found.catalog.with_rows if self._is_preview else found.catalog
+        if catalog is not known or self._is_released != self._is_finalized:
+            self._catalogs[feed] = catalog
             await self._derive(deadline)
         # `NEVER` is higher than any offset.
         return NEVER if found.since is None else found.since

@@ -65,6 +65,13 @@ class Command(RunningViews):
             self.is_started.set()
             await asyncio.Future()
 
+    async def until_incremental(self, name):
+        """Check the views until one has got the rows of its tables, and then."""
+        async with asyncio.timeout(WAIT_MAX_S):
+            while await self.is_computed(name):
+                await self.check()
+        await self.check()
+
     async def operations(self, table):
         """Return those that the feed has of a table."""
         found = []
@@ -118,12 +125,17 @@ def test_rows_are_kept_only_while_an_incremental_view_reads_them(kind, new_datab
             await views.check()
             assert await views.operations("orders") == ["t", "t", "t"]
         async with started(tmp_path, source, computed | {"top": TOP}) as views:
-            await views.check()
-            assert not await views.is_computed("top")
+            await views.until_incremental("top")
             assert views.stored_rows() == {"orders": 201, "users": 2}
         async with started(tmp_path, source, computed) as views:
             await views.check()
             await until(lambda: views.stored_rows()["orders"] == 0)
+            (tmp_path / "app.sql").write_text(f"CREATE MATERIALIZED VIEW top AS {TOP}")
+            given = GivenViews(tmp_path / "app.sql", source, (), "duckdb")
+            edited = ViewsProgram(given, views.into, None, refresh=None)
+            edited.load()
+            *_, planner = (await edited.find_parts(views.engine)).planners
+            assert not (await planner.plan(views.engine)).refusals
         async with started(tmp_path, source, {"top": TOP}, dialect="duckdb") as views:
             await views.check()
 
@@ -147,8 +159,7 @@ def test_a_snapshot_that_is_owed_survives_a_stop(new_database, tmp_path, monkeyp
                 await views.check()
                 assert await views.is_computed("v")
         async with started(tmp_path, source, {"v": TOP}) as views:
-            await views.check()
-            assert not await views.is_computed("v")
+            await views.until_incremental("v")
 
     asyncio.run(work())
 
@@ -193,9 +204,7 @@ def test_a_migration_that_makes_a_view_incremental_brings_its_rows(new_database,
             await views.check()
             assert {*await views.operations("early"), *await views.operations("late")} == {"t"}
             await views.commit("ALTER TABLE orders ALTER total TYPE int USING total::numeric")
-            async with asyncio.timeout(WAIT_MAX_S):
-                while await views.is_computed("v"):
-                    await views.check()
+            await views.until_incremental("v")
             await views.commit("DELETE FROM orders WHERE id = 1")
             await views.check()
             assert views.stored_rows() == {"orders": 50}
