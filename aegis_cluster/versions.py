@@ -633,6 +633,13 @@ REPLAYED_LETTERS: Final = FormatFeature(
     7,
     True,
 )
+RECORD_TRACES: Final = FormatFeature(
+    "a processor's repartition topics, state and topology",
+    "the offset and version from which a record was made; the version of converted state; the"
+    " tables that statements overwrite",
+    7,
+    True,
+)
 QUEUE_DEFINITIONS: Final = FormatFeature(
     "commands in `__subscriptions`, its snapshots and requests; the states of schedules",
     "what the code of a queue or schedule declares; former dead letter topics; restored progress",

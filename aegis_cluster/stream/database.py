@@ -14,6 +14,7 @@ no row to fail. A worker also fences its writes: see `sinks.fencing`.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -24,6 +25,11 @@ from aegis_cluster.databases.drivers import Connector
 from aegis_cluster.databases.errors import ErrorCategory, classify, sqlstate_of
 from aegis_cluster.errors import ConfigError, UnsupportedPayload
 from aegis_cluster.wire.types import Unchanged
+
+_TABLE: Final = re.compile(r"\b(?:INTO|UPDATE|DELETE\s+FROM)\s+([^\s(]+)", re.IGNORECASE)
+_ONLY_INSERTS: Final = re.compile(
+    r"\s*INSERT\b(?!.*\b(?:UPDATE|OR\s+REPLACE)\b)", re.IGNORECASE | re.DOTALL
+)
 
 
 @dataclass(eq=False)
@@ -90,6 +96,15 @@ class DatabaseSink:
         if batch.done < end:
             self._insert(rows, batch.done + len(some) // 2, batch)
             self._insert(rows, end, batch)
+
+
+def overwritten_table(sink: DatabaseSink) -> str:
+    """Return the table whose rows a sink may replace; "" if it only adds rows."""
+    statement = str(getattr(sink, "statement", ""))  # a subclass may write without one
+    if _ONLY_INSERTS.match(statement):
+        return ""
+    found = _TABLE.search(statement)
+    return re.sub(r'["`]', "", found[1]).lower() if found else "(unknown)"
 
 
 class BatchWriter:

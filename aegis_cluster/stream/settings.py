@@ -106,7 +106,7 @@ class ProcessorSettings(Options):
     on_edit: what a start does if a function on which state depends has changed, and `revision` has
         not: `"warn"` that earlier records keep their results, `"rebuild"` the state, or `"refuse"`.
     keep: steps of streams whose state is still right, although their functions have changed.
-    replace_rows: table sinks that may lose rows which cannot be computed again.
+    replace_rows: database sinks that may lose rows which cannot be computed again.
     drop: steps that were removed, and whose state may be deleted.
     partial: steps that may lack earlier records, if their state cannot be filled with all of them.
     view_memory: the memory that DuckDB may use for all views of a worker, such as `"200MiB"`. The

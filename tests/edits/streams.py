@@ -203,7 +203,6 @@ class Trial:
         elif resets:
             assert self.rows(old) == before
             return False
-        self.publish(6)  # a source's task without state learns the event time from its records
         version = old if plan.refusals else new
         self.finish(version)
         self.check(old, version, plan, before)
@@ -255,6 +254,9 @@ class Trial:
         if not plan.refusals:
             doubts = [text for text in plan.warnings if "could get different" not in text]
             self.is_exact &= not (doubts or (plan.losses and plan.outcome != "recomputed"))
+            # The drawn converters leave the state as it is, whatever was edited.
+            is_edited = any(change.endswith("is edited") for change in plan.changes)
+            self.is_exact &= not (is_edited and "converted to" in str(plan.actions))
             self.is_exact &= not any("lacks earlier" in it or "cannot" in it for it in plan.losses)
         if self.is_exact:
             fresh = self.fresh(version)

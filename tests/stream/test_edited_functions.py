@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing, suppress
 
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.errors import ConfigError, ProcessingFailed
-from aegis_cluster.stream import Avg, Count, Max, Session, Sum
-from aegis_cluster.stream.runtime import membership
+from aegis_cluster.errors import ConfigError, ProcessingFailed, TopologyChanged
+from aegis_cluster.stream import Avg, Count, Max, Session, Sum, TableSink
+from aegis_cluster.stream.runtime import converted_rows, membership, shared_time
 from tests.stream.deploying import opened_shop
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -178,6 +180,57 @@ def test_each_kind_of_step_converts_what_it_stores(shop):
     shop.run(running.stop())
 
 
+def table_rows(file, table):
+    with closing(sqlite3.connect(file)) as database:
+        return dict(database.execute(f"SELECT * FROM {table}"))
+
+
+@both_layouts
+def test_a_conversion_writes_the_rows_of_tables_again(shop, rekeyed, monkeypatch):
+    def version(unit, convert):
+        orders = shop.app().source("orders")
+        amounts = (orders.key_by("customer") if rekeyed else orders).map(unit)
+        sums = amounts.aggregate(Sum(), name="sum", convert=convert)
+        sums.map(lambda total: -total).sink(TableSink(file, "debts"))
+        amounts.to_table(name="last", convert=convert).sink(TableSink(file, "last"))
+        return sums.sink("out")
+
+    monkeypatch.setattr(converted_rows, "STREAM_PAGE_ROWS", 2)
+    file = str(shop.directory / "report.db")
+    for name in ("bob", "cy"):
+        shop.publish("orders", {"customer": name, "total": 2}, name)
+    shop.process(version(euros, None))
+    shop.expire("orders")
+    shop.order(1)
+    assert not planned(shop, version(cents, hundredfold)).warnings
+    shop.run(shop.start(version(cents, hundredfold)).finish())
+    assert table_rows(file, "debts") == {"ann": -1100, "bob": -200, "cy": -200}
+    assert table_rows(file, "last") == {"ann": 100, "bob": 200, "cy": 200}
+    assert shop.payloads("out") == [10, 2, 2, 1100]
+
+
+def test_rows_that_a_conversion_cannot_write_again_are_announced(shop):
+    def version(unit, convert):
+        hours = shop.app().source("orders").map(unit).window("1h", 0)
+        return hours.aggregate(Sum(), name="sum", convert=convert).sink(TableSink(file, "hours"))
+
+    file = str(shop.directory / "report.db")
+    shop.process(version(euros, None))
+    (warning,) = planned(shop, version(cents, hundredfold)).warnings
+    assert "cannot give the rows of sink.hours again" in warning
+
+
+def test_a_run_ends_after_a_conversion_before_a_live_table(shop):
+    def version(convert):
+        orders = shop.app().source("orders").key_by("customer")
+        groups = orders.to_table(name="rows", convert=convert).group_by("customer")
+        return groups.aggregate(Sum("total"), name="sum").sink("out")
+
+    shop.run(shop.start(version(None)).finish())
+    shop.run(shop.start(version(lambda row: in_cents(row)[0])).finish())
+    assert shop.payloads("out") == [10, 1000]
+
+
 def test_a_conversion_changes_the_form_of_an_aggregate(shop):
     total(shop, euros)
     shop.order(5)
@@ -266,8 +319,109 @@ def test_a_stop_leaves_no_records_in_a_repartition_topic(shop):
     assert total(shop, cents, rekeyed=True, convert=hundredfold) == 2000
 
 
-def test_records_of_a_running_version_are_not_added_to_converted_state(shop):
-    running = shop.start(totals(shop, euros, rekeyed=True))
-    shop.until("it has a result", lambda: shop.payloads("out"))
-    shop.refusal(totals(shop, cents, rekeyed=True, convert=hundredfold), "not be converted")
-    shop.run(running.stop())
+def priced(shop, price, *, key="customer", convert=None, **settings):
+    orders = shop.app(**settings).source("orders").flat_map(price).key_by(key)
+    return orders.aggregate(Sum("total"), name="sum", convert=convert).sink("out")
+
+
+def as_it_is(order):
+    return [order]
+
+
+def in_cents(order):
+    return [order | {"total": 100 * int(order["total"])}]
+
+
+def leave_waiting(shop, price=as_it_is):
+    """Leave a state of 10, and records for "5" and 1 in the repartition topic."""
+    shop.process(priced(shop, as_it_is))
+    shop.expire("orders")
+    shop.order("5", 1)
+    with pytest.raises(ProcessingFailed):
+        shop.process(priced(shop, price))
+
+
+@pytest.mark.parametrize(("convert", "expected"), [(None, 610), (hundredfold, 1600)])
+def test_waiting_records_are_made_again_for_kept_state(shop, convert, expected):
+    leave_waiting(shop)
+    app = priced(shop, in_cents, convert=convert)
+    assert not any("wait" in warning for warning in planned(shop, app).warnings)
+    assert shop.process(app) == {"sum": {"ann": expected}}
+    assert shop.payloads("out") == [10, expected - 100, expected]
+
+
+@pytest.mark.parametrize("before", [1, 2, 3])
+def test_a_message_counts_once_however_many_records_it_had(shop, before):
+    leave_waiting(shop, lambda order: [order] * before)
+    assert shop.process(priced(shop, lambda order: in_cents(order) * 2)) == {"sum": {"ann": 1210}}
+
+
+def test_a_record_that_is_made_again_goes_to_its_new_key(tmp_path):
+    with opened_shop(tmp_path, partitions=4) as shop:
+        shop.order(10)
+        leave_waiting(shop)
+
+        def shared(order):
+            return [{"customer": name, "total": int(order["total"])} for name in "abcdef"]
+
+        assert shop.process(priced(shop, shared))["sum"] == {"ann": 10} | dict.fromkeys("abcdef", 6)
+
+
+def test_a_record_that_fails_when_it_is_made_again_gets_a_dead_letter(shop):
+    leave_waiting(shop)
+    app = priced(shop, lambda order: [order] if order["total"] > 0 else [], on_error="dead_letter")
+    assert shop.process(app) == {"sum": {"ann": 11}}
+    assert shop.payloads("app.dead") == [{"customer": "ann", "total": "5"}]
+
+
+def test_waiting_records_without_their_messages_do_not_reach_converted_state(shop):
+    shop.process(priced(shop, as_it_is))
+    shop.order("5")
+    with pytest.raises(ProcessingFailed):
+        shop.process(priced(shop, as_it_is))
+    shop.expire("orders")
+    shop.refusal(priced(shop, in_cents, convert=hundredfold), "not be converted")
+    assert "not processed by them again" in str(planned(shop, priced(shop, in_cents)).warnings)
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+@pytest.mark.parametrize("seed", range(4))
+def test_state_is_converted_beside_a_busy_version(tmp_path, seed, is_killed):
+    async def work():
+        async with StreamingEngine.connect(shop.bootstrap) as engine:
+            with suppress(TopologyChanged):
+                await (await totals(shop, euros, rekeyed=True).start(engine)).wait()
+
+    async def publish():
+        async with StreamingEngine.connect(shop.bootstrap) as engine:
+            for n in range(200):
+                await engine.publish("orders", {"customer": f"c{n % 5}", "total": 1})
+                await asyncio.sleep(0.02)
+
+    with opened_shop(tmp_path, seed, partitions=1 + seed % 2) as shop:
+        old = shop.world.program("old")
+        old.start(work())
+        publishing = shop.world.program("publisher").start(publish())
+        shop.until("it has a result", lambda: shop.payloads("out"))
+        if is_killed:
+            old.kill()
+        app = totals(shop, cents, rekeyed=True, convert=hundredfold)
+        running = shop.start(app)
+        shop.until("all is published", publishing.done)
+        old.kill()
+        shop.run(running.finish())
+        assert shop.process(app) == {"sum": {f"c{n}": 4000 for n in range(5)}}
+
+
+def test_a_run_to_the_end_closes_due_windows_without_new_records(tmp_path, monkeypatch):
+    with opened_shop(tmp_path, partitions=2) as shop:
+        orders = shop.app().source("orders").key_by("customer").window("10s", 0)
+        app = orders.aggregate(Sum("total"), name="sum").sink("out")
+        for second in (1, 25):
+            shop.order(1, second=second)
+        shop.process(app)
+        assert shop.payloads("out") == []
+        # The sources finish before the watermarks in the repartition topic have been read.
+        monkeypatch.setattr(shared_time.EventTime, "_written_marks", lambda *_: {})
+        shop.run(shop.start(app).finish(close_windows=False))
+        assert shop.payloads("out") == [1]

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from aegis_cluster.stream import Sum, TableSink, delete_application, reset_application
+from aegis_cluster.stream import DatabaseSink, Sum, TableSink, delete_application, reset_application
 from tests.stream.deploying import opened_shop
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -148,3 +148,46 @@ def test_the_rows_of_others_stay_through_a_rename_and_a_reset(shop):
     shop.order(2)
     shop.process(version("renamed"))
     assert values(shop) == [3, 7]
+
+
+# ---- a user's own statement
+
+UPSERT = "INSERT INTO {} VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
+
+
+def by_statement(shop, statement=UPSERT, table="report", name="sum", **settings):
+    run_sql(shop, f"CREATE TABLE IF NOT EXISTS {table} (key PRIMARY KEY, value)")
+    file = str(shop.directory / "report.db")
+    target = DatabaseSink(file, statement.format(table), lambda key, value: (key, value))
+    orders = shop.app(**settings).source("orders")
+    return orders.aggregate(Sum("total"), name=name).sink(target, name="own")
+
+
+def test_a_statement_overwrites_no_total_after_a_reset_unless_that_is_accepted(shop):
+    run_with_gap(shop, by_statement(shop))
+    assert "--replace-rows" in shop.aegis("stream reset app --yes")
+    error = shop.refusal(by_statement(shop), "rows of table report, which own overwrites")
+    assert values(shop) == [31]
+    shop.follow(error)
+    for _ in range(2):
+        shop.process(by_statement(shop))
+        assert values(shop) == [28]
+
+
+def test_a_statement_overwrites_no_total_after_a_rename_unless_that_is_accepted(shop):
+    run_with_gap(shop, by_statement(shop))
+    renamed = {"name": "new", "drop": ["sum"], "partial": ["new"]}
+    shop.refusal(by_statement(shop, **renamed), r"replace_rows=\['own'\]")
+    assert not shop.plan(by_statement(shop, table="other", **renamed)).refusals
+    shop.process(by_statement(shop, replace_rows=["own"], **renamed))
+    assert values(shop) == [28]
+
+
+def test_a_statement_that_loses_nothing_needs_no_consent(shop):
+    shop.order(1)
+    shop.process(by_statement(shop))
+    shop.aegis("stream reset app --yes")
+    shop.process(by_statement(shop))
+    shop.expire("orders")
+    shop.aegis("stream reset app --yes")
+    assert not shop.plan(by_statement(shop, "INSERT OR IGNORE INTO {} VALUES (?, ?)")).refusals

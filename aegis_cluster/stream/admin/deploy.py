@@ -30,12 +30,12 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
-from aegis_cluster.stream.common.reading import read_some
+from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.conversion import unconverted
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
-from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
+from aegis_cluster.stream.deployments.deployment import Deployment, sink_name, sink_names
 from aegis_cluster.stream.deployments.gaps import gap_of
 from aegis_cluster.stream.deployments.layout import (
     check_topics,
@@ -56,10 +56,11 @@ from aegis_cluster.stream.deployments.sink_checks import (
     require_usable_sinks,
     table_contents,
 )
-from aegis_cluster.stream.deployments.table_losses import Gap
+from aegis_cluster.stream.deployments.table_losses import Gap, TableContents
 from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
-from aegis_cluster.stream.node_specs import Source, WriteTable
+from aegis_cluster.stream.node_specs import Source, WriteRows, WriteTable
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
+from aegis_cluster.stream.runtime.repartition import WATERMARK_KIND, trace_of
 from aegis_cluster.stream.runtime.state_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
 from aegis_cluster.stream.tables.planner import with_repartitions
@@ -72,7 +73,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.settings import ProcessorSettings
-    from aegis_cluster.stream.topology import Topology
+    from aegis_cluster.stream.topology import Node, Topology
     from aegis_cluster.wire.messages.groups import GroupPosition
 
 LOG = logging.getLogger("aegis_cluster.stream.deployments.deploy")
@@ -246,9 +247,11 @@ class _Inspection:
         await self._end_conversions(comparison)
         for name, topics in comparison.incomplete_sinks.items():
             (node,) = (node for node in comparison.topology.nodes if node.name == name)
-            contents = await table_contents(comparison.topology, node)
+            contents = TableContents(None)
+            if isinstance(node.spec, WriteTable):
+                contents = await table_contents(comparison.topology, node)
             if contents.rows != 0:
-                gaps = {topic: await self._gap(comparison, name, topic) for topic in topics}
+                gaps = {topic: await self._gap(comparison, node, topic) for topic in topics}
                 comparison.judge_table(name, contents, gaps)
         return comparison
 
@@ -269,10 +272,13 @@ class _Inspection:
                         raise unconverted(name, version)
         comparison.deployment = structs.replace(deployment, conversions=conversions)
 
-    async def _gap(self, comparison: DeploymentComparison, sink: str, topic: str) -> Gap:
+    async def _gap(self, comparison: DeploymentComparison, sink: Node, topic: str) -> Gap:
         if self._app.is_compacted(topic):
             return Gap()
-        is_filled = sink in comparison.fill.steps and topic in comparison.fill.topics
+        fill = comparison.fill
+        is_filled = (
+            sink.name in fill.steps or sink_name(sink) in fill.sinks
+        ) and topic in fill.topics
         starts = {} if is_filled else {p: at.offset for p, at in self._positions.items()}
         source = comparison.topology.roots(topic)[0].spec
         is_recreated = topic in self._recreated
@@ -344,13 +350,17 @@ class _Inspection:
         else:
             sinks = stored.sinks if read and not stored.steps else await self._used_sinks()
             written = stored.table_functions
-            stored = structs.replace(stored, steps=(), sinks=sinks, written=written)
+            # Without state, only a version from before a reset can have written results.
+            overwritten = stored.overwritten if stored.floors else ()
+            stored = structs.replace(
+                stored, steps=(), sinks=sinks, written=written, overwritten=overwritten
+            )
         read &= {*self._topology.source_topics}
         sink_offsets = (
             await self._sink_offsets() if any(step.is_output for step in stored.steps) else {}
         )
         sources = self._topology.source_topics
-        has_tables = any(isinstance(node.spec, WriteTable) for node in self._topology.nodes)
+        has_tables = any(isinstance(n.spec, WriteTable | WriteRows) for n in self._topology.nodes)
         expired = await self._expired(sources if has_tables else read)
         logs = {p.topic: log for p, log in self._app.logs(sources).items() if not p.partition}
         self._recreated = {t for t, log in logs.items() if stored.logs.get(t, log) != log}
@@ -379,6 +389,7 @@ class _Inspection:
             logs,
             None if has_workers else ends,
             frozenset(filter(self._app.is_compacted, sources)),
+            await self._traced(busy & stored.record_versions.keys()),
         )
         return DeploymentComparison(self._topology, self._settings, stored, status)
 
@@ -467,11 +478,35 @@ class _Inspection:
                 if any(map(holds_records, await self._app.saved(topic, RANKS))):
                     busy.add(topic)
         for partition, kept in (await self._offsets(topics - busy)).items():
-            at = self._positions.get(partition)
-            left = range(max(kept.start, at.offset if at and not at.is_reset else 0), kept.stop)
+            left = self._unprocessed(partition, kept)
             if (await read_some(self._engine, partition, left, records=1))[0]:
                 busy.add(partition.topic)
         return frozenset(busy)
+
+    def _unprocessed(self, partition: TopicPartition, kept: range) -> range:
+        at = self._positions.get(partition)
+        return range(max(kept.start, at.offset if at and not at.is_reset else 0), kept.stop)
+
+    async def _traced(self, topics: frozenset[str]) -> frozenset[str]:
+        """Return those repartition topics whose oldest waiting records can be made again."""
+        if not topics:
+            return topics
+        sources = [t for t in self._topology.source_topics if not self._app.is_compacted(t)]
+        logs = self._app.logs(sources)
+        messages = {logs[p]: kept for p, kept in (await self._offsets(sources)).items()}
+        untraced = set()
+        for partition, kept in (await self._offsets(topics)).items():
+            # An open transaction would make the reader wait.
+            settled = await stored_offsets(self._engine, partition, settled=True)
+            left = self._unprocessed(partition, range(kept.start, settled.stop))
+            batches, _ = await read_some(self._engine, partition, left)
+            rows = (unpack(value) for batch in batches for value in batch.values if value)
+            traces = (trace_of(row) for row in rows if row[0] != WATERMARK_KIND)
+            if not all(
+                t and t.log in messages and t.offset >= messages[t.log].start for t in traces
+            ):
+                untraced.add(partition.topic)
+        return topics - untraced
 
     async def _is_filling(self, stored: Deployment) -> bool:
         partitions = self._app.logs(stored.fill.topics if stored.steps else ())

@@ -108,7 +108,7 @@ async def reset_application(
     if keep_state:
         return await _skip(app, positions, dry_run=dry_run)
     losses = await app.losses(positions)
-    if losses and app.stored.table_functions:
+    if losses and (app.stored.table_functions or app.stored.overwritten):
         losses += (_REPLACED_ROWS if replace_rows else _KEPT_ROWS,)
     if not dry_run:
         await app.begin("reset")
@@ -143,6 +143,7 @@ async def reset_application(
                 is_guarded=bool(outputs),
                 skips=tuple(skip for skip in stored.skips if topic_in(skip) in ("", *app.sources)),
                 written=stored.table_functions,
+                overwritten=stored.overwritten,
                 may_replace_rows=replace_rows,
                 logs=stored.logs,
                 read_again=dict.fromkeys(app.sources, generation),

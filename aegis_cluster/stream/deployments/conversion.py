@@ -24,6 +24,10 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state import TaskState
     from aegis_cluster.stream.topology import Node
 
+VERSION_TAG: Final = b"V"
+"""The key of the version to which a step's state was last converted."""
+UNWRITTEN_TAG: Final = b"R"
+"""Marks converted state whose results its table sinks have yet to get."""
 _FORM: Final = re.compile(
     r"(.*?(?:RunningAggregate|grace \d+ ms) of )(.*?)((?:, kept \d+ ms)?)", re.DOTALL
 )
@@ -105,6 +109,10 @@ def convert(state: TaskState, node: Node, number: int, label: str, versions: Seq
             " unchanged. Correct its convert=, and start again.",
             step=node.name,
         ) from error
+    if versions:
+        state.put(prefix_of(number, VERSION_TAG), pack(versions[-1]))
+    if versions and isinstance(node.spec, node_specs.RunningAggregate | node_specs.TableOf):
+        state.put(prefix_of(number, UNWRITTEN_TAG), b"1")
     return new_label
 
 

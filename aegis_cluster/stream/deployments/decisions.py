@@ -68,6 +68,8 @@ class DeploymentStatus(NamedTuple):
     """Where the partitions of the busy topics end; None if that is not known, or may change."""
     compacted: frozenset[str] = frozenset()
     """The sources that may have lost any record but the last of each key."""
+    traced: frozenset[str] = frozenset()
+    """The busy topics whose waiting records name messages that the sources still have."""
 
 
 class StepDecision(NamedTuple):

@@ -128,10 +128,15 @@ class Deployment(Struct, frozen=True):
     skips: the ids of the failures that `aegis stream skip` has named, the oldest first.
     repartitioned: by repartition topic, the fingerprint of the steps that write to it.
     waiting: by repartition topic, the records of earlier versions, the oldest first.
+    record_versions: for each repartition topic whose records can be made again from the sources,
+        the number of the deployment that last edited the steps before it; 0 if none has.
     conversions: by step and version of its state, the generation that converts it.
+    repeated: those of these generations that follow a deployment of an earlier release. That
+        forgets the versions, so the state may have them already.
     kept_rows: the table sinks that did not empty their tables, each with the time before which
         it leaves the rows of windows alone.
     written: by the shape of an earlier table sink, the fingerprint of its rows.
+    overwritten: the tables whose rows a `DatabaseSink` of any version may have replaced.
     may_replace_rows: the last reset has accepted that tables lose rows.
     logs: for each source, the id of its first log when the steps last changed.
     read_again: for each source, the generation in which steps last got its old records.
@@ -158,9 +163,12 @@ class Deployment(Struct, frozen=True):
     skips: tuple[str, ...] = ()
     repartitioned: dict[str, str] = field(default_factory=dict)
     waiting: dict[str, tuple[WaitingRecords, ...]] = field(default_factory=dict)
+    record_versions: dict[str, int] = field(default_factory=dict)
     conversions: dict[str, dict[int, int]] = field(default_factory=dict)
+    repeated: tuple[int, ...] = ()
     kept_rows: dict[str, int] = field(default_factory=dict)
     written: dict[str, str] = field(default_factory=dict)
+    overwritten: tuple[str, ...] = ()
     may_replace_rows: bool = False
     logs: dict[str, int] = field(default_factory=dict)
     read_again: dict[str, int] = field(default_factory=dict)
@@ -168,6 +176,11 @@ class Deployment(Struct, frozen=True):
     def next_generation(self, now_ms: int) -> int:
         """A generation follows the clock, so that none repeats if stored deployments are lost."""
         return max(self.generation + 1, now_ms)
+
+    @property
+    def is_of_earlier_release(self) -> bool:
+        """Whether a release that knows no functions of streams has stored its steps."""
+        return bool(self.steps) and not any(step.functions for step in self.steps)
 
     @property
     def table_functions(self) -> dict[str, str]:

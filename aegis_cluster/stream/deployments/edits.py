@@ -17,9 +17,10 @@ from aegis_cluster.stream.deployments import fill_paths
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus, listed
 from aegis_cluster.stream.deployments.deployment import WaitingRecords
 from aegis_cluster.stream.deployments.diff import Diff, mismatch
+from aegis_cluster.stream.node_specs import WriteRows, WriteTable
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.topology import Node
+    from aegis_cluster.stream.topology import Node, Topology
 
 
 def to_recompute(diff: Diff, status: DeploymentStatus) -> frozenset[str]:
@@ -34,7 +35,7 @@ def to_recompute(diff: Diff, status: DeploymentStatus) -> frozenset[str]:
         names = {*diff.edited_streams, *misfits} & candidates
     elif settings.on_edit == "warn" and not status.expired:
         # These have processed nothing yet, so the waiting records can simply be made again.
-        waiting = status.unread & _bypassed(diff, status)
+        waiting = status.unread & _outdated(diff, status)
         names = {name for name in diff.edited_streams if diff.new[name].topic in waiting}
     else:
         names = set()
@@ -75,8 +76,36 @@ def waiting_records(diff: Diff, status: DeploymentStatus) -> dict[str, tuple[Wai
     return found
 
 
+def record_versions(diff: Diff) -> dict[str, int]:
+    """Return the `Deployment.record_versions` of the new version."""
+    stored = diff.stored
+    edited = diff.edited_repartitions
+    return {
+        topic: stored.number + 1 if topic in edited else stored.record_versions.get(topic, 0)
+        for topic in diff.topology.repartitions
+        if _is_repeatable(diff.topology, topic)
+    }
+
+
+def _is_repeatable(topology: Topology, topic: str) -> bool:
+    """Whether each record of a repartition topic follows from one message of a source alone."""
+    node = topology.repartitions[topic]
+    if topic in topology.ordered or topology.carries_rows(node):
+        return False
+    if any(port.node in topology.from_state for port in node.inputs):
+        return False
+    roots = (root for source in topology.upstream(topic) for root in topology.roots(source))
+    return not any(root.inputs or (root.spec.reader and root.spec.reader.is_feed) for root in roots)
+
+
 def _bypassed(diff: Diff, status: DeploymentStatus) -> set[str]:
     """Return the repartition topics whose waiting records do not get the edit."""
+    made_again = status.traced & diff.stored.record_versions.keys() & record_versions(diff).keys()
+    return _outdated(diff, status) - made_again
+
+
+def _outdated(diff: Diff, status: DeploymentStatus) -> set[str]:
+    """Return the repartition topics whose waiting records need more than added steps."""
     return {
         topic
         for topic in status.busy & diff.edited_repartitions
@@ -112,11 +141,20 @@ def warnings(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
                 f"Step {name!r} keeps its state, so its new field {listed(map(repr, fields))}"
                 " counts only the records from now on."
             )
-    if names := diff.accepted_edits - diff.converted.keys():
+    behind = (later for name in diff.converted for later in diff.new[name].behind)
+    tables = {name for name in behind if name in diff.new and diff.new[name].is_table_sink}
+    if names := diff.accepted_edits - diff.converted.keys() - tables:
         yield (
             f"The functions before or in {listed(names)} have changed, and earlier results stay as"
             " they are."
         )
+    for name in diff.converted:
+        if sinks := _unconverted_sinks(diff, diff.nodes[name]):
+            yield (
+                f"The state of {name!r} is converted, but it cannot give the rows of"
+                f" {listed(sinks)} again. These keep their values until they get new results, so"
+                " convert them in the database, or write to another table."
+            )
     kept = {diff.new[name].topic for name in diff.kept}
     if topics := _bypassed(diff, status) & kept:
         yield (
@@ -125,9 +163,24 @@ def warnings(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
         )
 
 
+def _unconverted_sinks(diff: Diff, step: Node) -> list[str]:
+    """Return the sinks in databases that keep rows from before the conversion of a step."""
+    topology = diff.topology
+    rewritten = {edge.node for edge in fill_paths.paths_to_tables(topology, step)}
+    return [
+        node.name
+        for node in topology.behind([step])
+        if isinstance(node.spec, WriteRows)
+        or (isinstance(node.spec, WriteTable) and node.name in diff.kept)
+        if node.number not in rewritten and node.number not in topology.behind_tables
+    ]
+
+
 def conversion_refusals(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
     """Yield a refusal for each step whose state would be in the wrong version."""
     topology = diff.topology
+    # Earlier releases do not store which functions have made their records.
+    unknown = (status.busy & diff.repartitioned.keys()) - diff.stored.repartitioned.keys()
     for name in diff.kept:
         old = diff.old[name]
         new = diff.new[name]
@@ -139,7 +192,7 @@ def conversion_refusals(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
                 )
             if any(
                 diff.nodes[name] in topology.behind(topology.roots(topic))
-                for topic in _bypassed(diff, status)
+                for topic in _bypassed(diff, status) | unknown
             ):
                 yield (
                     f"Records that the earlier functions have made may wait for {name!r}, and would"

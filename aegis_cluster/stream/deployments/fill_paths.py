@@ -13,7 +13,16 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.stream.deployments.deployment import sink_name
-from aegis_cluster.stream.node_specs import Repartition, Source, TableLookup
+from aegis_cluster.stream.node_specs import (
+    Merge,
+    Repartition,
+    RunningAggregate,
+    Source,
+    TableLookup,
+    TableOf,
+    WriteTable,
+)
+from aegis_cluster.stream.topology import changes_keys
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Backfill
@@ -79,6 +88,25 @@ def paths_to_sinks(topology: Topology, step: Node, sinks: Collection[str]) -> se
                 path = paths.setdefault(node.number, set())
                 path.update(paths[port.node], [Edge(node.number, side)])
     return {edge for n in paths if sink_name(topology.nodes[n]) in sinks for edge in paths[n]}
+
+
+def paths_to_tables(topology: Topology, step: Node) -> set[Edge]:
+    """Return the edges on which the state of a step gives all rows of table sinks again."""
+    if not isinstance(step.spec, RunningAggregate | TableOf):
+        return set()
+    paths: dict[int, set[Edge]] = {step.number: set()}
+    edges: set[Edge] = set()
+    for node in topology.behind([step]):
+        sides = [(side, port.node) for side, port in enumerate(node.inputs) if port.node in paths]
+        path = {edge for side, n in sides for edge in (*paths[n], Edge(node.number, side))}
+        if isinstance(node.spec, WriteTable):
+            edges |= path
+        # With other keys or inputs, a row is the last of several results, in an unknown order.
+        elif node.is_stateful or changes_keys(node) or isinstance(node.spec, Merge | Repartition):
+            continue
+        elif path:
+            paths[node.number] = path
+    return edges
 
 
 def paths_of(topology: Topology, fill: Backfill) -> set[Edge]:

@@ -17,7 +17,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.stream.deployments.conversion import convert
+from aegis_cluster.stream.deployments.conversion import VERSION_TAG, convert
 from aegis_cluster.stream.deployments.deployment import is_live_shape
 from aegis_cluster.stream.node_specs import StreamJoin
 from aegis_cluster.stream.stores.state import (
@@ -111,8 +111,7 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
         if is_gone:
             del labels[number]
         elif node is not None and not is_live(node.spec):
-            conversions = deployment.conversions.get(node.name, {})
-            versions = sorted(n for n, since in conversions.items() if since > generation)
+            versions = _missing_versions(state, node, int(number), generation, deployment)
             labels[number] = convert(state, node, int(number), label, versions)
     if is_rebuilt:
         kept = {*map(name_in, labels.values())}
@@ -132,6 +131,18 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     elif saved is not None:  # the task may have gone on without state since
         state.delete(CHECKPOINT_KEY)
     state.put(GENERATION, pack(deployment.generation))
+
+
+def _missing_versions(
+    state: TaskState, node: Node, number: int, generation: int, deployment: Deployment
+) -> list[int]:
+    """Return the versions to which a step's state of this generation has yet to be converted."""
+    reached = unpack(state.get(prefix_of(number, VERSION_TAG)) or pack(0))
+    return sorted(
+        version
+        for version, since in deployment.conversions.get(node.name, {}).items()
+        if since > generation and not (since in deployment.repeated and version <= reached)
+    )
 
 
 def _old_results(

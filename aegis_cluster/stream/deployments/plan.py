@@ -19,6 +19,7 @@ from msgspec import structs
 
 from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream.common.advice import DRAIN_ADVICE, RESET_CAVEAT
+from aegis_cluster.stream.database import overwritten_table
 from aegis_cluster.stream.deployments import edits, functions, table_losses
 from aegis_cluster.stream.deployments.decisions import (
     DeploymentStatus,
@@ -300,8 +301,12 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         repartitions=_joined(stored.repartitions, topology.repartitions),
         repartitioned=diff.repartitioned,
         waiting=edits.waiting_records(diff, status),
+        record_versions=edits.record_versions(diff),
         conversions=conversions,
         kept_rows={name: time for name, time in stored.kept_rows.items() if name in diff.kept},
+        overwritten=_joined(
+            stored.overwritten, filter(None, map(overwritten_table, topology.database_sinks))
+        ),
         may_replace_rows=False,
     )
     is_changed = diff.is_rebuilt or diff.recomputed or diff.converted
@@ -321,6 +326,9 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         dropped=dropped,
         histories=histories,
         conversions=conversions,
+        repeated=(generation,)
+        if diff.converted and stored.is_of_earlier_release
+        else stored.repeated,
         written={
             shape: rows for shape, rows in stored.table_functions.items() if shape not in shapes
         },

@@ -1,8 +1,9 @@
-"""Protects the rows of a `TableSink` that cannot be computed again.
+"""Protects the rows of database sinks that cannot be computed again.
 
 A sink empties its table when its results begin anew, and then writes what the sources still give.
 If they lack earlier records, it keeps the rows where these stay right. Otherwise the start is
-rejected, unless the application accepts the loss.
+rejected, unless the application accepts the loss. A `DatabaseSink` empties nothing, but its
+statement may replace whole results by incomplete ones.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.stream import node_specs
+from aegis_cluster.stream.database import overwritten_table
 from aegis_cluster.stream.deployments import fill_paths, functions
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus, listed
+from aegis_cluster.stream.deployments.deployment import sink_name
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME
 from aegis_cluster.stream.tables.specs import Route, TableOutput, TableSpec, is_live
@@ -79,7 +82,22 @@ def incomplete_sinks(diff: Diff, status: DeploymentStatus, fill: Backfill) -> di
                 topics |= status.truncated.intersection(chain.from_iterable(read))
             if topics:
                 found[name] = topics
+    for sink in diff.topology.nodes:
+        if _overwrites_earlier_rows(diff, sink):
+            steps = [*filter(_combines, _with_upstream(diff.topology, sink))]
+            if topics := {topic for step in steps for topic in _lacked(diff, status, fill, step)}:
+                found[sink.name] = topics
     return found
+
+
+def _overwrites_earlier_rows(diff: Diff, sink: Node) -> bool:
+    if not isinstance(sink.spec, node_specs.WriteRows):
+        return False
+    stored = diff.stored
+    table = overwritten_table(sink.spec.target)
+    if stored.is_of_earlier_release:
+        return bool(table) and (sink_name(sink) in stored.sinks or table in stored.overwritten)
+    return table in stored.overwritten
 
 
 def _lacked(diff: Diff, status: DeploymentStatus, fill: Backfill, step: Node) -> Iterator[str]:
@@ -115,17 +133,21 @@ def decide_table(
     """Decide for a sink that will lack the records before these gaps."""
     if contents.rows == 0:
         return TableDecision()
-    node = diff.nodes[name]
+    (node,) = (node for node in diff.topology.nodes if node.name == name)
     sink = node.spec.target
+    is_managed = isinstance(node.spec, node_specs.WriteTable)
+    rows = (
+        _described(sink.table, contents)
+        if is_managed
+        else f"The rows of table {overwritten_table(sink)}, which {name} overwrites,"
+    )
     lacking = " and ".join(gap.described(topic) for topic, gap in sorted(gaps.items()))
-    loss = f"{_described(sink.table, contents)} cannot be computed again without {lacking}."
+    loss = f"{rows} cannot be computed again without {lacking}."
     if name in diff.settings.replace_rows or diff.stored.may_replace_rows:
         loss += " They are replaced by what the sources still give."
         return TableDecision(warning=loss, loss=loss)
-    written = diff.stored.table_functions.get(diff.new[name].shape, "")
-    is_edited = functions.differ(written, diff.new[name].functions["input"])
-    kept_before = _kept_before(diff, node, contents, gaps)
-    if kept_before is not None and (sink.keep_rows or not is_edited):
+    kept_before = _kept_before(diff, node, contents, gaps) if is_managed else None
+    if kept_before is not None and (sink.keep_rows or not _is_edited(diff, name)):
         if kept_before == NO_TIME:
             return TableDecision(NO_TIME, f"{loss} They stay until their keys get new results.")
         stay = f"Those of windows that begin before {_time(kept_before)} stay as they are."
@@ -139,6 +161,11 @@ def decide_table(
         + ("." if diff.stored.is_deployed else f", or run {flag}.")
     )
     return TableDecision(loss=loss, refusal=" ".join([loss, *remedies]))
+
+
+def _is_edited(diff: Diff, sink: str) -> bool:
+    written = diff.stored.table_functions.get(diff.new[sink].shape, "")
+    return functions.differ(written, diff.new[sink].functions["input"])
 
 
 def _kept_before(

@@ -36,6 +36,7 @@ from aegis_cluster.stream.stores.state import (
 from aegis_cluster.stream.topology import follows_key_by
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.types import UNCHANGED
+from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
@@ -247,6 +248,10 @@ class RunningAggregateStep(Step):
     def _forget(self, mark: int) -> None:
         for _, name in self._expiry.over(mark):
             self._states.delete(name)
+
+    async def rows_from(self, low: bytes, count: int) -> list[tuple[bytes, Any]]:
+        page = page_of(self.context.state, self._states.prefix, low, count)
+        return [(name, self._aggregate.result(unpack(state)[0])) for name, state in page]
 
     def between(self, low: Any, high: Any) -> dict[Any, Any]:
         """Return the current aggregates of keys from `low` to `high`, in order."""

@@ -57,6 +57,15 @@ class TaskTime:
             self.writers[writer] = mark
             self.watermark = max(self.watermark, min(self.writers.values()))
 
+    def level_writers(self) -> None:
+        """Give each writer the latest watermark of its topic, whose partitions have all ended."""
+        latest = {
+            name.rpartition("/")[0]: self.writers[name]
+            for name in sorted(self.writers, key=self.writers.__getitem__)
+        }
+        for name in [*self.writers]:
+            self.note(name, latest[name.rpartition("/")[0]])
+
     def forget(self, writer: str) -> None:
         """Wait no longer for a writer."""
         self.writers.pop(writer, None)

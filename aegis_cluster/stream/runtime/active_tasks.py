@@ -29,8 +29,10 @@ from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.source_step import part_of
 from aegis_cluster.stream.runtime.catalogs import Catalogs
 from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
+from aegis_cluster.stream.runtime.converted_rows import write_converted_rows
 from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.key_checks import KeyChecks
+from aegis_cluster.stream.runtime.outdated_records import OutdatedRecords
 from aegis_cluster.stream.runtime.state_offsets import OwnOffsets
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.sinks.fencing import DatabaseSinks, FencedWriter, Member, Written
@@ -139,6 +141,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
             ),
         )
         task.is_loading = partition.topic in self._loaded_first
+        if partition.topic in self.layout.deployment.record_versions:
+            task.replace_outdated = OutdatedRecords(self.engine, self.layout, task.context).replace
         written = self.offsets.written.get(partition, {})
         writer = FencedWriter(self.database_sinks, self.member, partition, written)
         self._writers[partition] = writer
@@ -319,15 +323,19 @@ class ActiveTasks(dict[TopicPartition, Task]):
             self.commit_cycle.add(task, original)
         await subscriber.seek(partition, details["offset"] + 1)
 
-    def note_conversions(self, subscriber: Subscriber) -> None:
-        """Have converted state committed without waiting for a record, so that the application's
-        next version does not need the function."""
+    async def finish_conversions(self, subscriber: Subscriber) -> None:
+        """Give converted state to the table sinks, and have it committed without waiting for a
+        record, so that the application's next version does not need the function."""
         consumer = subscriber.consumer
-        if self.layout.deployment.conversions and not consumer.transactional.must_rewind:
-            for source, task in self.items():
-                is_waiting = source in self.commit_cycle.changed or source in consumer.buffer.coming
-                if task.state.changes and not is_waiting:
-                    self.commit_cycle.add(task)
+        if not self.layout.deployment.conversions or consumer.transactional.must_rewind:
+            return
+        for source, task in [*self.items()]:
+            # Only tasks with a store save their changes.
+            if source not in self.stores or source in consumer.buffer.coming:
+                continue
+            has_written = not isinstance(task, BackfillTask) and await write_converted_rows(task)
+            if has_written or (task.state.changes and source not in self.commit_cycle.changed):
+                self.commit_cycle.add(task)
 
     def next_backfill(self, subscriber: Subscriber) -> BackfillTask | None:
         """End the backfills that are committed, and return the one that is furthest behind."""

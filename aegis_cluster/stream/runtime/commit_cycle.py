@@ -44,6 +44,7 @@ from aegis_cluster.stream.runtime.repartition import (
     packed_mark,
     packed_record,
     ready_name,
+    traces_of,
 )
 from aegis_cluster.stream.runtime.spill import SpillQueue
 from aegis_cluster.stream.sinks.messages import (
@@ -228,12 +229,17 @@ class CommitCycle:
         is_traced = sent.node.inputs[sent.output].node not in self._layout.topology.from_state
         if task.context.on_error != "dead_letter" or task.is_behind_repartition or not is_traced:
             records = None
+        version = self._layout.deployment.record_versions.get(topic)
+        traces = None
+        if version is not None and task.log is not None and not task.is_behind_repartition:
+            traces = traces_of(version, task.log, batch.origins)
         for index, (key, value, time, origin) in enumerate(rows):
+            trace = traces[index] if traces else ()
             metadata = batch.metadata(index) if has_metadata else (None, None)
             provenance = None if records is None else provenance_of(task, records, origin)
             try:
                 packed = packed_record(
-                    sent.output, key, value, time, metadata[0], metadata[1], epoch, provenance
+                    sent.output, key, value, time, *metadata, epoch, provenance, trace
                 )
                 name = _text_key(encoded, key) if type(key) is str else record_key(encoded(key))
                 if (size := len(name) + len(packed) + more) > limit:

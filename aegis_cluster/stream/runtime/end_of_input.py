@@ -105,6 +105,9 @@ class EndOfInput:
                 if any(f"{source} read" not in self._finished for source in self._sources):
                     return
                 await self._time.follow_fastest(task)
+            elif not self._closes:
+                # The tasks of the sources may have finished without knowing their event time.
+                task.time.level_writers()
             self._closed[task.source] = task
             await task.close(now_ms, closes_windows=self._closes)
             self._tasks.commit_cycle.add(task)

@@ -7,8 +7,9 @@ tables again, and is identified by an epoch.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import to_row
 from aegis_cluster.stream.operators.context import Context, SentWatermark
@@ -28,6 +29,40 @@ ONLY_A_STAMP: Final = pack([WATERMARK_KIND, "", NO_TIME])
 """A message that only carries its writer's stamp. Earlier releases take it for an old watermark."""
 OF_FIRST_INPUT: Final = b"\x94\x00", b"\x96\x00", b"\x97\x00"
 """How `packed_record` begins for output 0."""
+TRACE_AT: Final = 7
+"""The field at which a record's `Trace` begins."""
+
+
+class Trace(NamedTuple):
+    """Says how a record can be made again.
+
+    version: of the steps that have made it; see `Deployment.record_versions`.
+    log, offset: of the source's message.
+    first, stop: the slice of that message's results for which the record stands. The last record
+        stands for all further ones, since edited steps may give more.
+    """
+
+    version: int
+    log: int
+    offset: int
+    first: int = 0
+    stop: int | None = None
+
+
+def trace_of(row: list[Any]) -> Trace | None:
+    return Trace(*row[TRACE_AT:]) if len(row) > TRACE_AT else None
+
+
+def traces_of(version: int, log: int, origins: list[int]) -> list[tuple[int | None, ...]]:
+    """Return the traces of the records with these origins, as they are stored."""
+    counts = Counter(origins)
+    if len(counts) == len(origins):
+        return [(version, log, origin) for origin in origins]
+    return [
+        (version, log, origin, n, None if n + 1 == count else n + 1)
+        for origin, count in counts.items()
+        for n in range(count)
+    ]
 
 
 def packed_mark(writer: str, mark: int) -> bytes:
@@ -56,6 +91,7 @@ def packed_record(
     headers: Any = None,
     epoch: int = 0,
     provenance: list[Any] | None = None,
+    trace: Sequence[int | None] = (),
 ) -> bytes:
     """Encode a record for a repartition topic.
 
@@ -65,9 +101,13 @@ def packed_record(
     Raises `UnsupportedPayload`.
     """
     if not (window or headers or epoch or provenance):
+        if trace:
+            return pack_record([output, key, value, time, None, [], 0, *trace])
         return pack_record([output, key, value, time])
     record = [output, key, value, time, window, to_row(b"", 0, None, headers)[3] if headers else []]
-    return pack_record([*record, epoch or provenance] if epoch or provenance else record)
+    if epoch or provenance or trace:
+        record += [epoch or provenance or 0, *trace]
+    return pack_record(record)
 
 
 class Repartitions:

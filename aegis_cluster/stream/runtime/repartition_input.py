@@ -20,7 +20,6 @@ from aegis_cluster.stream.runtime.repartition import (
     WATERMARK_KIND,
     ready_in,
 )
-from aegis_cluster.wire.values import unpack_all
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
@@ -40,21 +39,21 @@ class RepartitionInput:
         self._time = context.time
         self._generation = generation
 
-    def read(self, node: Node, offsets: list[int], values: list[bytes]) -> list[Columns]:
+    def read(self, node: Node, offsets: list[int], records: list[Any]) -> list[Columns]:
         """Return one batch for each input of the repartition's node."""
         parts = [Columns.empty() for _ in node.inputs]
         # Whether the topic lies between two steps of materialized tables.
         has_rows = self._context.topology.carries_rows(node)
         start = 0
-        for (kind, size), run in groupby(unpack_all(values), lambda row: (row[0], len(row))):
+        for (kind, size), run in groupby(records, lambda row: (row[0], len(row))):
             rows = list(run)
             origins = offsets[start : start + len(rows)]
             start += len(rows)
             # The kind is `WATERMARK_KIND` for a watermark, and otherwise the index of an input.
             if kind == WATERMARK_KIND:
                 self._take_marks(rows)
-            # Longer records also have a window, headers and perhaps an epoch.
-            elif size > PLAIN_FIELDS:
+            # Longer records also have a window, headers, and perhaps an epoch or a trace.
+            elif size > PLAIN_FIELDS and (has_rows or any(row[4] or row[5] for row in rows)):
                 self._take_with_metadata(rows, origins, parts[kind], has_rows=has_rows)
             elif not has_rows or self._is_current(0):
                 keys, payloads, times = ([row[at] for row in rows] for at in (1, 2, 3))

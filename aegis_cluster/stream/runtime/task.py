@@ -18,7 +18,7 @@ labels describe each step's state; guards are extra labels that make older relea
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.ids import TopicPartition
@@ -35,6 +35,7 @@ from aegis_cluster.stream.operators.watermarks import TaskTime
 from aegis_cluster.stream.other_sources import by_catalog
 from aegis_cluster.stream.runtime.added_steps import AddedSteps
 from aegis_cluster.stream.runtime.repartition import (
+    TRACE_AT,
     Repartitions,
 )
 from aegis_cluster.stream.runtime.repartition_input import RepartitionInput, hold_back
@@ -55,7 +56,7 @@ from aegis_cluster.stream.tables.captured import CapturedStep
 from aegis_cluster.stream.tables.consistency import last_point, was_at_consistent_point
 from aegis_cluster.stream.tables.output import OutputStep
 from aegis_cluster.stream.tables.rebuild import DOWNGRADE_GUARD, DOWNGRADE_GUARDS
-from aegis_cluster.wire.values import pack, unpack
+from aegis_cluster.wire.values import pack, unpack, unpack_all
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.checkpoint import Point
@@ -70,6 +71,8 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology
     from aegis_cluster.stream.views.step import ViewStep
     from aegis_cluster.stream.views.task_views import TaskViews
+
+    _Replace = Callable[[list[int], list[Any]], Awaitable[tuple[list[int], list[Any]]]]
 
 
 class Task:
@@ -128,6 +131,9 @@ class Task:
         self._generation = deployment.generation if deployment else 0
         self._kept_rows = deployment.kept_rows if deployment else {}
         self._waiting_records = deployment.waiting.get(topic, ()) if deployment else ()
+        self.replace_outdated: _Replace | None = None
+        """Replaces the records that other versions have made; the worker sets it."""
+        self._record_version = deployment.record_versions.get(topic) if deployment else None
         self._readers: dict[int, SpecialTopic | None] = {}
         """The readers of the sources, once they follow a catalog."""
         if deployment is not None:
@@ -293,7 +299,13 @@ class Task:
     async def _process_repartitioned(self, offsets: list[int], values: list[bytes]) -> None:
         (root,) = self.roots
         self.context.origin = offsets[-1]
-        parts = RepartitionInput(self.context, self._generation).read(root.node, offsets, values)
+        rows = unpack_all(values)
+        version = self._record_version
+        if self.replace_outdated and any(
+            len(row) > TRACE_AT and row[TRACE_AT] != version for row in rows
+        ):
+            offsets, rows = await self.replace_outdated(offsets, rows)
+        parts = RepartitionInput(self.context, self._generation).read(root.node, offsets, rows)
         for output, batch in enumerate(parts):
             await (self._added_steps or root).emit(batch, output)
         await self._finish()

@@ -467,7 +467,7 @@ class StreamWorker(BackgroundActivity):
         tasks = self._tasks
         due = self._joins.due() if self._tasks.layout.ordered else []
         fill = tasks.next_backfill(subscriber)
-        tasks.note_conversions(subscriber)
+        await tasks.finish_conversions(subscriber)
         await self._feeds.maintain(subscriber)
         await self._key_moves.maintain(subscriber)
         is_rebuilding = await self._rebuilds.advance(subscriber)
