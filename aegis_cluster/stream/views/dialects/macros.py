@@ -59,6 +59,37 @@ _DECIMALS: Final = {
     "aegis_shifted(digits, places)": "CAST(digits || repeat('0', places) AS HUGEINT)",
     "aegis_nonzero(x)": "aegis_guard(x, x <> 0, 'a division by zero')",
 }
+_LISTS: Final = {
+    "aegis_joined(items, separator)": (
+        """list_transform([items], lambda "#j": aegis_guard(list_aggr("#j", 'string_agg',"""
+        """ separator), len("#j") = list_count("#j"), 'a null as a key of JSON'))[1]"""
+    ),
+    "aegis_without_repeats(items)": (
+        """list_transform([items], lambda "#l": list_filter("#l","""
+        """ lambda "#x", "#i": "#i" = 1 OR "#x" <> "#l"["#i" - 1]))[1]"""
+    ),
+}
+_JSON: Final = {
+    # Programs differ in the case of the letters in an escape such as \u001f.
+    "aegis_json_string(x)": (
+        r"CAST(to_json(aegis_matching(x, '[^\x00\x0b\x0e\x0f\x1a-\x1f]*',"
+        " 'a rare control character in JSON')) AS VARCHAR)"
+    ),
+    "aegis_float(x, most)": (
+        """list_transform([x], lambda "#f": aegis_guard(CAST("#f" AS VARCHAR), abs("#f") < most"""
+        """ AND (abs("#f") > 1e-4 OR "#f" = 0 AND NOT signbit("#f")),"""
+        " 'a float with an exponent in JSON'))[1]"
+    ),
+    # Its members are sorted pairs of a name and a value. The last of each name counts.
+    "aegis_sorted_object(members, is_ordered)": (
+        """'{' || aegis_joined(list_transform([members], lambda "#l": list_transform("""
+        """list_filter("#l", lambda "#m", "#i": "#m"[1] IS NULL OR aegis_guard("""
+        """ "#m"[1] IS DISTINCT FROM "#l"["#i" + 1][1],"""
+        """ is_ordered OR "#m"[1] <> "#l"["#i" + 1][1] OR "#m" = "#l"["#i" + 1],"""
+        """ 'a key of JSON with two values')),"""
+        """ lambda "#p": "#p"[1] || ': ' || "#p"[2]))[1], ', ') || '}'"""
+    ),
+}
 _POSTGRES: Final = {
     # PostgreSQL chooses the scale of a quotient by the first digits in base 10,000.
     "pg_exponent(d, n)": "length(CAST(abs(d) AS VARCHAR)) - n - 1",
@@ -89,6 +120,20 @@ _POSTGRES: Final = {
     "pg_months(x)": "12 * year(x) + month(x)",
     "pg_micros(x)": "(hour(x) * 60 + minute(x)) * 60000000 + microsecond(x)",
     "pg_span(x)": "CAST(30 * pg_months(x) + day(x) AS HUGEINT) * 86400000000 + pg_micros(x)",
+    "pg_offset(micros)": (
+        """list_transform([micros // 1000000], lambda "#z": aegis_guard(printf('%s%02d:%02d',"""
+        """ CASE WHEN "#z" < 0 THEN '-' ELSE '+' END, abs("#z") // 3600, abs("#z") // 60 % 60),"""
+        """ "#z" % 60 = 0, 'an offset with seconds'))[1]"""
+    ),
+    "pg_items(items, comma)": (
+        """list_transform([items], lambda "#a": CASE WHEN len("#a") = 0 THEN '[]' ELSE '[' ||"""
+        """ list_aggr(list_transform("#a", lambda "#e": coalesce(CAST("#e" AS VARCHAR), 'null')),"""
+        """ 'string_agg', comma) || ']' END)[1]"""
+    ),
+    "pg_quoted_items(items, comma)": (
+        """pg_items(list_transform(items, lambda "#w": aegis_json_string(CAST("#w" AS VARCHAR))),"""
+        " comma)"
+    ),
     # As texts, its numbers are not rounded.
     "pg_json(x)": r"""regexp_replace(x, '"((?:[^"\\]|\\.)*)"|(-?\d[\d.]*)', '"\1\2"', 'g')""",
     "pg_json_text(x)": (
@@ -96,6 +141,10 @@ _POSTGRES: Final = {
     ),
 }
 _MYSQL: Final = {
+    "my_uncut(x, most)": (
+        """list_transform([x], lambda "#c": aegis_guard("#c", strlen("#c") <= most,"""
+        " 'a list beyond group_concat_max_len'))[1]"
+    ),
     "my_letters(x, known, letters, same)": (
         "CASE WHEN regexp_full_match(x, '[ -~]*') THEN upper(x)"
         " ELSE translate(aegis_matching(x, known, 'a letter whose weight is in doubt'),"
@@ -107,6 +156,11 @@ _MYSQL: Final = {
     ),
 }
 _SQLITE: Final = {
+    # Versions print 15 digits or more.
+    "lite_float(x)": (
+        """list_transform([aegis_float(x, 1e14)], lambda "#d": aegis_guard("#d","""
+        """ length(ltrim(replace("#d", '.', ''), '-0')) <= 15, 'a long float in JSON'))[1]"""
+    ),
     "lite_exact(x)": "aegis_guard(x, abs(x) < 9e15, 'a number that a float would round')",
     "lite_text(x)": "aegis_guard(x, TRY_CAST(x AS DOUBLE) IS NULL, 'a number in place of a date')",
     # Programs differ in what they make of a float that is almost halfway.
@@ -116,7 +170,7 @@ _SQLITE: Final = {
         """ 'a float that is rounded halfway'))[1]"""
     ),
 }
-MACROS: Final = {**_GUARDS, **_DECIMALS, **_POSTGRES, **_MYSQL, **_SQLITE}
+MACROS: Final = {**_GUARDS, **_DECIMALS, **_LISTS, **_JSON, **_POSTGRES, **_MYSQL, **_SQLITE}
 
 
 def guard_in(error: str) -> str:

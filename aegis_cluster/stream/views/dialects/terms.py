@@ -28,6 +28,11 @@ class Term:
     constant: its value, if that is known and not null.
     is_null: it is a null constant.
     is_ordinary: it is a time that was checked to lie in the years 1000 to 9999.
+    fields: those of a row, with their names.
+    jsonb: SQL for a `json` of PostgreSQL as `jsonb`, if that is at hand.
+    is_column: it is a table's column itself.
+    is_document: it is a text that a function of JSON has just built.
+    has_subtype: the source may know it as a document or a truth value, which only JSON shows.
     """
 
     sql: str
@@ -41,12 +46,18 @@ class Term:
     constant: Any = None
     is_null: bool = False
     is_ordinary: bool = False
+    fields: tuple[tuple[str, Term], ...] = ()
+    jsonb: str = ""
+    is_column: bool = False
+    is_document: bool = False
+    has_subtype: bool = False
 
     def computed(self, sql: str) -> Term:
         """Return another expression of the same type."""
         return Term(
             sql, self.type, self.scale,
             length=self.length, members=self.members, collation=self.collation,
+            has_subtype=self.has_subtype,
         )  # fmt: skip
 
 

@@ -25,6 +25,7 @@ BY_POSITION: Final = frozenset({
 })  # fmt: skip
 LISTING: Final = frozenset({
     "string_agg", "array_agg", "json_agg", "jsonb_agg", "json_arrayagg", "json_group_array",
+    "json_object_agg", "jsonb_object_agg", "json_group_object",
 })  # fmt: skip
 _DECIDING_WORDS: Final = (
     BY_POSITION | LISTING | {"limit", "offset", "fetch", "rows", "group_concat"}

@@ -151,10 +151,24 @@ class TypedQueries:
         return self.value(self.rng.choice(KEYS[self.kind]), tables, depth)
 
     def aggregate(self, tables, kind=None):
+        if kind is None and self.kind != "sqlite" and self.maybe(0.2):
+            return self.listing(tables)
         form = self.rng.choice(
             self.dialect.aggregates[kind or self.rng.choice([*self.dialect.aggregates])]
         )
         return values.filled(form, lambda inner: self.value(inner, tables, self.rng.randrange(2)))
+
+    def listing(self, tables):
+        """Return an aggregate whose rows have one order."""
+        value = self.key(tables)
+        ids = ", ".join(f"{table}.id" for table in tables)
+        order = f"ORDER BY {self.key(tables)}{self.direction()}, {ids}"
+        if self.kind != "postgres":
+            forms = [f"{value} {order} SEPARATOR '; '", f"DISTINCT {value} ORDER BY {value}"]
+            return f"group_concat({self.rng.choice(forms)})"
+        value = self.rng.choice([value, self.value("json", tables), self.value("jsonb", tables)])
+        call = self.rng.choice(["agg(", f"object_agg(coalesce({tables[0]}.id % 3, 0), "])
+        return f"{self.rng.choice(['json', 'jsonb'])}_{call}{value} {order})"
 
     def value(self, kind, tables, depth=1):
         return values.expression(

@@ -44,6 +44,7 @@ CONSTANTS = {
     r"#>\(.*": [],
     r"->>.*": [(None, "'a'")],
     r"#>>.*": [(None, "'{b,a}'")],
+    r"(to_|row_to_|array_to_)?jsonb?(_build.*|\(.*)": [],
     r"make_date.*": [("2000 + int2_0 % 30", "int2_1 + 0", None)],
     r"[lr]pad.*": [(None, "int2_0 % 8", None)],
     r"(numeric|varchar|bpchar)\(\w+,int4.*|(concat.*|format)\(.*|.*anynonarray.*|.*\(\)": [],
@@ -57,6 +58,17 @@ FURTHER = [
     "date_0 < now() - interval '9000 days'",
     "date_0 < transaction_timestamp() - interval '9000 days'",
     "date_0 < current_date - 9000", "money_0 / money_1 * numeric_0", "money_0 / money_1 / 7",
+    *(
+        f"{function}({kind}_0)"
+        for function in ("to_json", "to_jsonb")
+        for kind in sorted(values.POSTGRES.types.keys() - {"interval", "bytea"})
+    ),
+    *(
+        f"{kind}_build_{call}"
+        for kind in ("json", "jsonb")
+        for call in ("object()", "array()", "object('a', text_0)", "array(row(text_0, NULL::int))")
+    ),
+    "row_to_json(row(text_0, row(int4_0)))", "to_json(jsonb_0)::text", "to_jsonb(text_0)::json",
 ]  # fmt: skip
 
 
@@ -123,10 +135,10 @@ def test_each_rule_of_postgres(new_database, monkeypatch, options):
     for signature, rule in [*RULES.items()]:
         monkeypatch.setitem(RULES, signature, partial(noting, signature, rule))
     texts = [*(text for signature in sorted(wanted) for text in uses_of(signature)), *FURTHER]
-    with judge(new_database, "postgres", options) as expressions:
+    with judge(new_database, "postgres", options, rows=110) as expressions:
         faults = faults_of(expressions, texts)
     assert not faults, "\n".join(map(repr, faults))
-    assert wanted <= used
+    assert wanted - used <= {"array_to_json(anyarray)"}  # only an aggregate gives an array here
 
 
 @pytest.mark.parametrize("kind", DATABASES)
@@ -135,6 +147,8 @@ def test_each_form(new_database, kind):
     numbers = cycle(range(3))
 
     def column(name):
+        if name == "json":
+            return "to_json(text_0)" if kind == "postgres" else "json_array(text_0)"
         return f"{name}_{next(numbers)}" if name in dialect.types else "(int_0 > 1)"
 
     texts = [values.filled(form, column) for some in dialect.forms.values() for form in some]

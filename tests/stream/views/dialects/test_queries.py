@@ -17,6 +17,7 @@ from tests.stream.views.dialects.judging import GENERATED, feed_rows, followed, 
 from tests.stream.views.dialects.queries import TypedQueries, transaction
 
 pytestmark = pytest.mark.slow
+JSON = ("json", "jsonb")
 
 
 def with_tables(address, kind):
@@ -68,6 +69,11 @@ def test_each_aggregate_of_postgres(new_database):
         "count(any)": "count(numeric_0)",
         "string_agg(text,text)": "string_agg(text_0, ',' ORDER BY anyenum_0 DESC, id)",
         "array_agg(anynonarray)": "array_agg(int4_0 ORDER BY text_0, id)",
+        **{f"{kind}_agg(anyelement)": f"{kind}_agg(text_0 ORDER BY id)" for kind in JSON},
+        **{
+            f"{kind}_object_agg(any,any)": f"{kind}_object_agg(id % 2, money_0 ORDER BY id)"
+            for kind in JSON
+        },
         # Equal values may be written differently, and the order of the rows decides then.
         **{
             f"{name}(interval)": f"extract(epoch FROM {name}(interval_0)) > 1"

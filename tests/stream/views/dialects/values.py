@@ -155,6 +155,7 @@ POSTGRES = Dialect(
                 '{"a": null}',
                 '{"a": true}',
                 "[1]",
+                "null",
                 '"a"',
                 '{"a": "é\\"\\n"}',
                 '{"a": -5, "b": {"a": "y"}}',
@@ -198,6 +199,12 @@ POSTGRES = Dialect(
         timestamptz: {date}::timestamptz
         interval: {timestamp} - {timestamp} | {int2} * interval '1 day' | {interval} + {interval}
         anyenum: coalesce({anyenum}, 'low') | greatest({anyenum}, {anyenum}) | {anyenum}::text::mood
+        json: json_build_object('id', {int4}, 'a"b', {text}, 'id', {numeric}, 'in', {json})
+        json: json_build_array({money}, {bool}, {timestamptz}, {jsonb}) | to_json({date})
+        json: row_to_json(row({bpchar}, {float8})) | coalesce(to_json({anyenum}), '[]')
+        jsonb: jsonb_build_object('bb', {text}, 'é', {jsonb}, 'c', {uuid}, 'c', {timestamp})
+        jsonb: jsonb_build_array({int8}, NULL, {json}) | to_jsonb({numeric}) | {json}::jsonb
+        jsonb: coalesce({jsonb}, '{{}}') | CASE WHEN {jsonb} IS NULL THEN 'null' ELSE {jsonb} END
         bpchar: {text}::char(4) | coalesce({bpchar}, {bpchar})::char(4)
     """),
     forms("""
@@ -215,6 +222,9 @@ POSTGRES = Dialect(
         bool: bool_and({bool}) | bool_or({bool})
         date: min({date}) | max({date})
         interval: sum({interval})
+        json: json_agg(DISTINCT {text})
+        json: coalesce(json_agg(DISTINCT {money}) FILTER (WHERE {bool}), '[]')
+        jsonb: jsonb_agg(DISTINCT {date}) | jsonb_build_object('n', count(*), 'sum', sum({numeric}))
     """),
 )
 MYSQL = Dialect(
@@ -284,6 +294,10 @@ MYSQL = Dialect(
         date: date_sub({date}, INTERVAL 1 YEAR)
         datetime: date_add({date}, INTERVAL 90 MINUTE) | {datetime} - INTERVAL 1 WEEK
         datetime: coalesce({datetime}, {datetime})
+        text: concat(_utf8mb4'é', {text})
+        bool: {general} = _utf8mb4'DE'
+        json: json_object('bb', {text}, 'é', {decimal}, 'c', {date}, 'c', {unsigned}, 'in', {json})
+        json: json_array({int}, NULL, {enum}, {binary}) | json_array() | json_object()
     """),
     forms("""
         int: count(*) | count({text}) | count(DISTINCT {text}) | max({int})
@@ -334,6 +348,8 @@ SQLITE = Dialect(
         bool: {int} BETWEEN 1 AND {number} | {int} NOT IN (1, NULL) | {text} IS NOT NULL
         bool: {number} IS TRUE
         bool: {bool} AND {int} | {bool} OR NOT {bool}
+        json: json_object('b', {text}, 'a', {number}, 'b', {json}) | json_array() | json_object()
+        json: json_array({int}, NULL, {moment}, {bool}) | json_array({float})
     """),
     forms("""
         int: count(*) | count({text}) | count(DISTINCT {number}) | sum({int}) | max({int})
@@ -387,6 +403,7 @@ def expression(dialect, kind, depth, column, rng: Random):
     """
     if kind in dialect.types and (depth <= 0 or kind not in dialect.forms or rng.random() < 0.3):
         return column(kind)
-    choices = [form for form in dialect.forms[kind] if depth > 0 or "{bool}" not in form]
+    endless = ("{bool}", "{json}") if depth <= 0 else ()
+    choices = [form for form in dialect.forms[kind] if not any(each in form for each in endless)]
     form = rng.choice(choices)
     return f"({filled(form, lambda inner: expression(dialect, inner, depth - 1, column, rng))})"

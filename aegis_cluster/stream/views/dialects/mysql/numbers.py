@@ -106,7 +106,10 @@ def to_whole(function: str, number: Term) -> Term:
     if number.type == "quotient" and not number.text:
         raise Unsupported(f"{function}() of a quotient whose exact digits are unknown")
     exact = as_decimal(number.text, 2 * _GROUP_DIGITS) if number.text else number.sql
-    return Term(f"CAST({function}({exact}) AS BIGINT)", "int")
+    sql = f"{function}({exact})"
+    if number.text:  # MySQL may take the digits that it shows, and MariaDB all
+        sql = f"aegis_guard({sql}, {sql} = {function}({number.sql}), 'an almost whole quotient')"
+    return Term(f"CAST({sql} AS BIGINT)", "int")
 
 
 def total(value: Term, over: Over) -> Term:

@@ -17,12 +17,19 @@ from decimal import Decimal
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cdc.mysql.connection import literal
+from aegis_cluster.cdc.mysql.connection import literal, quoted
 from aegis_cluster.schemas.catalog import MYSQL
 from aegis_cluster.stream.views.dialects.mysql import numbers
 from aegis_cluster.stream.views.dialects.mysql.collations import CollationKeys
+from aegis_cluster.stream.views.dialects.mysql.documents import MySQLDocuments
 from aegis_cluster.stream.views.dialects.mysql.numbers import EXACT, INTEGERS, NUMBERS
-from aegis_cluster.stream.views.dialects.parsed.rules import DialectRules, Over, constant_of, expect
+from aegis_cluster.stream.views.dialects.parsed.rules import (
+    DialectRules,
+    Listing,
+    Over,
+    constant_of,
+    expect,
+)
 from aegis_cluster.stream.views.dialects.terms import (
     DIGITS_MAX,
     Term,
@@ -137,8 +144,11 @@ class MySQLRules(DialectRules):
     connector = MYSQL
     rank_type = "unsigned"
 
-    def __init__(self, ask: Callable[[str], list[Any]]) -> None:
+    def __init__(self, ask: Callable[[str], list[Any]], *, is_mariadb: bool = False) -> None:
         self._ask = ask
+        self._is_mariadb = is_mariadb
+        self._documents = MySQLDocuments(ask, is_mariadb=is_mariadb)
+        self._json_checks = cache(self._checks_of_json)
         self._keys = cache(self._collation_keys)
         self._offset = cache(self._zone_offset)
         self._collations = cache(self._column_collations)
@@ -166,11 +176,16 @@ class MySQLRules(DialectRules):
             "date": lambda moment: self.cast(moment, ["date"]),
             "date_add": partial(_moved, "+"), "date_sub": partial(_moved, "-"),
             "now": self._now, "current_timestamp": self._now, "curdate": self._today,
+            "json_array": self._documents.array, "json_object": self._documents.object,
         }  # fmt: skip
         self.aggregates = {
             **{name: partial(self._extreme, name) for name in ("min", "max")},
             "sum": numbers.total, "avg": numbers.mean,
         }  # fmt: skip
+        self.listings = {
+            "group_concat": self._group_concat,
+            "json_arrayagg": self._documents.aggregated_array,
+        }
 
     # ---- what the server has to say
 
@@ -182,6 +197,18 @@ class MySQLRules(DialectRules):
         columns = "information_schema.COLUMNS"
         where = f"TABLE_SCHEMA = DATABASE() AND TABLE_NAME = {literal(table.name)}"
         return dict(self._ask(f"SELECT COLUMN_NAME, COLLATION_NAME FROM {columns} WHERE {where}"))
+
+    def _checks_of_json(self, table: CatalogTable) -> str:
+        """Return the constraints by which MariaDB takes the texts of a column for documents."""
+        if not self._is_mariadb:
+            return ""
+        ((_, statement),) = self._ask(f"SHOW CREATE TABLE {quoted(table.name)}")
+        return "\n".join(re.findall(r"json_valid\(.*", statement))
+
+    def check_introducer(self, name: str) -> None:
+        is_usual = "SELECT COLLATION(_utf8mb4'') = @@collation_connection"
+        if name != "_utf8mb4" or self._ask(is_usual) != [("1",)]:
+            super().check_introducer(name)
 
     def _zone_offset(self) -> int:
         """In a zone with summer time, the server's plan decides how two times compare."""
@@ -211,7 +238,9 @@ class MySQLRules(DialectRules):
             return self._local(sql), ""
         if kind == "text":
             collation = self._collations(table).get(column.name, "")
-            return Term(sql, kind, members=column.members, collation=collation), ""
+            is_json = quoted(column.name) in self._json_checks(table)
+            term = Term(sql, kind, members=column.members, collation=collation, has_subtype=is_json)
+            return term, ""
         return Term(
             sql, "unsigned" if kind == "int" and "unsigned" in column.type else kind, scale
         ), ""
@@ -237,12 +266,12 @@ class MySQLRules(DialectRules):
                     return Term(sql, "decimal", int(scale))
         raise Unsupported(f"a cast of {term.type} to {' '.join(words)}")
 
-    def aligned(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
+    def _in_one_type(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
         present = [term for term in terms if not term.is_null]
         types = {term.type for term in present}
         if types == {"text"}:
             return Term("", "text", collation=_collation_of(present)), [term.sql for term in terms]
-        if len(types) == 1 and types <= {*INTEGERS, *MOMENTS, "float", "blob"}:
+        if len(types) == 1 and types <= {*INTEGERS, *MOMENTS, "float", "blob", "json"}:
             return Term("", min(types)), [term.sql for term in terms]
         if types == {*INTEGERS}:
             return Term("", "unsigned"), [f"CAST({term.sql} AS BIGINT)" for term in terms]
@@ -303,6 +332,11 @@ class MySQLRules(DialectRules):
         constant_of(pattern, str, "LIKE")
         keys = self._keys(expect(value, "text", of="LIKE").collation)
         return Term(f"({keys.letters(value.sql)} LIKE {keys.letters(pattern.sql)})", "bool")
+
+    def _group_concat(self, call: Listing) -> Term:
+        collation = _collation_of(call.values)
+        self._keys(collation)  # which refuses the character sets with longer texts than UTF-8
+        return self._documents.group_concat(call, collation)
 
     def _extreme(self, name: str, value: Term, over: Over) -> Term:
         if value.members:

@@ -65,6 +65,7 @@ _DECLARED: Final = {
     **dict.fromkeys(("decimal", "quotient"), ("numeric",)),
     **dict.fromkeys(("text", "blob", "null"), ("",)),
     "float": ("double precision",), "date": ("date",), "datetime": ("timestamp without time zone",),
+    "json": ("jsonb",),
 }  # fmt: skip
 """The names that the server may give to a result of each type of `rules`."""
 _HARMLESS_MODES: Final = frozenset({
@@ -119,8 +120,8 @@ class MySQLSession(SourceSession):
         self._ask = partial(mysql.fetch_rows, self._connection)
         self._ask("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         self._ask("SET SESSION sql_select_limit = 18446744073709551615")
-        self._rules = MySQLRules(self._ask)
         self._is_mariadb = mysql.is_mariadb(self._connection)
+        self._rules = MySQLRules(self._ask, is_mariadb=self._is_mariadb)
         self.title = "MariaDB" if self._is_mariadb else "MySQL"
 
     def close(self) -> None:

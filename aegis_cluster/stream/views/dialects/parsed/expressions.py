@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import replace
 from inspect import signature
 from typing import Any, Final
 
@@ -37,7 +38,7 @@ class ParsedExpressions(ABC):
             **dict.fromkeys(_COMPARISONS, self._comparison),
             **dict.fromkeys(rules.operators, self._operator),
             "paren": lambda node: self.term(node.this), "null": lambda _: NULL,
-            "literal": self._literal, "boolean": lambda node: rules.number(str(int(node.this))),
+            "literal": self._literal, "boolean": self._boolean, "introducer": self._introduced,
             "and": self._logic, "or": self._logic, "not": self._not, "is": self._is,
             "between": self._between, "in": self._in, "like": self._like, "case": self._case,
             "anonymous": self._function, "interval": self._interval,
@@ -65,7 +66,7 @@ class ParsedExpressions(ABC):
             return term
         if isinstance(node.parent, exp.Predicate | exp.Binary) and not isinstance(node, exp.Paren):
             raise Unsupported("a condition without parentheses within another")
-        return Term(f"CAST({term.sql} AS BIGINT)", "int")
+        return Term(f"CAST({term.sql} AS BIGINT)", "int", has_subtype=True)
 
     def condition(self, node: Any) -> str:
         term = self.term(node)
@@ -77,6 +78,15 @@ class ParsedExpressions(ABC):
         if node.is_string:
             return Term(f"{text_literal(node.this)}::VARCHAR", "text", constant=node.this)
         return self._rules.number(node.this)
+
+    def _introduced(self, node: Any) -> Term:
+        self._rules.check_introducer(node.name.lower())
+        if not (isinstance(node.expression, exp.Literal) and node.expression.is_string):
+            raise Unsupported(f"{node.name} before something else than a text")
+        return self._literal(node.expression)
+
+    def _boolean(self, node: Any) -> Term:
+        return replace(self._rules.number(str(int(node.this))), has_subtype=True)
 
     def _interval(self, node: Any) -> Term:
         require_only(node, "this", "unit")
@@ -99,7 +109,7 @@ class ParsedExpressions(ABC):
     def _function(self, node: Any) -> Term:
         # `PREFIX` was put before function names, so that sqlglot does not rewrite the calls.
         name = node.name.lower().removeprefix(PREFIX)
-        if name in self._rules.aggregates or name == "count":
+        if self._rules.is_aggregate(name):
             return self._aggregate(node)
         if name in CHOICES:
             return self._choice(name, node.expressions)

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from sqlglot import exp
 
+from aegis_cluster.schemas.catalog import MYSQL
 from aegis_cluster.stream.views.dialects.parsed.expressions import CAST, CHOICES, ParsedExpressions
+from aegis_cluster.stream.views.dialects.parsed.rules import Listing, SortTerm
 from aegis_cluster.stream.views.dialects.parsed.trees import (
     PREFIX,
     bare,
@@ -86,9 +89,15 @@ class ParsedTranslation:
 
     def select(self, query: str) -> ParsedSelect:
         rules = self.rules
-        names = {*rules.functions, *rules.aggregates, *CHOICES, *_RANKS, "count", CAST}
+        names = {*rules.functions, *rules.aggregates, *rules.listings, *CHOICES, *_RANKS}
+        # Only sqlglot's own parser of MySQL's group_concat knows SEPARATOR.
+        names -= {"like", "group_concat"} if rules.connector == MYSQL else {"like"}
         text = _with_casts_as_calls(query, rules.connector)
-        tree = parsed(text, rules.connector, names - {"like"})
+        tree = parsed(text, rules.connector, {*names, "count", CAST})
+        for call in [*tree.find_all(exp.GroupConcat)]:
+            plain = exp.Anonymous(this=f"{PREFIX}group_concat", expressions=[call.this])
+            plain.meta["separator"] = call.args.get("separator")
+            call.replace(plain)
         return ParsedQuery(self, None).select(tree)
 
     def new_alias(self) -> str:
@@ -104,7 +113,7 @@ class ParsedTranslation:
         def read(column: Any) -> Term:
             term, kind = self.rules.column(f"{alias}.{quoted(column.name)}", table, column)
             self.kinds.setdefault(table.full_name, {})[column.name] = kind
-            return term
+            return replace(term, is_column=True)
 
         columns = [(column.name.lower(), partial(read, column)) for column in table.columns]
         key = [name.lower() for name in table.key]
@@ -311,7 +320,7 @@ class ParsedQuery(ParsedExpressions):
     def _is_aggregate(self, node: Any) -> bool:
         # `PREFIX` was put before function names, so that sqlglot does not rewrite the calls.
         name = node.name.lower().removeprefix(PREFIX) if isinstance(node, exp.Anonymous) else ""
-        return name in (*self._rules.aggregates, "count")
+        return self._rules.is_aggregate(name)
 
     def _has_aggregate(self, select: Any) -> bool:
         for node in filter(self._is_aggregate, select.find_all(exp.Anonymous)):
@@ -382,12 +391,18 @@ class ParsedQuery(ParsedExpressions):
 
         ending: its OVER.
         """
+        condition = ""
         if isinstance(node, exp.Filter):
-            ending = f" FILTER (WHERE {self.condition(node.expression.this)}){ending}"
+            condition = self.condition(node.expression.this)
             node = node.this
         if not self._is_aggregate(node):
             raise Unsupported(words_for(node))
         name = node.name.lower().removeprefix(PREFIX)
+        if name in self._rules.listings and not ending:
+            return self._rules.listings[name](self._listing(name, node, condition))
+        if name in self._rules.listings:
+            raise Unsupported(f"{name}() in a window")
+        ending = f" FILTER (WHERE {condition})" * bool(condition) + ending
         arguments = node.expressions or [exp.Star()]
         is_distinct = isinstance(arguments[0], exp.Distinct)
         arguments = arguments[0].expressions if is_distinct else arguments
@@ -405,6 +420,32 @@ class ParsedQuery(ParsedExpressions):
         return Term(
             over("count", self._rules.equality_key(value) if is_distinct else value.sql), "int"
         )
+
+    def _listing(self, name: str, node: Any, condition: str) -> Listing:
+        *arguments, ordered = node.expressions
+        if not isinstance(ordered, exp.Order):
+            has_limit = isinstance(ordered, exp.Limit)
+            raise Unsupported(f"{name}() {'with LIMIT' if has_limit else 'without ORDER BY'}")
+        is_distinct = isinstance(ordered.this, exp.Distinct)
+        arguments += ordered.this.expressions if is_distinct else [ordered.this]
+        if isinstance(arguments[0], exp.Concat):  # sqlglot's form for several values
+            arguments = arguments[0].expressions
+        values = [*map(self.value, arguments)]
+
+        def sorted_by(expression: Any) -> Term:
+            if not expression.find(exp.Column):
+                raise Unsupported("ORDER BY a constant")
+            term = self.value(expression)
+            if is_distinct and [term.sql] != [value.sql for value in values]:
+                raise Unsupported(f"{name}() with DISTINCT, in the order of another value")
+            return term
+
+        order = self._sort_terms(ordered, sorted_by)
+        key = self._rules.equality_key(values[0]) if is_distinct else ""
+        separator = node.meta.get("separator")
+        if separator and not (isinstance(separator, exp.Literal) and separator.is_string):
+            raise Unsupported("a separator that is no text")
+        return Listing(values, order, key, condition, separator.name if separator else None)
 
     def _window(self, node: Any) -> Term:
         require_only(node, "this", "partition_by", "order", "over")
@@ -490,13 +531,20 @@ class ParsedQuery(ParsedExpressions):
         return limits and self._order(node, sorted_by) + limits
 
     def _order(self, node: Any, translate: Callable[[Any], Term]) -> str:
-        parts = []
-        for part in node.args["order"].expressions if node.args.get("order") else ():
+        if not node.args.get("order"):
+            return ""
+        terms = self._sort_terms(node.args["order"], translate)
+        return f" ORDER BY {', '.join(map(' '.join, terms))}"
+
+    def _sort_terms(self, order: Any, translate: Callable[[Any], Term]) -> list[SortTerm]:
+        terms = []
+        for part in order.expressions:
             require_only(part, "this", "desc", "nulls_first")
             direction = "DESC" if part.args.get("desc") else "ASC"
             nulls = "FIRST" if part.args.get("nulls_first") else "LAST"
-            parts.append(f"{self._rules.order_key(translate(part.this))} {direction} NULLS {nulls}")
-        return f" ORDER BY {', '.join(parts)}" * bool(parts)
+            key = self._rules.order_key(translate(part.this))
+            terms.append(SortTerm(key, f"{direction} NULLS {nulls}"))
+        return terms
 
     # ---- subqueries
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from aegis_cluster.stream.views.dialects.terms import Term
 from aegis_cluster.stream.views.syntax import Unsupported
@@ -20,12 +21,37 @@ Over = Callable[[str, str], str]
 """Gets the name of DuckDB's aggregate and its argument, and returns SQL for its call."""
 
 
+class SortTerm(NamedTuple):
+    """A term of ORDER BY in SQL.
+
+    how: its direction, and the place of nulls.
+    """
+
+    key: str
+    how: str
+
+
+class Listing(NamedTuple):
+    """A call of an aggregate that lists its values in an order.
+
+    distinct_key: with DISTINCT, SQL for the `equality_key` of its value, by which it is sorted.
+    condition: that of its FILTER, or empty.
+    separator: what follows SEPARATOR.
+    """
+
+    values: Sequence[Term]
+    order: Sequence[SortTerm]
+    distinct_key: str
+    condition: str
+    separator: str | None
+
+
 class DialectRules(ABC):
     """The allow-list of a dialect. Its methods raise `Unsupported`.
 
     All dialects have the types `null`, `bool` for a condition, `int` and `text`.
 
-    operators: by the keys of sqlglot's nodes; functions, aggregates: by their names.
+    operators: by the keys of sqlglot's nodes; functions, aggregates, listings: by their names.
     rank_type: that of `rank()` and `row_number()`.
     """
 
@@ -35,6 +61,14 @@ class DialectRules(ABC):
     operators: Mapping[str, Callable[..., Term]]
     functions: Mapping[str, Callable[..., Term]]
     aggregates: Mapping[str, Callable[[Term, Over], Term]]
+    listings: Mapping[str, Callable[[Listing], Term]]
+
+    def is_aggregate(self, name: str) -> bool:
+        return name in (*self.aggregates, *self.listings, "count")
+
+    def check_introducer(self, name: str) -> None:
+        """Refuse a character set before a literal, unless the literal means the same without."""
+        raise Unsupported(f"a literal with {name}")
 
     @abstractmethod
     def column(self, sql: str, table: CatalogTable, column: Column) -> tuple[Term, str]:
@@ -67,9 +101,14 @@ class DialectRules(ABC):
     def order_key(self, term: Term) -> str:
         """Return SQL for a value that sorts as the term does."""
 
-    @abstractmethod
     def aligned(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
         """Return a model for a value that is one of these, and their SQL in one type of DuckDB."""
+        model, values = self._in_one_type(terms)
+        return replace(model, has_subtype=any(term.has_subtype for term in terms)), values
+
+    @abstractmethod
+    def _in_one_type(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
+        """Do what `aligned` does, except for subtypes."""
 
     def passed_on(self, term: Term, *, is_combined: bool = False) -> Term:
         """Return the result of a subquery, as the query around it sees it.
@@ -101,6 +140,14 @@ def constant_of(term: Term, kind: type, of: str) -> Any:
     if type(term.constant) is not kind:
         raise Unsupported(f"{of} with a varying argument")
     return term.constant
+
+
+def members_of(arguments: Sequence[Term]) -> list[tuple[str, Term]]:
+    """Return the names and the values in a call of `json_object`."""
+    if len(arguments) % 2:
+        raise Unsupported("json_object() with a key that has no value")
+    names = (constant_of(key, str, "json_object()") for key in arguments[::2])
+    return [*zip(names, arguments[1::2], strict=True)]
 
 
 def as_template(sql: str) -> str:

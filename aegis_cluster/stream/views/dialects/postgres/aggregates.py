@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from aegis_cluster.stream.views.dialects.postgres import documents
 from aegis_cluster.stream.views.dialects.postgres.calls import (
     FLOATS,
     INTEGERS,
@@ -73,8 +74,6 @@ def _count(use: AggregateCall) -> Term:
     arguments = use.call.arguments
     if not use.is_distinct and (not arguments or use.value.constant is not None):
         return Term(use.over("count", "*"), "int8")
-    if use.value.type.startswith("json"):  # CDC delivers the document `null` as NULL
-        raise Unsupported("counting JSON")
     if use.is_distinct:
         return Term(use.over("count", distinct_key(replace(use.value, places=""))), "int8")
     return Term(use.over("count", use.value.text or use.value.sql), "int8")
@@ -132,6 +131,8 @@ def _joined(use: AggregateCall) -> Term:
 
 
 def _listed(use: AggregateCall) -> Term:
+    if use.value.type in (*documents.DOCUMENTS, documents.ROW):
+        return documents.document_array(use)
     if use.value.type not in _LISTED or use.window:
         raise Unsupported(f"array_agg() of {use.value.type}, or in a window")
     return Term(use.over("array_agg", use.value.sql, is_ordered=True), f"_{use.value.type}")
@@ -177,6 +178,7 @@ AGGREGATES: Final[dict[str, Callable[[AggregateCall], Term]]] = {
     "bool_or(bool)": partial(_plain, "max"),
     "string_agg(text,text)": _joined,
     "array_agg(anynonarray)": _listed,
+    **documents.AGGREGATES,
 }
 WINDOW_FUNCTIONS: Final[dict[str, Callable[[AggregateCall], Term]]] = {
     **{

@@ -121,7 +121,9 @@ def chosen(terms: Sequence[Term], choose: Callable[[Sequence[str]], str]) -> Ter
     """
     model, values = aligned(terms)
     places = model.places and choose([*map(known_places, terms)])
-    return replace(model, sql=choose(values), places=places)
+    binary = [term.sql if term.is_null else term.jsonb for term in terms]
+    jsonb = choose(binary) if model.type == "json" and all(binary) else ""
+    return replace(model, sql=choose(values), places=places, jsonb=jsonb)
 
 
 # ---- between the levels of a query
@@ -151,7 +153,7 @@ def padded(term: Term) -> str:
 
 def equality_key(term: Term) -> str:
     """Return SQL for a value that is equal where the term is."""
-    if term.type.startswith(("_", "json")) or term.type in COPIED:
+    if term.type.startswith(("_", "json")) or term.type in (*COPIED, "record"):
         raise Unsupported(f"comparing values of the type {term.type}")
     # The macro `pg_span` gives an interval's length in microseconds.
     return f"pg_span({term.sql})" if term.type == "interval" else term.sql

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 _EPOCH: Final = datetime.fromisoformat("2000-01-01")
 _DAY_US: Final = 86_400_000_000
+_EMPTY_JSONB: Final = {b"\0\0\0\x20": "{}", b"\0\0\0\x40": "[]", b"\1\0\0\x50\0\0\0\xc0": "null"}
 
 
 # A `Term` is an expression in DuckDB's SQL with its source type.
@@ -35,6 +36,8 @@ def constant_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> Term:
     if name == "anyenum":
         label = text_literal(objects.label(trees.decode_int(datum, 4) % 2**32))
         return Term(f"{label}::VARCHAR", name, members=kind.members)
+    if name in ("json", "jsonb"):
+        return _document(trees.content_of(datum), name)
     if name == "interval":
         micros, days, months = struct.unpack("<qii", datum)
         sql = f"CAST('{months} months {days} days {micros} microseconds' AS INTERVAL)"
@@ -45,6 +48,14 @@ def constant_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> Term:
         number = trees.decode_int(datum, kind.size)
         return Term(f"CAST({number} AS {KINDS[name]})", name, constant=number)
     return Term(f"CAST('{_text_of(datum, kind)}' AS {_kind_of(kind)})", name)
+
+
+def _document(data: bytes, kind: str) -> Term:
+    if kind == "jsonb" and data not in _EMPTY_JSONB:
+        raise Unsupported("a constant of the type jsonb that is not empty")
+    text = _EMPTY_JSONB[data] if kind == "jsonb" else data.decode()
+    sql = f"CAST({text_literal(text)} AS JSON)"
+    return Term(sql, kind, jsonb=sql if text in _EMPTY_JSONB.values() else "")
 
 
 def items_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> list[Term]:

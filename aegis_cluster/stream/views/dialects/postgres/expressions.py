@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import reduce
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.stream.views.dialects.postgres import moments
+from aegis_cluster.stream.views.dialects.postgres import documents, moments
 from aegis_cluster.stream.views.dialects.postgres.calls import (
     TEXTS,
     RuleCall,
@@ -22,6 +22,7 @@ from aegis_cluster.stream.views.dialects.postgres.calls import (
 from aegis_cluster.stream.views.dialects.postgres.constants import constant_of, items_of
 from aegis_cluster.stream.views.dialects.postgres.rules import EQUALITIES, RULES, sides_of
 from aegis_cluster.stream.views.dialects.postgres.texts import JSON_PART, written
+from aegis_cluster.stream.views.dialects.postgres.trees import names_in
 from aegis_cluster.stream.views.dialects.terms import Term, list_literal
 from aegis_cluster.stream.views.syntax import Unsupported
 
@@ -40,10 +41,16 @@ _TESTS: Final = (
 _OF_THE_CLOCK: Final = {0: "date", 3: "timestamptz", 7: "timestamp"}
 _IN_WORDS: Final = {
     "ARRAYEXPR": "an array", "ARRAYCOERCEEXPR": "an array", "SUBSCRIPTINGREF": "a subscript",
-    "ROWEXPR": "a row as a value", "ROWCOMPAREEXPR": "comparing rows", "XMLEXPR": "XML",
+    "ROWCOMPAREEXPR": "comparing rows", "XMLEXPR": "XML",
     "FIELDSELECT": "a field of a row", "COERCETODOMAIN": "a cast to a domain",
     "GROUPINGFUNC": "GROUPING()", "NAMEDARGEXPR": "a named argument",
 }  # fmt: skip
+_ONLY_IN_JSON: Final = {
+    JSON_PART: "-> without a ->> after it",
+    documents.ROW: "a row as a value",
+    documents.DOCUMENT_ARRAY: "an array of rows or documents",
+}
+"""The types that only functions of JSON may take."""
 
 
 class PgExpressions(ABC):
@@ -61,23 +68,23 @@ class PgExpressions(ABC):
             "COALESCEEXPR": self._coalesce, "MINMAXEXPR": self._extreme,
             "SCALARARRAYOPEXPR": self._any, "RELABELTYPE": self._relabelled,
             "COERCEVIAIO": self._through_text, "SQLVALUEFUNCTION": self._clock,
+            "ROWEXPR": self._row,
             "COLLATEEXPR": lambda node: self.term(node["arg"]),
             "CASETESTEXPR": lambda _: self._tested[-1], "PARAM": lambda _: self._tested[-1],
         }  # fmt: skip
 
     @abstractmethod
-    def term(self, node: PgNode, *, may_be_json_part: bool = False) -> Term:
+    def term(self, node: PgNode, *, is_in_json: bool = False) -> Term:
         """Translate an expression."""
 
-    def _translated(self, node: PgNode, *, may_be_json_part: bool = False) -> Term:
+    def _translated(self, node: PgNode, *, is_in_json: bool = False) -> Term:
         if (read := self._readers.get(node["node"])) is None:
             raise Unsupported(
                 _IN_WORDS.get(node["node"], f"an expression of the kind {node['node']}")
             )
         term = read(node)
-        # `JSON_PART` is the type of what `->` returns.
-        if term.type == JSON_PART and not may_be_json_part:
-            raise Unsupported("-> without a ->> after it")
+        if term.type in _ONLY_IN_JSON and not is_in_json:
+            raise Unsupported(_ONLY_IN_JSON[term.type])
         for collation in filter(None, map(node.get, _COLLATION_FIELDS)):
             self._locales.check(collation)
             term = replace(term, collation=collation)
@@ -85,6 +92,21 @@ class PgExpressions(ABC):
 
     def _terms(self, nodes: Sequence[PgNode] | None) -> list[Term]:
         return [self.term(node) for node in nodes or ()]
+
+    def _json_values(self, nodes: Sequence[PgNode] | None) -> list[Term]:
+        """Translate the values from which a document is built."""
+        if self._objects.has_enum_with_json_cast():
+            raise Unsupported("a cast of an enum to JSON")
+        terms = [self.term(node, is_in_json=True) for node in nodes or ()]
+        if any(term.type == JSON_PART for term in terms):
+            raise Unsupported(_ONLY_IN_JSON[JSON_PART])
+        return terms
+
+    def _row(self, node: PgNode) -> Term:
+        if self._objects.type(node["row_typeid"]).name != documents.ROW:
+            raise Unsupported("a cast of a row")
+        fields = zip(names_in(node["colnames"]), self._json_values(node["args"]), strict=True)
+        return Term("true", documents.ROW, fields=tuple(fields))
 
     def _call(
         self, function: PgFunction, terms: Sequence[Term], result: int, node: PgNode
@@ -101,7 +123,8 @@ class PgExpressions(ABC):
         function = self._objects.function(node["funcid"])
         if function.signature not in RULES or node["funcvariadic"]:
             raise Unsupported(function.title)
-        call = self._call(function, self._terms(node["args"]), node["funcresulttype"], node)
+        translate = self._json_values if function.signature in documents.RULES else self._terms
+        call = self._call(function, translate(node["args"]), node["funcresulttype"], node)
         return applied(RULES[function.signature], call)
 
     def _operator(self, node: PgNode) -> Term:
@@ -110,7 +133,7 @@ class PgExpressions(ABC):
             raise Unsupported(operator.title)
         if "(jsonb," in operator.signature:
             document, path = node["args"]
-            terms = [self.term(document, may_be_json_part=True), self._path(path)]
+            terms = [self.term(document, is_in_json=True), self._path(path)]
         else:
             terms = self._terms(node["args"])
         call = self._call(operator, terms, node["opresulttype"], node)
@@ -167,7 +190,7 @@ class PgExpressions(ABC):
         return Term("(" + f" {node['boolop'].upper()} ".join(parts) + ")", "bool")
 
     def _null_test(self, node: PgNode) -> Term:
-        value = _not_json(self.term(node["arg"]))
+        value = self.term(node["arg"])
         return Term(f"({value.text or value.sql} IS {'NOT ' * node['nulltesttype']}NULL)", "bool")
 
     def _test(self, node: PgNode) -> Term:
@@ -202,7 +225,7 @@ class PgExpressions(ABC):
         return chosen(results, case)
 
     def _coalesce(self, node: PgNode) -> Term:
-        terms = [*map(_not_json, self._terms(node["args"]))]
+        terms = self._terms(node["args"])
         return chosen(terms, lambda values: f"coalesce({', '.join(values)})")
 
     def _extreme(self, node: PgNode) -> Term:
@@ -237,8 +260,12 @@ class PgExpressions(ABC):
 
     def _through_text(self, node: PgNode) -> Term:
         kind = self._objects.type(node["resulttype"])
-        # `written` gives SQL for the text that PostgreSQL prints.
-        text = Term(written(self.term(node["arg"])), "text")
+        value = self.term(node["arg"])
+        if (value.type, kind.name) == ("json", "jsonb"):
+            return documents.as_jsonb(value)
+        if (value.type, kind.name) == ("jsonb", "json"):
+            return Term(value.sql, "json", jsonb=value.sql)
+        text = Term(written(value), "text")
         if kind.name in TEXTS:
             return self._cast(text, node["resulttype"])
         if kind.name == "anyenum":
@@ -257,9 +284,3 @@ class PgExpressions(ABC):
         if kind == "timestamptz":
             return now
         return Term(f"CAST({moments.local(now, self._locales.zone())} AS {kind.upper()})", kind)
-
-
-def _not_json(term: Term) -> Term:
-    if term.type.startswith("json"):  # CDC delivers the document `null` as NULL
-        raise Unsupported("asking whether JSON is null")
-    return term

@@ -48,6 +48,9 @@ class PgInputs:
             raise Unsupported(f"{table}, which the feed lacks")
         return self._inputs[table].path
 
+    def key(self, table: str) -> Sequence[str]:
+        return self._inputs[table].table.key
+
     def column(self, table: str, alias: str, name: str, kind: PgType) -> Term:
         column = self._inputs[table].table.column(name)
         if column is None or not column.type:

@@ -141,6 +141,10 @@ def _field(call: RuleCall) -> Term:
 
 def _field_as_float(call: RuleCall) -> Term:
     field = _field(call)
+    moment = call.arguments[1]
+    if moment.type.startswith("timestamp") and call.constant(0).lower() == "epoch":
+        # PostgreSQL rounds the microseconds to a float before it divides them.
+        return call.term(f"(CAST(epoch_us({local(moment, '')}) AS DOUBLE) / 1e6)")
     return call.term(f"CAST(CAST({field.sql} AS VARCHAR) AS DOUBLE)")
 
 

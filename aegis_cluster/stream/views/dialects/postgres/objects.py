@@ -57,6 +57,14 @@ SELECT nspname, relname, relkind, relrowsecurity, pg_has_role(relowner, 'USAGE')
             AND p.oid NOT IN (SELECT relid FROM pg_get_publication_tables(u.pubname::text))))
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = %s
 """
+_COLUMNS: Final = """
+SELECT attnum, attname, atttypid FROM pg_attribute
+WHERE attrelid = %s AND attnum > 0 AND NOT attisdropped ORDER BY attnum
+"""
+_ENUM_TO_JSON: Final = """
+SELECT FROM pg_cast JOIN pg_type t ON t.oid = castsource
+WHERE typtype = 'e' AND casttarget IN ('json'::regtype, 'jsonb'::regtype)
+"""
 _ATTRIBUTES: Final = "SELECT attnum, attname FROM pg_attribute WHERE attrelid = %s AND attnum > 0"
 
 
@@ -137,6 +145,7 @@ class PgObjects:
         self.operator = cache(self._operator)
         self.relation = cache(self._relation)
         self.attributes = cache(self._attributes)
+        self.has_enum_with_json_cast = cache(lambda: bool(ask(_ENUM_TO_JSON)))
 
     def _type(self, oid: int) -> PgType:
         ((name, kind, base, item, size, title, members),) = self._ask(_TYPE, oid)
@@ -195,6 +204,10 @@ class PgObjects:
     def label(self, oid: int) -> str:
         """Return a member of an enumeration."""
         return str(self._ask("SELECT enumlabel FROM pg_enum WHERE oid = %s", oid)[0][0])
+
+    def columns(self, oid: int) -> list[tuple[int, str, int]]:
+        """Return the number, the name and the type of each column of a relation."""
+        return self._ask(_COLUMNS, oid)
 
     def _attributes(self, oid: int) -> dict[int, str]:
         return dict(self._ask(_ATTRIBUTES, oid))

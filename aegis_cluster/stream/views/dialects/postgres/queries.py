@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.stream.views.dialects.postgres import trees
+from aegis_cluster.stream.views.dialects.postgres import documents, trees
 from aegis_cluster.stream.views.dialects.postgres.aggregates import (
     AGGREGATES,
     WINDOW_FUNCTIONS,
@@ -30,7 +31,12 @@ from aegis_cluster.stream.views.dialects.postgres.calls import (
 )
 from aegis_cluster.stream.views.dialects.postgres.expressions import PgExpressions
 from aegis_cluster.stream.views.dialects.postgres.rules import RULES
-from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, nodes_below, results_of
+from aegis_cluster.stream.views.dialects.postgres.trees import (
+    PgNode,
+    names_in,
+    nodes_below,
+    results_of,
+)
 from aegis_cluster.stream.views.dialects.terms import Term
 from aegis_cluster.stream.views.syntax import Unsupported
 
@@ -47,6 +53,8 @@ _REFUSED: Final = {
 }
 _JOINS: Final = ("JOIN", "LEFT JOIN", "FULL JOIN", "RIGHT JOIN")
 _SET_OPERATIONS: Final = {1: "UNION", 2: "INTERSECT", 3: "EXCEPT"}
+_LISTING: Final = {"string_agg(text,text)", "array_agg(anynonarray)", *documents.AGGREGATES}
+"""The aggregates whose result depends on the order of the rows."""
 _EXISTS: Final = 0
 _ANY: Final = 2
 _SCALAR: Final = 4
@@ -197,6 +205,11 @@ class PgQuery(PgExpressions):
     def _derived(self, number: int, sql: str, models: Sequence[Term]) -> str:
         alias = self._inputs.new_alias()
         columns = [restored(f"{alias}.c{at}", model) for at, model in enumerate(models)]
+        if self.has_outer_join and number in self._whole_rows:
+            # A row of nulls differs from the null that an outer join puts in a row's place.
+            names = "".join(f"c{at}, " for at in range(len(models)))
+            sql = f"SELECT {names}true AS present FROM ({sql}) AS {self._inputs.new_alias()}"
+            columns.append(Term(f"{alias}.present", "bool"))
         self._columns[number] = lambda variable: columns[variable["varattno"] - 1]
         return f"({sql}) AS {alias}"
 
@@ -211,6 +224,43 @@ class PgQuery(PgExpressions):
         if entry["rtekind"] == trees.GROUP:
             return self.term(entry["groupexprs"][number - 1])
         return self._columns[node["varno"]](node)
+
+    # ---- whole rows
+
+    @cached_property
+    def has_outer_join(self) -> bool:
+        return any(entry.get("jointype") for entry in self.query["rtable"] or ())
+
+    @cached_property
+    def _whole_rows(self) -> set[int]:
+        """The entries of FROM that may be read as a whole."""
+        return {node["varno"] for node in nodes_below(self.query) if node.get("varattno") == 0}
+
+    def _whole_row(self, node: PgNode) -> Term:
+        level = self.levels[node["varlevelsup"]]
+        entry = level.query["rtable"][node["varno"] - 1]
+        if entry["rtekind"] == trees.JOIN or (entry["alias"] or {}).get("colnames"):
+            raise Unsupported("a whole row of a join, or with renamed columns")
+
+        def column(number: int, kind: int = 0) -> Term:
+            return self.term({**node, "varattno": number, "vartype": kind})
+
+        relation = self._objects.relation(entry["relid"]) if entry.get("relid") else None
+        if relation is None:
+            names = names_in(entry["eref"]["colnames"])
+            columns = [(number, name, 0) for number, name in enumerate(names, 1)]
+        else:
+            columns = self._objects.columns(entry["relid"])
+        fields = {number: (name, column(number, kind)) for number, name, kind in columns}
+        if not level.has_outer_join:
+            present = "true"
+        elif relation is None or relation.query:
+            present = column(len(fields) + 1).sql
+        else:
+            key = self._inputs.key(relation.full_name)
+            parts = (term for name, term in fields.values() if name in key or not key)
+            present = " OR ".join(f"{term.sql} IS NOT NULL" for term in parts)
+        return Term(present, documents.ROW, fields=tuple(fields.values()))
 
     # ---- set operations
 
@@ -251,18 +301,20 @@ class PgQuery(PgExpressions):
 
     # ---- groups
 
-    def term(self, node: PgNode, *, may_be_json_part: bool = False) -> Term:
+    def term(self, node: PgNode, *, is_in_json: bool = False) -> Term:
+        if is_in_json and node.get("varattno") == 0:
+            return self._whole_row(node)
         keys = self._keys
         if keys is None or not _is_of_one_row(node):
-            return self._translated(node, may_be_json_part=may_be_json_part)
+            return self._translated(node, is_in_json=is_in_json)
         with self._over_rows():
-            term = self._translated(node, may_be_json_part=True)
-        if key := keys.get(term.sql):
+            term = self._translated(node, is_in_json=True)
+        if term.type != documents.ROW and (key := keys.get(term.sql)):
             # `places` and `text` are SQL for a numeric's decimal places and text, where its scale
             # varies.
             return replace(term, places=key.places, text=key.text)
         if node["node"] != "VAR" or node["varlevelsup"]:
-            return self._translated(node, may_be_json_part=may_be_json_part)
+            return self._translated(node, is_in_json=is_in_json)
         if not self.query["constraintDeps"]:
             raise Unsupported("a column that is not grouped")
         keys.setdefault(term.text or term.sql, term)  # a grouped primary key determines it
@@ -295,9 +347,11 @@ class PgQuery(PgExpressions):
             raise Unsupported(function.title)
         entries = node["args"] or ()
         with self._over_rows():
-            terms = self._terms([entry["expr"] for entry in entries if not entry["resjunk"]])
+            takes_rows = function.signature in (*documents.AGGREGATES, "array_agg(anynonarray)")
+            translate = self._json_values if takes_rows else self._terms
+            terms = translate([entry["expr"] for entry in entries if not entry["resjunk"]])
             condition = self.term(node["aggfilter"]).sql if node["aggfilter"] else ""
-            is_ordered = function.name in ("string_agg", "array_agg")
+            is_ordered = function.signature in _LISTING
             clauses = node["aggorder"] or (node["aggdistinct"] or ())[:1] if is_ordered else ()
             order = self._order(clauses, entries)
         call = self._call(function, terms, node["aggtype"], node)

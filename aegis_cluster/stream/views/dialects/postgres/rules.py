@@ -11,7 +11,7 @@ from functools import partial
 from itertools import product
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.stream.views.dialects.postgres import moments, numbers, texts
+from aegis_cluster.stream.views.dialects.postgres import documents, moments, numbers, texts
 from aegis_cluster.stream.views.dialects.postgres.calls import (
     FLOATS,
     INTEGERS,
@@ -82,4 +82,5 @@ RULES: Final[dict[str, Rule]] = {
     **numbers.RULES,
     **moments.RULES,
     **texts.RULES,
+    **documents.RULES,
 }

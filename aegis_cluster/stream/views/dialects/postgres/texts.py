@@ -39,7 +39,7 @@ def written(term: Term) -> str:
         return padded(term)  # with the trailing spaces of a `char(n)`
     if term.type == "numeric":
         return numeric_text(term)
-    if term.type in (*INTEGERS, "uuid") or term.is_null:
+    if term.type in (*INTEGERS, "uuid", "json", "jsonb") or term.is_null:
         return f"CAST({term.sql} AS VARCHAR)"
     if term.type in ("date", "timestamp"):
         return f"CAST(aegis_ordinary({term.sql}) AS VARCHAR)"

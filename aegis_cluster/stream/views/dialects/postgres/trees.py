@@ -64,6 +64,11 @@ def nodes_below(tree: Any) -> Iterator[PgNode]:
             ahead += node.values()
 
 
+def names_in(strings: list[str] | None) -> list[str]:
+    """Return the texts of a list of strings, such as the names of columns."""
+    return [re.sub(r"(?s)\\(.)", r"\1", string[1:-1]) for string in strings or ()]
+
+
 def results_of(query: PgNode) -> list[PgNode]:
     """Return the entries of a query's select list."""
     return [entry for entry in query["targetList"] or () if not entry["resjunk"]]

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.schemas.catalog import SQLITE
 from aegis_cluster.stream.views.dialects.parsed.rules import DialectRules, Over, constant_of, expect
+from aegis_cluster.stream.views.dialects.sqlite import documents
 from aegis_cluster.stream.views.dialects.terms import Term, text_literal
 from aegis_cluster.stream.views.syntax import Unsupported
 
@@ -165,6 +166,8 @@ class SQLiteRules(DialectRules):
             **{name: partial(_of_texts, name, *rest) for name, rest in templates.items()},
             "abs": lambda term: Term(f"abs({term.sql})", expect(term, *NUMBERS, of="abs()").type),
             "round": _rounded,
+            "json_array": documents.array,
+            "json_object": documents.object_,
             "like": _like,
             "substr": _part,
             "substring": _part,
@@ -176,6 +179,11 @@ class SQLiteRules(DialectRules):
             **{name: partial(self._extreme, name) for name in ("min", "max")},
             "sum": _sum, "total": _total, "avg": _mean,
         }  # fmt: skip
+        self.listings = {
+            **dict.fromkeys(("group_concat", "string_agg"), documents.group_concat),
+            "json_group_array": documents.group_array,
+            "json_group_object": documents.group_object,
+        }
 
     def column(self, sql: str, table: CatalogTable, column: Column) -> tuple[Term, str]:
         kind = next(kind for parts, kind in _AFFINITIES if re.search(parts, column.type.lower()))
@@ -200,7 +208,8 @@ class SQLiteRules(DialectRules):
             whole = term.sql if term.type == "int" else f"CAST(trunc({term.sql}) AS BIGINT)"
             return Term(whole, "int")
         if name == "text" and term.type in ("int", *TEXTS):
-            return Term(_text(term, "CAST"), "text", collation=term.collation)
+            sql = _text(term, "CAST")
+            return Term(sql, "text", collation=term.collation, has_subtype=term.has_subtype)
         raise Unsupported(f"a cast of {term.type} to {name}")
 
     def truth(self, term: Term) -> str:
@@ -226,7 +235,7 @@ class SQLiteRules(DialectRules):
     def order_key(self, term: Term) -> str:
         return self.equality_key(term)
 
-    def aligned(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
+    def _in_one_type(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
         present = [term for term in terms if not term.is_null]
         types = {term.type for term in present}
         collation: Any = next(filter(None, (term.collation for term in present)), None)
