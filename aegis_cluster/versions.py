@@ -651,6 +651,9 @@ TASK_FUNCTIONS: Final = FormatFeature(
     7,
     is_passed_over=True,
 )
+REPLACED_VIEWS: Final = FormatFeature(
+    "the schema `aegis_views` in PostgreSQL", "the definitions of replaced materialized views", 7
+)
 VIEW_CHECKS: Final = FormatFeature(
     "the progress of views", "requests of waiters to check the source, and their answers", 7, True
 )

@@ -89,6 +89,13 @@ def name_option(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
+replace_option = click.option(
+    "--replace",
+    "replaces",
+    is_flag=True,
+    help="Put each table in the place of its --existing materialized view, once it is loaded and"
+    " verified. --into is then the source's database. `view remove` restores the views.",
+)
 state_dir_option = click.option(
     "--state-dir",
     type=UserPath(file_okay=False, path_type=Path),
@@ -104,6 +111,7 @@ state_dir_option = click.option(
     metavar="URL",
     help="Also check the start of `view run` with this target against the cluster's state.",
 )
+@replace_option
 @name_option
 @json_option
 @bootstrap_option
@@ -111,6 +119,7 @@ state_dir_option = click.option(
 def plan(
     given: GivenViews,
     into: str | None,
+    replaces: bool,
     name: str | None,
     as_json: bool,
     bootstrap: str | None,
@@ -131,6 +140,8 @@ def plan(
     from aegis_cluster.stream.tables.shapes import Shapes
     from aegis_cluster.stream.views.dialects.source_query import session_at
 
+    if replaces and into is None:
+        raise click.UsageError("--replace needs --into.")
     processor = StreamProcessor(None, "views")
     # A file can be planned even if its name cannot be that of a topic.
     feed = re.sub(r"[^\w.-]", "_", feed_of(given.application_id(name)), flags=re.ASCII)[:200]
@@ -153,7 +164,7 @@ def plan(
     if into is not None and not refusals:
         from aegis_cluster.cli.plan.preview import preview_on_cluster
 
-        program = ViewsProgram(given, into, name, refresh="1m")
+        program = ViewsProgram(given, into, name, refresh="1m", replaces=replaces)
         for part in preview_on_cluster([program], bootstrap, timeout_ms / 1000).plans:
             refusals += part.refusals
             warnings = [*dict.fromkeys([*warnings, *part.warnings, *part.losses])]
@@ -212,21 +223,24 @@ async def verify(
           --source sqlite:shop.db --into sqlite:report.db
     """
     from aegis_cluster.basics.text.hints import hint_with_choices
+    from aegis_cluster.cli.programs.view_replacement import ViewReplacement
     from aegis_cluster.cli.programs.views import feed_of
     from aegis_cluster.stream.views.verify.verification import ViewVerification
     from aegis_cluster.stream.windows import span_ms
 
-    views = await asyncio.to_thread(given.read)
+    name = given.application_id(name)
+    replacement = await asyncio.to_thread(ViewReplacement.of, given, into, name) if into else None
+    views = await asyncio.to_thread((replacement.given if replacement else given).read)
     names = [view.name for view in views]
     if unknown := [each for each in chosen if each not in names]:
         raise ConfigError(
             f"{given} has no view {unknown[0]}; {hint_with_choices(unknown[0], names)}"
         )
-    name = given.application_id(name)
     wait_s = engine.request_timeout
-    verification = ViewVerification(engine, name, feed_of(name), given.source, into, wait_s)
     verdicts = []
     for view in (view for view in views if not chosen or view.name in chosen):
+        target = replacement.address_of(view) if replacement else into
+        verification = ViewVerification(engine, name, feed_of(name), given.source, target, wait_s)
         verdicts.append(
             found := await _verdict(
                 verification, given, view, feed_of(name), span_ms(refresh, "refresh")

@@ -16,7 +16,14 @@ from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.removal.commands import remove_views, reset_views
 from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
-from aegis_cluster.cli.view_checks import given_views, name_option, plan, state_dir_option, verify
+from aegis_cluster.cli.view_checks import (
+    given_views,
+    name_option,
+    plan,
+    replace_option,
+    state_dir_option,
+    verify,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -48,6 +55,7 @@ view.add_command(reset_views)
     help="The database that gets a table for each view: sqlite:report.db or postgresql://…."
     "  [or AEGIS_VIEW_INTO]",
 )
+@replace_option
 @name_option
 @click.option(
     "--refresh",
@@ -100,6 +108,7 @@ def run(
     *,
     given: GivenViews,
     into: str,
+    replaces: bool,
     name: str | None,
     refresh: Seconds | None,
     freshness: Seconds | None,
@@ -132,6 +141,7 @@ def run(
             name,
             refresh=refresh,
             skip=skip,
+            replaces=replaces,
             view_memory=memory,
             view_freshness=freshness,
             state_dir=state_dir,

@@ -323,6 +323,8 @@ class PostgresTarget(HasAddress, Target):
         """See `Target`."""
         self._waiting.clear()
         self._prepared.clear()
+        if "," in self._database.settings.get("search_path", ""):
+            self._names.clear()  # a table may have moved to another schema of the path
         try:
             with self._database.translating_errors(), self._database.transaction():
                 self._formatter = self._database.connection.cursor()

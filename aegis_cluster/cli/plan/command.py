@@ -40,6 +40,7 @@ _FILE: Final = UserPath(dir_okay=False, path_type=Path)
     "--dialect", type=click.Choice(["source", "duckdb"]), help="For views, as in `view run`."
 )
 @click.option("--existing", multiple=True, metavar="VIEW", help="For views, as in `view run`.")
+@click.option("--replace", "replaces", is_flag=True, help="For views, as in `view run`.")
 @click.option("--name", help="For views, as in `view run`.")
 @click.option(
     "--refresh", callback=as_seconds, metavar="DURATION", help="For views, as in `view run`."
@@ -60,6 +61,7 @@ def plan(
     into: str | None,
     dialect: Literal["source", "duckdb"] | None,
     existing: tuple[str, ...],
+    replaces: bool,
     name: str | None,
     refresh: Seconds | None,
 ) -> int:
@@ -89,7 +91,7 @@ def plan(
         if source is None or into is None:
             raise click.UsageError("Views need --source and --into, as in `aegis view run`.")
         given = GivenViews(file, source, existing, "source" if existing else dialect)
-        return ViewsProgram(given, into, name, refresh=refresh)
+        return ViewsProgram(given, into, name, refresh=refresh, replaces=replaces)
 
     files = [Path(target) for target in targets if target.lower().endswith(".sql")]
     programs = [_program(target) for target in targets if Path(target) not in files]

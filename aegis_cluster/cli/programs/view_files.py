@@ -32,7 +32,11 @@ class KeptView(NamedTuple):
     name: str
     query: str
     whole_query: str
-    indexes: Sequence[ViewIndex]
+    definition: ViewDefinition
+
+    @property
+    def indexes(self) -> Sequence[ViewIndex]:
+        return self.definition.indexes
 
     @property
     def unique_columns(self) -> list[tuple[str, ...]]:
@@ -66,14 +70,13 @@ class GivenViews:
         views the errors of their source."""
         require("duckdb", *["sqlglot"] * (self.dialect == "source"))
         from aegis_cluster.stream.views.definitions import Definitions
-        from aegis_cluster.stream.views.dialects.source_query import session_at, session_class
+        from aegis_cluster.stream.views.dialects.source_query import session_class
 
         source_at(self.source)
         connector = session_class(self.source).connector if self.dialect == "source" else POSTGRES
         views = self._in_file(connector) if self.file else []
         if self.existing:
-            with session_at(self.source) as session:
-                views = [*session.definitions(self.existing), *views]
+            views = [*self._in_source(), *views]
         definitions = Definitions(views, connector)
         # A plain view needs no table if it is there for others. mysqldump has only plain ones.
         are_plain = not any(view.is_materialized for view in views)
@@ -87,10 +90,19 @@ class GivenViews:
                 view.name.name if view in unique else "_".join(filter(None, view.name)),
                 definitions.whole_query(view, [other for other in unique if other is not view]),
                 definitions.whole_query(view),
-                view.indexes,
+                view,
             )
             for view in kept
         ]
+
+    def _in_source(self) -> list[ViewDefinition]:
+        from aegis_cluster.stream.views.dialects.source_query import session_at
+        from aegis_cluster.stream.views.replacement import records
+
+        with session_at(self.source) as session:
+            if session.connector == POSTGRES:
+                return records.definitions(self.source, session, self.existing)
+            return session.definitions(self.existing)
 
     def _in_file(self, connector: str) -> list[ViewDefinition]:
         from aegis_cluster.stream.views.files import definitions_in

@@ -32,6 +32,7 @@ from aegis_cluster.cli.programs.processor import ShownProcessor
 from aegis_cluster.cli.programs.view_files import OTHER_DIALECT, GivenViews
 from aegis_cluster.cli.programs.view_indexes import create_indexes
 from aegis_cluster.cli.programs.view_owner import FileOwner
+from aegis_cluster.cli.programs.view_replacement import ViewReplacement
 from aegis_cluster.cli.programs.view_signals import plan_ahead, signal_tables
 from aegis_cluster.cli.runner.program import Program
 from aegis_cluster.client.topics import TopicConfig
@@ -43,7 +44,7 @@ from aegis_cluster.removal.view_tables import drop_removed_views
 from aegis_cluster.stream import StreamProcessor, TableSink
 from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.runtime import membership
-from aegis_cluster.stream.tables.specs import NO_TABLE, CapturedTable
+from aegis_cluster.stream.tables.specs import NO_TABLE, CapturedTable, View
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -71,6 +72,7 @@ class ViewsProgram(Program):
     into: the address of their target.
     name: that of their application, if the command has been given one.
     skip: the ids of bad changes to continue without.
+    replaces: the tables take the place of the existing materialized views.
     options: those of the processor.
     """
 
@@ -82,6 +84,7 @@ class ViewsProgram(Program):
         *,
         refresh: Seconds | None,
         skip: Sequence[str] = (),
+        replaces: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(str(given))
@@ -91,6 +94,7 @@ class ViewsProgram(Program):
         self._into = into
         self._refresh = refresh
         self._skip = skip
+        self._replaces = replaces
         self._options = options
         self._application_id = given.application_id(name)
         self._shared: list[str] = []
@@ -105,14 +109,20 @@ class ViewsProgram(Program):
             self._pause_s = min(freshness_s, PAUSE_S_MAX)
             options = options | {"view_freshness": freshness_s - self._pause_s or None}
         self._processor = StreamProcessor(None, self._application_id, **options)
-        self._views = self._given.read()
+        self._replacement = replacement = ViewReplacement.of(
+            self._given, self._into, self._application_id, is_asked=self._replaces
+        )
+        self._views = (replacement.given if replacement else self._given).read()
+        if replacement is not None:
+            replacement.check(self._views)
         if unknown := self._given.min_intervals.keys() - {"", *(v.name for v in self._views)}:
             raise ConfigError(
                 f"--min-interval names {min(unknown)!r}, which is no view of {self._given}."
             )
         for view in self._views:
             table = self._given.add(view, self._processor, self._feed, self._refresh)
-            table.sink(TableSink(self._into, view.name, migrate=True))
+            into = replacement.address_of(view) if replacement else self._into
+            table.sink(TableSink(into, view.name, migrate=True))
         specs = (node.spec for node in self._processor.topology.nodes)
         tables = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
         read = {table.lower().removeprefix("public.") for table in tables}
@@ -139,10 +149,17 @@ class ViewsProgram(Program):
         owner = FileOwner(engine, self._application_id, self._given.file)
         if not self._is_named:
             await owner.check([view.name for view in self._views])
+        if self._replacement is not None:
+            nodes = self._processor.topology.nodes
+            specs = {node.name: node.spec for node in nodes if isinstance(node.spec, View)}
+            await self._replacement.prepare(engine, self._views, specs)
 
         async def after_start() -> None:
             await owner.note()
-            await create_indexes(engine, self._application_id, self._views, self._into)
+            if self._replacement is None:
+                await create_indexes(engine, self._application_id, self._views, self._into)
+            else:
+                await self._replacement.finish(engine, self._feed)
 
         views = ShownViews(self._processor, capture, after_start)
         try:

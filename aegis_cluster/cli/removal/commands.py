@@ -8,6 +8,7 @@ is the topic of a CDC connector, and a mirror applies a feed to another database
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -227,13 +228,15 @@ async def remove_views(
 
     That is the views' tables, state and feed, and its triggers or its slot and publication. The
     command lists what it will delete, and asks. It refuses while the views run or something needs
-    them. It changes none of the source's rows, and is safe to repeat.
+    them. It restores replaced materialized views, changes none of the source's rows, and is safe to
+    repeat.
 
     \b
     Example:
       aegis view remove views.sql --source sqlite:shop.db --into sqlite:report.db
     """
     from aegis_cluster.cdc.configuration import source_at
+    from aegis_cluster.cli.programs.view_replacement import ViewReplacement
     from aegis_cluster.cli.programs.views import feed_of
     from aegis_cluster.removal.capture import plan_feed
     from aegis_cluster.removal.consumers import ConsumerIndex
@@ -242,9 +245,10 @@ async def remove_views(
 
     name = given.application_id(name)
     removal = Removal(f"the views of {name!r}")
+    replacement = await asyncio.to_thread(ViewReplacement.of, given, into, name)
     outputs = ExternalOutputs(
         name,
-        [_address(into)],
+        [replacement.staging_address if replacement else _address(into)],
         state_dirs=[*filter(None, [state_dir])],
         node_dirs=_node_directories(engine),
     )
@@ -252,6 +256,8 @@ async def remove_views(
     await plan_processor(removal, engine, consumers, outputs, drops_tables=not keep_tables)
     if not removal.obstacles:
         await plan_feed(removal, engine, consumers, source_at(given.source, name=feed_of(name)))
+    if replacement is not None:
+        replacement.plan_restoration(removal, keeps_tables=keep_tables)
     return removal
 
 

@@ -541,8 +541,12 @@ def target_of(place: Address) -> PostgresTarget | SQLiteTarget:
 
 
 def _key_of(target: Target, sink: TableSink, application_id: str) -> str:
+    return offsets_key(target.spelled(sink.table), application_id)
+
+
+def offsets_key(table: str, application_id: str) -> str:
     """Return the name of a sink's offsets. No CDC topic has a colon in its name."""
-    return f"sink:{quote(target.spelled(sink.table), safe='')}/{application_id}"
+    return f"sink:{quote(table, safe='')}/{application_id}"
 
 
 def offsets_of(target: Target, sink: TableSink, application_id: str) -> dict[int, int]:
