@@ -10,10 +10,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.databases.address import Address, quoted
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.databases.postgres import import_driver
-from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
+from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable, TopicNotFound
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.removal.plan import Artifact, Removal
 from aegis_cluster.schemas.catalog import POSTGRES
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 LOG = logging.getLogger(__name__)
 AGAIN_S: Final = 0.5
-AGAIN_MAX_S: Final = 60.0
+BACKOFF: Final = Backoff(AGAIN_S, 60.0)
 WAIT_S: Final = 600.0
 """How long a verification waits for a view that is behind."""
 RESTORE_ATTEMPTS: Final = 20
@@ -132,9 +133,9 @@ class ViewReplacement:
         target = self.address_of(view)
         verification = ViewVerification(engine, app, feed, self.given.source, target, WAIT_S)
         checked = CheckedView.of(view.name, view.whole_query, spec.origin.outline, spec.refresh_ms)
-        pause_s = AGAIN_S
+        delays = RetryDelays(BACKOFF)
         while True:
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(AGAIN_S)
             try:
                 if not (await MaterializedView(engine, f"{app}.{view.name}").freshness()).is_loaded:
                     continue
@@ -145,21 +146,21 @@ class ViewReplacement:
                 LOG.warning(
                     "View %s is not replaced yet: it is not verified. %s", view.name, reason
                 )
-            except AegisError as error:  # its topic may not exist yet
-                level = logging.WARNING if pause_s == AGAIN_MAX_S else logging.DEBUG
-                LOG.log(level, "View %s is not replaced yet. %s", view.name, error)
-            pause_s = min(2 * pause_s, AGAIN_MAX_S)
+            except TopicNotFound:  # the view has not begun yet
+                continue
+            except AegisError as error:
+                LOG.warning("View %s is not replaced yet. %s", view.name, error)
+            await delays.wait()
 
     async def _replace(self, view: KeptView, loaded_at: str) -> None:
         arguments = self._into, self._application_id, view.definition, loaded_at
-        pause_s = AGAIN_S
+        delays = RetryDelays(BACKOFF)
         while True:
             try:
                 await in_thread_to_end(partial(exchange.replace_view, *arguments))
             except AegisError as error:
-                LOG.warning("%s That is tried again in %g s.", error, pause_s)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, AGAIN_MAX_S)
+                LOG.warning("%s That is tried again.", error)
+                await delays.wait()
             else:
                 LOG.info("The materialized view %s is replaced by its table.", view.name)
                 return
