@@ -96,12 +96,12 @@ class GivenViews:
         ]
 
     def _in_source(self) -> list[ViewDefinition]:
+        from aegis_cluster.stream.views import replaced_views
         from aegis_cluster.stream.views.dialects.source_query import session_at
-        from aegis_cluster.stream.views.replacement import records
 
         with session_at(self.source) as session:
             if session.connector == POSTGRES:
-                return records.definitions(self.source, session, self.existing)
+                return replaced_views.definitions(self.source, session, self.existing)
             return session.definitions(self.existing)
 
     def _in_file(self, connector: str) -> list[ViewDefinition]:

@@ -19,14 +19,15 @@ from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.removal.plan import Artifact, Removal
 from aegis_cluster.schemas.catalog import POSTGRES
 from aegis_cluster.stream import MaterializedView
+from aegis_cluster.stream.admin import view_exchange
+from aegis_cluster.stream.views import replaced_views
 from aegis_cluster.stream.views.definitions import Definitions
-from aegis_cluster.stream.views.replacement import exchange, records
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.cli.programs.view_files import GivenViews, KeptView
     from aegis_cluster.stream.tables.specs import View
-    from aegis_cluster.stream.views.replacement.records import ReplacedView
+    from aegis_cluster.stream.views.replaced_views import ReplacedView
 
 LOG = logging.getLogger(__name__)
 AGAIN_S: Final = 0.5
@@ -45,7 +46,7 @@ class ViewReplacement:
     def __init__(
         self, given: GivenViews, into: str, application_id: str, stored: Sequence[ReplacedView]
     ) -> None:
-        names = [*given.existing, *(records.qualified(record.name) for record in stored)]
+        names = [*given.existing, *(replaced_views.qualified(record.name) for record in stored)]
         self.given = replace(given, existing=names)
         self._into = into
         self._application_id = application_id
@@ -64,10 +65,12 @@ class ViewReplacement:
             raise ConfigError("--replace needs --existing views of PostgreSQL, and no FILE.")
         if not is_possible:
             return None
-        with records.transaction(given.source, writes=False) as execute:
-            known = records.read(execute)
+        with replaced_views.transaction(given.source, writes=False) as execute:
+            known = replaced_views.read(execute)
             stored = [each for each in known.values() if each.application_id == application_id]
-            named = {records.resolved(execute, name, known) for name in given.existing if stored}
+            named = {
+                replaced_views.resolved(execute, name, known) for name in given.existing if stored
+            }
         if not (stored or is_asked):
             return None
         if not is_asked and (given.file or not named <= {record.name for record in stored}):
@@ -88,7 +91,9 @@ class ViewReplacement:
         name = view.definition.name
         if view.name != name.name:
             raise ConfigError(f"Only one of the views called {name.name} can be replaced.")
-        path = f"{records.SCHEMA},{quoted(name.schema)}".replace("\\", "\\\\").replace(" ", "\\ ")
+        path = f"{replaced_views.SCHEMA},{quoted(name.schema)}".replace("\\", "\\\\").replace(
+            " ", "\\ "
+        )
         extensions = import_driver().extensions
         options = extensions.parse_dsn(self._into).get("options", "")
         return str(
@@ -99,13 +104,13 @@ class ViewReplacement:
 
     def check(self, views: Sequence[KeptView]) -> None:
         for view in views:
-            exchange.check(self._into, self._application_id, view.definition.name)
+            view_exchange.check(self._into, self._application_id, view.definition.name)
 
     async def prepare(
         self, engine: StreamingEngine, views: Sequence[KeptView], specs: Mapping[str, View]
     ) -> None:
         """Create the tables that are missing. Raises `UnsupportedVersion`, and as
-        `exchange.prepare` does."""
+        `view_exchange.prepare` does."""
         cluster = engine.cluster
         if not await cluster.supports_feature(versions.REPLACED_VIEWS, engine.deadline(None)):
             raise versions.not_finalized("Replaced views", cluster.metadata.release)
@@ -114,7 +119,7 @@ class ViewReplacement:
             spec = specs[view.name]
             types = {column.name: column.declared for column in spec.origin.outline.columns}
             arguments = self._into, self._application_id, view.definition, spec.key, types
-            if await in_thread_to_end(partial(exchange.prepare, *arguments)):
+            if await in_thread_to_end(partial(view_exchange.prepare, *arguments)):
                 self._waiting.append((view, spec))
 
     async def finish(self, engine: StreamingEngine, feed: str) -> None:
@@ -141,7 +146,7 @@ class ViewReplacement:
                     continue
                 verdict = await verification.verify(checked)
                 if verdict.verdict == "equal":
-                    return await asyncio.to_thread(exchange.next_transaction_id, self._into)
+                    return await asyncio.to_thread(view_exchange.next_transaction_id, self._into)
                 reason = " ".join(verdict.lines(1))
                 LOG.warning(
                     "View %s is not replaced yet: it is not verified. %s", view.name, reason
@@ -157,7 +162,7 @@ class ViewReplacement:
         delays = RetryDelays(BACKOFF)
         while True:
             try:
-                await in_thread_to_end(partial(exchange.replace_view, *arguments))
+                await in_thread_to_end(partial(view_exchange.replace_view, *arguments))
             except AegisError as error:
                 LOG.warning("%s That is tried again.", error)
                 await delays.wait()
@@ -170,7 +175,7 @@ class ViewReplacement:
     @property
     def staging_address(self) -> Address:
         """Where the offsets are, and the tables that have replaced nothing yet."""
-        return Address(self._into, True, records.SCHEMA)
+        return Address(self._into, True, replaced_views.SCHEMA)
 
     def plan_restoration(self, removal: Removal, *, keeps_tables: bool) -> None:
         if keeps_tables:
@@ -190,7 +195,9 @@ class ViewReplacement:
     async def _restore(self, record: ReplacedView) -> None:
         for attempts_left in reversed(range(RESTORE_ATTEMPTS)):
             try:
-                return await in_thread_to_end(partial(exchange.restore_view, self._into, record))
+                return await in_thread_to_end(
+                    partial(view_exchange.restore_view, self._into, record)
+                )
             except SourceUnavailable:
                 if not attempts_left:
                     raise

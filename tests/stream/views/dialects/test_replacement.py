@@ -16,8 +16,9 @@ from aegis_cluster.cli.programs.view_files import GivenViews
 from aegis_cluster.cli.programs.view_replacement import ViewReplacement
 from aegis_cluster.databases.postgres import Postgres, connect
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.stream.admin import view_exchange
+from aegis_cluster.stream.views import replaced_views
 from aegis_cluster.stream.views.definitions import ViewName
-from aegis_cluster.stream.views.replacement import exchange, records
 from aegis_cluster.testing import postgres_server
 from chaos.cdc.databases import run
 from tests.background.worker.processes import program
@@ -152,20 +153,20 @@ class Killed(BaseException):
 def loaded(address):
     """Return the definition of `revenue`, whose table is ready to replace it."""
     (view,) = GivenViews(None, address, ["revenue"], "source").read()
-    assert exchange.prepare(address, "app", view.definition, ["size"], {"size": "text"})
+    assert view_exchange.prepare(address, "app", view.definition, ["size"], {"size": "text"})
     run(address, "INSERT INTO aegis_views.revenue TABLE revenue")
     return view.definition
 
 
 def replace(address, view):
-    exchange.replace_view(address, "app", view, FIRST_TRANSACTION)
+    view_exchange.replace_view(address, "app", view, FIRST_TRANSACTION)
 
 
 def restore(address):
-    with records.transaction(address, writes=False) as execute:
-        stored = records.read(execute)
+    with replaced_views.transaction(address, writes=False) as execute:
+        stored = replaced_views.read(execute)
     for record in stored.values():
-        exchange.restore_view(address, record)
+        view_exchange.restore_view(address, record)
 
 
 def test_a_kill_before_any_commit_leaves_the_whole_relation(shop, monkeypatch):
@@ -200,7 +201,7 @@ def test_it_waits_for_readers_and_for_snapshots_from_before_the_load(shop):
         cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT")
         view = loaded(shop)
         with pytest.raises(SourceUnavailable, match="has an old snapshot"):
-            exchange.replace_view(shop, "app", view, exchange.next_transaction_id(shop))
+            view_exchange.replace_view(shop, "app", view, view_exchange.next_transaction_id(shop))
         connection.rollback()
         cursor.execute("TABLE large")
         with pytest.raises(SourceUnavailable, match="while a transaction uses it"):
@@ -212,7 +213,7 @@ def test_what_cannot_be_replaced_is_refused(shop):
     before = dump(shop)
     given = GivenViews(None, shop, ["large"], "source")
     with pytest.raises(SourceError, match="it is a plain view"):
-        exchange.prepare(shop, "app", given.read()[0].definition, [], {})
+        view_exchange.prepare(shop, "app", given.read()[0].definition, [], {})
     with pytest.raises(ConfigError, match="Give --into an address of"):
         ViewReplacement.of(given, "sqlite:report.db", "app", is_asked=True)
     run(shop, "CREATE FUNCTION f() RETURNS SETOF revenue LANGUAGE sql AS 'TABLE revenue'")
@@ -221,7 +222,7 @@ def test_what_cannot_be_replaced_is_refused(shop):
     run(shop, "DROP FUNCTION f")
     view = loaded(shop)
     with pytest.raises(SourceError, match="the application app replaces"):
-        exchange.prepare(shop, "other", view, ["size"], {})
+        view_exchange.prepare(shop, "other", view, ["size"], {})
     with pytest.raises(ConfigError, match="their own application"):
         ViewReplacement.of(given, shop, "app")
     run(shop, "ALTER TABLE orders RENAME amount TO price")
@@ -244,7 +245,7 @@ def test_an_owner_without_further_rights_replaces_a_view(shop):
         "may not create the schema": f"CREATE SCHEMA aegis_views AUTHORIZATION {owner}",
     }.items():
         with pytest.raises(SourceError, match=advice):
-            exchange.check(address, "app", ViewName("public", "revenue"))
+            view_exchange.check(address, "app", ViewName("public", "revenue"))
         run(shop, statement)
     replace(address, loaded(address))
     assert kind_of(shop) == "r"

@@ -9,17 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from aegis_cluster.stream.views.dialects.postgres import documents
 from aegis_cluster.stream.views.dialects.postgres.calls import (
     FLOATS,
     INTEGERS,
     TEXTS,
-    RuleCall,
+    AggregateCall,
     aligned,
     distinct_key,
-    known_places,
     order_key,
     restored,
     stored,
@@ -30,44 +29,6 @@ from aegis_cluster.stream.views.syntax import Unsupported
 
 _LISTED: Final = (*INTEGERS, "text", "varchar", "bool", "uuid", "date", "anyenum")
 """The types that `array_agg` may have."""
-
-
-class AggregateCall(NamedTuple):
-    """A use of an aggregate or a window function. Each text is SQL, or empty.
-
-    order: the terms of the ORDER BY within its parentheses, or within its window.
-    condition: that of its FILTER.
-    window: what follows OVER.
-    """
-
-    call: RuleCall
-    is_distinct: bool = False
-    order: str = ""
-    condition: str = ""
-    window: str = ""
-
-    @property
-    def value(self) -> Term:
-        return self.call.arguments[0]
-
-    def over(self, function: str, *arguments: str, is_ordered: bool = False) -> str:
-        """Return SQL for a function of DuckDB over the same rows."""
-        if is_ordered and not self.order:
-            raise Unsupported(f"{self.call.title.partition('(')[0]}() without ORDER BY")
-        order = f" ORDER BY {self.order}" * (is_ordered and not self.window)
-        sql = f"{function}({'DISTINCT ' * self.is_distinct}{', '.join(arguments)}{order})"
-        sql += f" FILTER (WHERE {self.condition})" * bool(self.condition)
-        return sql + f" OVER {self.window}" * bool(self.window)
-
-    def most_places(self) -> str:
-        """Return SQL for the most decimal places of its values. DISTINCT makes that cheap to keep,
-        since nearly every deleted row has the maximum."""
-        places = known_places(self.value)
-        if self.window:
-            return self.over("max", places)
-        if self.condition:
-            places = f"CASE WHEN {self.condition} THEN {places} END"
-        return f"max(DISTINCT {places})"
 
 
 def _count(use: AggregateCall) -> Term:

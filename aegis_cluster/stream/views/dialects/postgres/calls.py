@@ -58,6 +58,44 @@ class RuleCall(NamedTuple):
         return Term(sql, self.result)
 
 
+class AggregateCall(NamedTuple):
+    """A use of an aggregate or a window function. Each text is SQL, or empty.
+
+    order: the terms of the ORDER BY within its parentheses, or within its window.
+    condition: that of its FILTER.
+    window: what follows OVER.
+    """
+
+    call: RuleCall
+    is_distinct: bool = False
+    order: str = ""
+    condition: str = ""
+    window: str = ""
+
+    @property
+    def value(self) -> Term:
+        return self.call.arguments[0]
+
+    def over(self, function: str, *arguments: str, is_ordered: bool = False) -> str:
+        """Return SQL for a function of DuckDB over the same rows."""
+        if is_ordered and not self.order:
+            raise Unsupported(f"{self.call.title.partition('(')[0]}() without ORDER BY")
+        order = f" ORDER BY {self.order}" * (is_ordered and not self.window)
+        sql = f"{function}({'DISTINCT ' * self.is_distinct}{', '.join(arguments)}{order})"
+        sql += f" FILTER (WHERE {self.condition})" * bool(self.condition)
+        return sql + f" OVER {self.window}" * bool(self.window)
+
+    def most_places(self) -> str:
+        """Return SQL for the most decimal places of its values. DISTINCT makes that cheap to keep,
+        since nearly every deleted row has the maximum."""
+        places = known_places(self.value)
+        if self.window:
+            return self.over("max", places)
+        if self.condition:
+            places = f"CASE WHEN {self.condition} THEN {places} END"
+        return f"max(DISTINCT {places})"
+
+
 Rule = str | Callable[[RuleCall], Term]
 """A text is a template, which gets the SQL of the arguments."""
 

@@ -17,6 +17,7 @@ from aegis_cluster.stream.views.dialects.postgres.calls import (
     COPIED,
     INTEGERS,
     TEXTS,
+    AggregateCall,
     Rule,
     RuleCall,
     distinct_key,
@@ -27,7 +28,6 @@ from aegis_cluster.stream.views.dialects.terms import Term
 from aegis_cluster.stream.views.syntax import Unsupported
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.views.dialects.postgres.aggregates import AggregateCall
     from aegis_cluster.stream.views.dialects.postgres.locales import PgLocales
 
 DOCUMENTS: Final = ("json", "jsonb")

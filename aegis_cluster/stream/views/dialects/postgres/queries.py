@@ -16,9 +16,9 @@ from aegis_cluster.stream.views.dialects.postgres import documents, trees
 from aegis_cluster.stream.views.dialects.postgres.aggregates import (
     AGGREGATES,
     WINDOW_FUNCTIONS,
-    AggregateCall,
 )
 from aegis_cluster.stream.views.dialects.postgres.calls import (
+    AggregateCall,
     RuleCall,
     aligned,
     applied,

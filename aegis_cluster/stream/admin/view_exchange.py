@@ -1,6 +1,6 @@
 """Puts a table in the place of a materialized view, and back, in one transaction each.
 
-The successor is filled in the schema `records.SCHEMA`, and then moved. Locks are taken last, in the
+The successor is filled in the schema `replaced_views.SCHEMA`, and then moved. Locks are taken last, in the
 readers' order, and are given up soon, so that no reader waits long or meets a deadlock.
 """
 
@@ -28,9 +28,9 @@ from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.stream.sinks.sql_types import GUESSED, OWN
 from aegis_cluster.stream.sinks.table_writer import offsets_key
 from aegis_cluster.stream.tables.specs import ROW
+from aegis_cluster.stream.views import replaced_views
 from aegis_cluster.stream.views.definitions import ViewName
-from aegis_cluster.stream.views.replacement import records
-from aegis_cluster.stream.views.replacement.records import (
+from aegis_cluster.stream.views.replaced_views import (
     SCHEMA,
     Relation,
     ReplacedView,
@@ -83,7 +83,7 @@ def _explained(action: str) -> Iterator[None]:
 @contextmanager
 def _changing(address: str, application_id: str, action: str) -> Iterator[Execute]:
     """Open a transaction that excludes the application's writers, and other replacements."""
-    with _explained(action), records.transaction(address, writes=True) as execute:
+    with _explained(action), replaced_views.transaction(address, writes=True) as execute:
         lock = "SELECT pg_advisory_xact_lock(hashtext(%s))"
         execute(lock, [f"aegis cdc mirror sink:{application_id}"])
         execute(f"{lock}; SET LOCAL search_path = ''", [SCHEMA])
@@ -110,7 +110,7 @@ def check(address: str, application_id: str, name: ViewName) -> None:
     """Raise `SourceError` if a view cannot be replaced. This only reads."""
     with (
         _explained(f"replace {_title(name)}"),
-        records.transaction(address, writes=False) as execute,
+        replaced_views.transaction(address, writes=False) as execute,
     ):
         record = _own_record(execute, application_id, name)
         original = find_relation(execute, name)
@@ -147,7 +147,7 @@ def prepare(
         if record and record.definition == view and find_relation(execute, staged):
             return True
         comments = record.comments if record and original is None else None
-        records.write(execute, ReplacedView(application_id, view, comments))
+        replaced_views.write(execute, ReplacedView(application_id, view, comments))
         execute(f"DROP TABLE IF EXISTS {qualified(staged)}")
         _create_table(execute, view, original, key, types)
         if find_relation(execute, ViewName(SCHEMA, OFFSETS)):
@@ -157,7 +157,7 @@ def prepare(
 
 
 def _own_record(execute: Execute, application_id: str, name: ViewName) -> ReplacedView | None:
-    for record in records.read(execute).values():
+    for record in replaced_views.read(execute).values():
         if record.name.name != name.name:
             continue
         if (record.application_id, record.name) != (application_id, name):
@@ -220,7 +220,7 @@ def _oid(execute: Execute, name: ViewName) -> int:
 
 
 def next_transaction_id(address: str) -> str:
-    with records.transaction(address, writes=False) as execute:
+    with replaced_views.transaction(address, writes=False) as execute:
         return str(execute("SELECT pg_snapshot_xmax(pg_current_snapshot())::text").fetchone()[0])
 
 
@@ -256,7 +256,7 @@ def replace_view(address: str, application_id: str, view: ViewDefinition, loaded
             for (_, what), part in parts.items()
             if part.make and what.startswith(("comment on MATERIALIZED", "comment on COLUMN"))
         )
-        records.write(execute, ReplacedView(application_id, view, tuple(comments)))
+        replaced_views.write(execute, ReplacedView(application_id, view, tuple(comments)))
 
 
 # ---- both directions
@@ -325,7 +325,7 @@ def restore_view(address: str, record: ReplacedView) -> None:
     name = record.name
     staged = qualified(_staged(name))
     with _changing(address, record.application_id, f"restore {_title(name)}") as execute:
-        if name not in records.read(execute):
+        if name not in replaced_views.read(execute):
             return
         execute(f"DROP TABLE IF EXISTS {staged}")
         present = find_relation(execute, name)
@@ -340,4 +340,4 @@ def restore_view(address: str, record: ReplacedView) -> None:
                 _exchange(execute, present, "materialized view")
             for statement in record.comments or ():
                 execute(statement)
-        records.delete(execute, name)
+        replaced_views.delete(execute, name)
