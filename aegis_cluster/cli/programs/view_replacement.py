@@ -66,19 +66,10 @@ class ViewReplacement:
         if not is_possible:
             return None
         with replaced_views.transaction(given.source, writes=False) as execute:
-            known = replaced_views.read(execute)
-            stored = [each for each in known.values() if each.application_id == application_id]
-            named = {
-                replaced_views.resolved(execute, name, known) for name in given.existing if stored
-            }
+            known = replaced_views.read(execute).values()
+        stored = [each for each in known if each.application_id == application_id]
         if not (stored or is_asked):
             return None
-        if not is_asked and (given.file or not named <= {record.name for record in stored}):
-            raise ConfigError(
-                f"The application {application_id} replaces the materialized view"
-                f" {stored[0].name.name}. Give other views their own application with --name NAME,"
-                " or replace them too with `aegis view run --replace`."
-            )
         if name_of(into) != name_of(given.source):
             raise ConfigError(
                 "A table that replaces a materialized view is in the source's database. Give --into"
@@ -91,9 +82,8 @@ class ViewReplacement:
         name = view.definition.name
         if view.name != name.name:
             raise ConfigError(f"Only one of the views called {name.name} can be replaced.")
-        path = f"{replaced_views.SCHEMA},{quoted(name.schema)}".replace("\\", "\\\\").replace(
-            " ", "\\ "
-        )
+        schema = quoted(name.schema).replace("\\", "\\\\").replace(" ", "\\ ")
+        path = f"{replaced_views.SCHEMA},{schema}"
         extensions = import_driver().extensions
         options = extensions.parse_dsn(self._into).get("options", "")
         return str(
@@ -102,7 +92,15 @@ class ViewReplacement:
 
     # ---- replacing
 
-    def check(self, views: Sequence[KeptView]) -> None:
+    def check(self, views: Sequence[KeptView], *, is_asked: bool) -> None:
+        """Raise `ConfigError` or `SourceError` unless a start may replace these views."""
+        begun = {record.name for record in self._stored}
+        if not is_asked and any(view.definition.name not in begun for view in views):
+            raise ConfigError(
+                f"The application {self._application_id} replaces the materialized view"
+                f" {min(begun).name}. Give other views their own application with --name NAME,"
+                " or replace them too with --replace."
+            )
         for view in views:
             view_exchange.check(self._into, self._application_id, view.definition.name)
 
@@ -193,11 +191,10 @@ class ViewReplacement:
             removal.notes.append(f"{name} will be a materialized view, which needs REFRESH.")
 
     async def _restore(self, record: ReplacedView) -> None:
+        restore = partial(view_exchange.restore_view, self._into, record)
         for attempts_left in reversed(range(RESTORE_ATTEMPTS)):
             try:
-                return await in_thread_to_end(
-                    partial(view_exchange.restore_view, self._into, record)
-                )
+                return await in_thread_to_end(restore)
             except SourceUnavailable:
                 if not attempts_left:
                     raise

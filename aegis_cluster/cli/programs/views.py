@@ -114,7 +114,7 @@ class ViewsProgram(Program):
         )
         self._views = (replacement.given if replacement else self._given).read()
         if replacement is not None:
-            replacement.check(self._views)
+            replacement.check(self._views, is_asked=self._replaces)
         if unknown := self._given.min_intervals.keys() - {"", *(v.name for v in self._views)}:
             raise ConfigError(
                 f"--min-interval names {min(unknown)!r}, which is no view of {self._given}."

@@ -1,6 +1,6 @@
 """Puts a table in the place of a materialized view, and back, in one transaction each.
 
-The successor is filled in the schema `replaced_views.SCHEMA`, and then moved. Locks are taken last, in the
+The successor is filled in the schema `SCHEMA`, and then moved. Locks are taken last, in the
 readers' order, and are given up soon, so that no reader waits long or meets a deadlock.
 """
 

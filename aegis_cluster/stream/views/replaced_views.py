@@ -134,7 +134,7 @@ def definitions(address: str, session: SourceSession, names: Sequence[str]) -> l
                 return session.definitions([qualified(name)])
             return [records[name].definition] if name in records else []
 
-        wanted = [resolved(execute, name, records) for name in names]
+        wanted = [_resolved(execute, name, records) for name in names]
         found: dict[ViewName, ViewDefinition] = {}
         for given, name in zip(names, wanted, strict=True):
             views = (name and look_up(name)) or session.definitions([given])  # which raises
@@ -147,7 +147,9 @@ def definitions(address: str, session: SourceSession, names: Sequence[str]) -> l
     return [replace(view, is_materialized=name in wanted) for name, view in found.items()]
 
 
-def resolved(execute: Execute, name: str, records: dict[ViewName, ReplacedView]) -> ViewName | None:
+def _resolved(
+    execute: Execute, name: str, records: dict[ViewName, ReplacedView]
+) -> ViewName | None:
     """Return the full name of a relation, or of a replaced view whose table was dropped."""
     if relation := find_relation(execute, name):
         return relation.name

@@ -224,7 +224,7 @@ def test_what_cannot_be_replaced_is_refused(shop):
     with pytest.raises(SourceError, match="the application app replaces"):
         view_exchange.prepare(shop, "other", view, ["size"], {})
     with pytest.raises(ConfigError, match="their own application"):
-        ViewReplacement.of(given, shop, "app")
+        ViewReplacement.of(given, shop, "app").check(given.read(), is_asked=False)
     run(shop, "ALTER TABLE orders RENAME amount TO price")
     with pytest.raises(SourceError, match="its definition has changed"):
         replace(shop, view)
