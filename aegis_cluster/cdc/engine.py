@@ -156,7 +156,7 @@ class CDCEngine(ScopedTask):
         self.first_start: FirstStart | None = None
         """Set if it has created its feed. It is for this package."""
         self.tuning = Tuning()
-        """It is for this package."""
+        """The settings with which views run their own connector. It is for this package."""
         name = f"The connector of feed {self.feed}"
         super().__init__(engine, FirstError(name, log, engine.session.failures))
         self._news = asyncio.Event()

@@ -141,12 +141,12 @@ SECTIONS: Final = {
         "view": ("view_commands:view", "Keep materialized views of a database up to date."),
         "cdc": ("cdc_commands:cdc", "Capture the changes of databases into feeds."),
         "event": ("event_commands:event", "Append and load events, and build tables from them."),
-    },
-    "Operations": {
         "plan": (
             "plan.command:plan",
             "Preview a deployment: what has changed in each part, and what its start would do.",
         ),
+    },
+    "Operations": {
         "explain": ("explain_commands:explain", "Explain why something makes no progress."),
         "doctor": ("doctor.command:doctor", "Check limits, clock, disk, ports and listeners."),
         "node": ("nodes.node_commands:node", "Format, run and check single nodes."),

@@ -629,6 +629,10 @@ class TestEvents:
             async def load(self, _stream: str, **_options: object) -> list[Event]:
                 return [Event("Named", ERASED, subject="alice")]
 
+        async def no_upcasters(*_: object) -> set[str]:
+            return set()
+
+        monkeypatch.setattr(event_commands, "upcast_types", no_upcasters)
         engine.topics[TOPIC] = [[], []]
         monkeypatch.setattr(event_commands, "EventStore", Store)
         assert run(["event", "load", "person-7", *options]) == 0

@@ -126,7 +126,7 @@ class SubscriptionHarness:
         self.model = Model(rules)
         self.count = count
         self._report()
-        env = SimpleNamespace(now_ms=0, registry=HandlerRegistry(0))
+        env = SimpleNamespace(now_ms=0, registry=HandlerRegistry(0), authorizer=None)
         self._requests = SubscriptionRequests(env)  # type: ignore[arg-type]
         self._requests.of = self._coordinator  # type: ignore[assignment]
         self._env = env
