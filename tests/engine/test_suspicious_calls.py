@@ -104,8 +104,8 @@ def test_an_edited_cell_warns_while_the_earlier_one_runs(tmp_path, caplog, kind)
     async def work(engine):
         await engine.create_topic("t")
         for numbers in ([1, 1], [2], [2, 3]):
-            assert "other code" not in caplog.text
+            assert "already runs" not in caplog.text
             async with Background(engine, [cell(engine, number) for number in numbers]):
                 await engine.publish("t", {"f1": 1, "f2": 1, "f3": 1})
 
-    assert sum("other code" in text for text in warnings_of(tmp_path, caplog, work)) == 1
+    assert sum("already runs" in text for text in warnings_of(tmp_path, caplog, work)) == 1
