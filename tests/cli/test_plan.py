@@ -112,6 +112,7 @@ def deploy(engine, name):
 @pytest.fixture
 def plan(capsys):
     def planned(*words, code=0):
+        capsys.readouterr()
         assert run(["plan", *words, "--json"]) == code, capsys.readouterr()
         printed = capsys.readouterr()
         return json.loads(printed.out) if code in (0, 3) else printed.err
@@ -218,5 +219,36 @@ def test_files_of_connectors_and_views_are_planned_together(engine, plan):
     kinds = ["connector", "mirror", "connector", "processor"]
     for more in ((), ("--save", "saved.json"), ("--against", "saved.json")):
         assert [part["kind"] for part in plan(*words, *more)["parts"]] == kinds
+    assert all(part["is_new"] for part in plan(*words)["parts"])
     assert (engine.list_topics(), Path("shop.db").read_bytes()) == ([], source)
     assert not list(Path().glob("[cr]*.db"))
+
+
+COUNTER = """
+from aegis_cluster.stream import StreamProcessor, Sum
+
+counter = StreamProcessor(None, "counter", on_edit=ON_EDIT)
+counter.source("a").aggregate(Sum(lambda n: n * {}), name="sum").sink("sums")
+if {}:
+    counter.source("b").sink("copies")
+
+async def jobs(engine):
+    await engine.create_topic("b", exist_ok=True)
+    return counter
+"""
+
+
+@pytest.mark.parametrize(
+    ("on_edit", "outcome"), [("rebuild", "recomputed"), ("refuse", "rejected")]
+)
+def test_an_edit_is_seen_beside_a_source_that_the_deployment_creates(
+    engine, plan, on_edit, outcome
+):
+    for topic in ("a", "sums", "copies"):
+        engine.create_topic(topic)
+    engine.publish("a", 1, key="k")
+    assert run(["stream", "run", f"{module(COUNTER.format(1, False))}:counter", "--until-end"]) == 0
+    name = module(COUNTER.format(100, True), on_edit=on_edit)
+    (part,) = plan(f"{name}:jobs", code=3 * (outcome == "rejected"))["parts"]
+    assert part["outcome"] == outcome
+    assert "the function of sum is edited" in part["changes"]

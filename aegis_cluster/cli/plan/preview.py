@@ -146,7 +146,7 @@ def _after_creating(topics: Collection[str], plan: PartPlan) -> PartPlan:
     action = f"It starts once the deployment has created {', '.join(missing)}."
     return replace(
         plan,
-        outcome="kept",
+        outcome="kept" if plan.is_new or plan.reread == 0 else "recomputed",
         actions=(*plan.actions, action),
         refusals=others(plan.refusals),
         warnings=others(plan.warnings),

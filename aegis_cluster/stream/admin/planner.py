@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -10,6 +12,7 @@ from aegis_cluster.basics.fingerprints.walker import is_comparable
 from aegis_cluster.client.plans import Definition, Outcome, PartPlan, Planner
 from aegis_cluster.errors import ConfigError, TopologyChanged
 from aegis_cluster.stream.admin.deploy import planned
+from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.deployments.plan import DeploymentComparison, Plan, require_revision
@@ -56,7 +59,15 @@ class ProcessorPlanner(Planner):
         return self._summary(comparison.plan)
 
     async def plan(self, engine: StreamingEngine) -> PartPlan:
-        return self._summary(await planned(engine, self._topology, self._settings))
+        plan = await planned(engine, self._topology, self._settings)
+        if plan.refusals and not plan.steps:
+            # The definitions can be compared even so, such as before a source topic exists.
+            stored = await Application(engine, self.name).deployment()
+            with suppress(TopologyChanged, ConfigError):
+                compared = self._compared(stored).plan
+                refusals = tuple(dict.fromkeys((*plan.refusals, *compared.refusals)))
+                plan = replace(compared, refusals=refusals, is_new=not stored.number)
+        return self._summary(plan)
 
     def _compared(self, stored: Deployment) -> DeploymentComparison:
         read = frozenset(stored.sources).intersection(self._topology.source_topics)
