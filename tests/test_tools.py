@@ -145,7 +145,9 @@ def test_every_library_of_the_tests_is_pinned() -> None:
     lines = (TOOLS / "constraints.txt").read_text().splitlines()[1:]
     pinned = {canonicalize_name(name): at for name, at in (line.split("==") for line in lines)}
     for line in chain(project["dependencies"], *project["optional-dependencies"].values()):
-        if (wanted := Requirement(line)).name != project["name"]:
+        wanted = Requirement(line)
+        is_for_linux = not wanted.marker or wanted.marker.evaluate({"sys_platform": "linux"})
+        if wanted.name != project["name"] and is_for_linux:
             assert pinned[canonicalize_name(wanted.name)] in wanted.specifier, "run ./tools/pin"
 
 

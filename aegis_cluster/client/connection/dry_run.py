@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import Refused
-from aegis_cluster.wire.protocol import Api
+
+if TYPE_CHECKING:
+    from aegis_cluster.wire.protocol import Api
 
 _READS: Final = frozenset(
-    Api[name]
-    for name in """
+    """
         HELLO METADATA FETCH LIST_OFFSETS STATUS INTERNAL_TOPIC CLUSTER_VIEW RULES_CHECK
         GROUP_OFFSETS GROUP_DESCRIBE GROUP_DESCRIBE_MANY GROUP_LIST MEMBERS_READ REPORT_LIST
         TRANSACTION_DESCRIBE TRANSACTION_LIST DESCRIBE_PRODUCERS LATER_LIST LATER_COUNT FEED_READ
@@ -51,7 +52,7 @@ def dry_run() -> Iterator[set[str]]:
 
 
 def check_request(api: Api, request: object) -> None:
-    if api not in _READS and getattr(request, "mode", "") != "look":
+    if api.name not in _READS and getattr(request, "mode", "") != "look":
         raise WriteInDryRun(f"A plan changes nothing, so the request {api.name} is not sent.")
 
 
