@@ -186,6 +186,7 @@ NOT_CALLED = {
     "FoundMessage.nack.delay",  # it always fails
     "Transaction.outcome.timeout",
     "EventStore.save.timeout",
+    "EventStore.save_many.timeout",
     "EventStore.snapshot.timeout",
 }
 """These need another state of their object. They use the same checks as its other calls."""

@@ -8,7 +8,7 @@ is_ours() { [ -f "$1/.aegis-place" ] || ! { [ -e "$1" ] || [ -L "$1" ]; }; }
 VENV=$ROOT/.venv
 if [ -e "$ROOT/.tools-venv" ] || ! is_ours "$VENV"; then VENV=$ROOT/.tools-venv; fi
 # Building one of these takes many minutes, so pip may take only their wheels.
-WHEELS_ONLY=contourpy,duckdb,grpcio,grpcio-tools,matplotlib,numpy,pandas,pyarrow
+WHEELS_ONLY=contourpy,cryptography,duckdb,grpcio,grpcio-tools,matplotlib,numpy,pandas,pyarrow
 # Without stored bytecode, each of the many processes that the tools start compiles the package again.
 unset PYTHONDONTWRITEBYTECODE
 unset AEGIS_COMPILE # the environment has an editable installation

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog
 
 SignalChoice = Callable[["Catalog"], Collection[str]]
-"""Returns the full names of the tables whose rows are not needed now."""
+"""Gives the full names of the tables whose rows are not needed now."""
 SIGNALS: Final = "signals"
 """The kind of the message in the control topic."""
 POLL_S = 1.0

@@ -309,8 +309,9 @@ class EventLog:
     async def exists(self, *, timeout: Timeout = None) -> bool:
         """Whether the store's topic exists. Other calls create it. Raises `RequestTimeout`."""
         cluster = self._engine.cluster
+        deadline = self._engine.deadline(timeout)
         if self._topic not in cluster.metadata.topics:
-            await cluster.refresh([self._topic], self._engine.deadline(timeout))
+            await cluster.refresh([self._topic], deadline)
         return self._topic in cluster.metadata.topics
 
     async def _create(self, deadline: float, *, writes: bool) -> None:

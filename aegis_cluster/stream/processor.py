@@ -264,6 +264,7 @@ class StreamProcessor(BackgroundPart):
         require("duckdb", *["sqlglot"] * (dialect == "source"))
         from aegis_cluster.stream.views.dialects.choice import view_in_dialect
 
+        interval_ms = 0 if min_interval is None else span_ms(min_interval, "min_interval")
         earlier = {
             node.name: node.spec for node in self.builder.nodes if isinstance(node.spec, specs.View)
         }
@@ -275,7 +276,6 @@ class StreamProcessor(BackgroundPart):
             if view.origin is None:
                 text = f'View {name}: min_interval and replica need dialect="source".'
                 raise ConfigError(text, key="dialect")
-            interval_ms = 0 if min_interval is None else span_ms(min_interval, "min_interval")
             view.origin.limit_load(interval_ms, replica)
         tables = [*map(self._view_source, view.sources)]
         view = replace(view, inputs=tuple(table.input for table in tables))

@@ -48,7 +48,12 @@ from aegis_cluster.cdc.mysql.log_search import (
 from aegis_cluster.cdc.mysql.output import Output
 from aegis_cluster.cdc.mysql.progress import STEP, CaptureProgress, LogPosition
 from aegis_cluster.cdc.mysql.resumption import resume_tables
-from aegis_cluster.cdc.mysql.retention import MySQLLag, bytes_behind, kept_seconds, retention_check
+from aegis_cluster.cdc.mysql.retention import (
+    MySQLLag,
+    bytes_behind,
+    kept_seconds,
+    short_retention_warning,
+)
 from aegis_cluster.cdc.mysql.schema import Schema
 from aegis_cluster.cdc.mysql.scope import scope_of
 from aegis_cluster.cdc.mysql.services import service_of
@@ -178,7 +183,7 @@ class MySQLReader:
         """Continue the stream and snapshots, or begin at the end of the log."""
         check_server(self._control)
         self._filter_warning = check_filters(self._control, self._scope)
-        self._check_retention()
+        self._retention_warning = short_retention_warning(self._control, self._service)
         replicated = check_replication(self._control)
         self._output.position = max((point.position for point in points), default=(0, 0))
         # `lacking` are the partitions without the last chunk of a snapshot.
@@ -528,10 +533,6 @@ class MySQLReader:
         shown = {subject: text for subject, text in of_server.items() if text}
         replace_warnings(self._warnings, self._schema.warnings | shown, log)
 
-    def _check_retention(self) -> None:
-        check = retention_check(self._control, self._service)
-        self._retention_warning = check.text if check.level == "warning" else None
-
     # ---- requests of the source
 
     def ask_for(self, table: str, *, empties: bool = False) -> SnapshotRequest:
@@ -603,7 +604,7 @@ class MySQLReader:
     def lag(self) -> MySQLLag:
         """See `MySQLSource.lag`."""
         if self._retention_warning is not None:
-            self._check_retention()
+            self._retention_warning = short_retention_warning(self._control, self._service)
         sizes = {number: size for number, (_, size) in log_files(self._control).items()}
         behind = bytes_behind(sizes, self._stream.restart_at)
         since = self._stream.waits_since or self._read_at

@@ -97,3 +97,8 @@ def _text(seconds: float) -> str:
         if seconds >= 2 * size:
             return f"{seconds / size:.1f} {name}"
     return f"{seconds:.0f} seconds"
+
+
+def short_retention_warning(connection: Any, service: Service) -> str | None:
+    check = retention_check(connection, service)
+    return check.text if check.level == "warning" else None

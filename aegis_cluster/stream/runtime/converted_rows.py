@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 async def write_converted_rows(task: Task) -> bool:
-    """Returns whether a step had such a mark. Raises `ProcessingFailed`."""
+    """Write the rows of marked steps; return whether any were. Raises `ProcessingFailed`."""
     has_written = False
     for step in (step for step in task.steps if step.node.is_stateful):
         mark = task.state.prefix_of(step.node.number, UNWRITTEN_TAG)
