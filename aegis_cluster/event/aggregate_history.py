@@ -103,7 +103,7 @@ def warn_of_missing_subject(
         warned.add(kind)
         log.warning(
             "%s has events with a subject, but no subject of its own. So its snapshots are not"
-            " encrypted, and their stored bytes outlast its key. Set `self.subject ="
+            " encrypted, and their stored bytes outlive its key. Set `self.subject ="
             " event.subject` in `apply`.",
             kind.__name__,
         )

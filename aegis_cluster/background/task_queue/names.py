@@ -1,4 +1,4 @@
-"""Tells a reloaded function from another function with the same name."""
+"""Distinguishes a reloaded function from another function with the same name."""
 
 from __future__ import annotations
 

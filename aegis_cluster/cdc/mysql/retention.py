@@ -54,7 +54,7 @@ def kept_seconds(connection: Any, service: Service = OWN) -> float | None:
 
 
 def retention_check(connection: Any, service: Service) -> CaptureCheck:
-    """Check that the log outlasts a stop of the connector."""
+    """Check that the log is kept for longer than a stop of the connector."""
     kept = kept_seconds(connection, service)
     if kept is None or kept >= SHORT_S:
         how = "without limit" if kept is None else f"for {_text(kept)}"

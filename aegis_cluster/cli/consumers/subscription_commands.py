@@ -142,7 +142,7 @@ async def update(
 ) -> Output:
     """Change the named options of the queue NAME of TOPIC, and keep the others.
 
-    Running workers use them within a second. They outlast restarts, until the code's values
+    Running workers use them within a second. They survive restarts, until the code's values
     change.
 
     \b

@@ -860,7 +860,7 @@ class PersistentSubscription(Generic[ModelT]):
         """Change the named options, and keep the others: `await jobs.update(max_deliveries=10)`.
         A `PersistentConfig` replaces all options, also by its defaults.
 
-        The progress stays, and consumers use the new options within a second. The values outlast
+        The progress stays, and consumers use the new options within a second. The values survive
         the restarts of workers, until their code has other ones. Raises
         `SubscriptionNotFound`, `ConfigError`, and `Misuse` without any option.
         """

@@ -1,7 +1,7 @@
 """Decides whether a queue continues another one of its topic under a new name.
 
 One queue of a topic keeps the states of its tasks. A stopped one passes them on to a new queue with
-the same handler. All `TaskQueue`s have the same handler, so their functions tell them apart.
+the same handler. All `TaskQueue`s have the same handler, so their functions identify them.
 """
 
 from __future__ import annotations

@@ -172,7 +172,7 @@ def _kept_before(
     diff: Diff, sink: Node, contents: TableContents, gaps: Mapping[str, Gap]
 ) -> int | None:
     """Return the start of the first window that the sources still give whole; `NO_TIME` if all
-    results are whole, and None if incomplete ones cannot be told from others."""
+    results are whole, and None if incomplete ones cannot be identified."""
     topology = diff.topology
     _, *upstream = _with_upstream(topology, sink)
     steps = [node for node in upstream if node.is_stateful and _combines(node)]
