@@ -21,6 +21,7 @@ from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.wire.audit_trail import AuditQueue, event_of
 from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.messages.audit import RecordAudit
+from aegis_cluster.wire.messages.base import EmptyReply
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -66,7 +67,7 @@ class Audit:
         if self._env.metadata.acls.mode is not Mode.OFF or self._log_id() is not None:
             for event, times, age_ms in request.entries:
                 self._queue.record(event, self._env.now_ms - age_ms, times)
-        exchange.reply([])
+        exchange.reply(EmptyReply())
 
     def _log_id(self) -> LogId | None:
         topic = self._env.metadata.topics.get(AUDIT_TOPIC)
@@ -126,7 +127,7 @@ class Audit:
             [(now_ms, None, _json(entry, now_ms), []) for entry in request.entries]
         )
         index = partition.append(batch, batch_header(batch)).index
-        partition.on_commit(index, lambda: exchange.reply([]), exchange.refuse)
+        partition.on_commit(index, lambda: exchange.reply(EmptyReply()), exchange.refuse)
 
 
 def _json(entry: AuditEntry, now_ms: int) -> bytes:

@@ -14,7 +14,7 @@ An `Exchange` is one request, with the methods to answer or refuse it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import PartitionInfo
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.markers import Marker
-    from aegis_cluster.wire.messages.base import CoordinatorRequest
+    from aegis_cluster.wire.messages.base import CoordinatorRequest, Message
 
 # ---- the table
 
@@ -200,7 +200,7 @@ class Coordinator(Generic[F]):
         self,
         index: LogIndex,
         exchange: Exchange,
-        fields: Iterable[Any],
+        reply: Message,
         *,
         is_proposer: bool = True,
     ) -> None:
@@ -209,7 +209,7 @@ class Coordinator(Generic[F]):
         is_proposer: this request appended the entry.
         """
         self.partition.on_commit(
-            index, partial(exchange.reply, fields), exchange.refuse, is_proposer=is_proposer
+            index, partial(exchange.reply, reply), exchange.refuse, is_proposer=is_proposer
         )
 
     def refuse_on_commit(self, index: LogIndex, exchange: Exchange, error: AegisError) -> None:
@@ -234,7 +234,7 @@ class Coordinator(Generic[F]):
             self.refuse_on_commit(index, exchange, ProducerFenced(why, have=known, got=epoch))
         return not has_ended
 
-    def read(self, exchange: Exchange, answer: Callable[[], Iterable[Any]]) -> None:
+    def read(self, exchange: Exchange, answer: Callable[[], Message]) -> None:
         """Reply what `answer` returns, once this replica has confirmed that it still leads (read
         index). `answer` may raise a refusal."""
 
@@ -270,11 +270,11 @@ class SpeculativeCoordinator(Coordinator[G]):
             self.state_machine.appended(appended.index, name, commands, appended.time_ms)
 
     def answer(
-        self, name: str, exchange: Exchange, fields: Sequence[Any], *, is_proposer: bool = False
+        self, name: str, exchange: Exchange, reply: Message, *, is_proposer: bool = False
     ) -> None:
         """Reply once all pending commands for this name are committed."""
         self.reply_on_commit(
-            self.state_machine.index_of(name), exchange, fields, is_proposer=is_proposer
+            self.state_machine.index_of(name), exchange, reply, is_proposer=is_proposer
         )
 
     def refuse(self, name: str, exchange: Exchange, error: AegisError) -> None:
@@ -334,9 +334,7 @@ class Coordinators(Generic[C]):
 
         return handle
 
-    def read_handler(
-        self, read: Callable[[C, Any], Iterable[Any]]
-    ) -> Callable[[Exchange, Any], None]:
+    def read_handler(self, read: Callable[[C, Any], Message]) -> Callable[[Exchange, Any], None]:
         """Return a handler that replies what `read` returns; see `Coordinator.read`."""
 
         def handle(exchange: Exchange, request: CoordinatorRequest[Any]) -> None:

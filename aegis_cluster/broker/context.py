@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import Member, ShardId
     from aegis_cluster.security.key_owner import KeyFile
     from aegis_cluster.wire.descriptions import Listener
-    from aegis_cluster.wire.messages.records import AskView, LeaseAction
+    from aegis_cluster.wire.messages.records import AskView, LeaseAction, LeaseState, View
 
 
 class Timeouts(NamedTuple):
@@ -94,7 +94,7 @@ class ShardContext:
     """The initial members, as they were described then."""
     client_keys: Callable[[], tuple[KeyFile, ...]] = tuple
     """Lists the public keys of the clients that may connect."""
-    leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None
+    leases: Callable[[AskView | LeaseAction], View | LeaseState] | None = None
     """Answers requests about leases and live nodes on a node without a supervisor."""
     timeouts: Timeouts = field(default_factory=Timeouts)
     leader_return_ms: int | None = None

@@ -18,6 +18,7 @@ from aegis_cluster import versions
 from aegis_cluster.cluster.disk_marks import DiskMark, DiskMarks
 from aegis_cluster.errors import AegisError, CorruptLog
 from aegis_cluster.storage.files.checked_file import read_typed, write_checked
+from aegis_cluster.wire.messages.base import EmptyReply
 from aegis_cluster.wire.messages.peers import AnnounceMark
 from aegis_cluster.wire.protocol import convert
 
@@ -92,7 +93,7 @@ class RollbackDetector:
             self._due_ms = self._env.now_ms
         mark = DiskMark(hello.incarnation, hello.boot_id, request.number)
         self._marks = self._marks.having_seen(hello.node, hello.shard, mark)
-        exchange.reply([])
+        exchange.reply(EmptyReply())
 
     def _listeners(self) -> list[PeerKey]:
         return [key for key in self._env.links.connected_peers() if self._listens(key)]

@@ -31,7 +31,7 @@ def register(env: Environment) -> None:
             if isinstance(reply, AegisError):
                 exchange.refuse(reply)
             else:
-                exchange.reply(reply.fields, reply.parts)
+                exchange.reply_raw(reply.fields, reply.parts)
 
         key = PeerKey(NodeId(request.node), ShardId(request.shard))
         api = Api(request.relayed)

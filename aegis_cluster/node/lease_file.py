@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -18,7 +17,7 @@ from aegis_cluster.host import owners
 from aegis_cluster.host.steady_clock import steady_s
 from aegis_cluster.node.view.leases import HELD, REFUSED, LeaseTable
 from aegis_cluster.node.view.table import check_lease
-from aegis_cluster.wire.messages.records import AskView
+from aegis_cluster.wire.messages.records import AskView, LeaseState, View
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,10 +37,10 @@ class LeaseFile:
             self._table.held.clear()
             path.unlink()
 
-    def answer(self, request: AskView | LeaseAction) -> Sequence[Any]:
-        """Return the fields of the reply. Raises `ConfigError`, `NotReady`."""
+    def answer(self, request: AskView | LeaseAction) -> View | LeaseState:
+        """Return the reply. Raises `ConfigError`, `NotReady`."""
         if isinstance(request, AskView):
-            return [self._view()]
+            return View(view=self._view())
         action, *fields = request
         try:
             lease = check_lease(fields)
@@ -54,7 +53,9 @@ class LeaseFile:
         # `HELD`: another holder has the lease, so nothing was granted.
         if result.kind != HELD:
             self._save()
-        return result
+        return LeaseState(
+            outcome=result.kind, token=result.token, holder=result.holder, left_ms=result.left_ms
+        )
 
     def _view(self) -> dict[str, Any]:
         """Return the leases as a cluster view without nodes, for the status and the dashboard."""

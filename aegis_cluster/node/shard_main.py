@@ -15,12 +15,12 @@ import random
 import signal
 import socket
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.context import ShardContext, Timeouts
 from aegis_cluster.broker.disk_rollback import DiskRolledBack
@@ -66,7 +66,7 @@ from aegis_cluster.wire import descriptions
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.sockets import Sockets
     from aegis_cluster.node.directory.identity import Identity
-    from aegis_cluster.wire.messages.records import AskView, LeaseAction
+    from aegis_cluster.wire.messages.records import AskView, LeaseAction, LeaseState, View
 
 SWITCH_INTERVAL_S: Final = 0.0005
 """The longest time in seconds that a worker thread waits for the interpreter after a sync."""
@@ -94,7 +94,7 @@ def open_shard(
     supervisor: SupervisorChannel | None = None,
     embedded: bool = False,
     clients_remain: bool = True,
-    leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None,
+    leases: Callable[[AskView | LeaseAction], View | LeaseState] | None = None,
 ) -> tuple[ShardLoop, Workers]:
     """Open the files of a shard, and create its loop and helper threads. The stack closes them all,
     and the sockets.

@@ -39,7 +39,7 @@ class ChannelEnds:
     def ask(self, *fields: Any, now_ms: int = 0, wait_ms: int = 1_000) -> None:
         request = SimpleNamespace(api=Api.LEASE, fields=fields, ms_left=wait_ms)
         hear = self.answers.append
-        self.shard.pass_on(SimpleNamespace(request=request, reply=hear, refuse=hear), now_ms)  # type: ignore[arg-type]
+        self.shard.pass_on(SimpleNamespace(request=request, reply_raw=hear, refuse=hear), now_ms)  # type: ignore[arg-type]
 
     def asked(self) -> Any:
         self._questions += self.supervisor.receive()

@@ -20,10 +20,10 @@ def test_a_renewal_and_a_release_outlive_the_server(tmp_path, monkeypatch):
     monkeypatch.setattr(lease_file, "steady_s", lambda: 0)
     token = ask(tmp_path, "acquire", "ann").token
     monkeypatch.setattr(lease_file, "steady_s", lambda: 8)
-    assert ask(tmp_path, "renew", "ann", token).kind == "granted"
+    assert ask(tmp_path, "renew", "ann", token).outcome == "granted"
     monkeypatch.setattr(lease_file, "steady_s", lambda: 16)
-    assert ask(tmp_path, "acquire", "bob").kind == "held"
-    assert ask(tmp_path, "release", "ann", token).kind == "released"
+    assert ask(tmp_path, "acquire", "bob").outcome == "held"
+    assert ask(tmp_path, "release", "ann", token).outcome == "released"
     assert ask(tmp_path, "acquire", "bob").token > token
 
 

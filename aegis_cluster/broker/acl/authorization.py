@@ -51,6 +51,7 @@ from aegis_cluster.security.acl.model import (
 from aegis_cluster.security.acl.rules import decide
 from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.wire.descriptions import settings_with
+from aegis_cluster.wire.messages.base import Results
 from aegis_cluster.wire.messages.groups import GroupHeartbeat
 from aegis_cluster.wire.messages.records import AlterTopic, Batch, CreateTopic
 from aegis_cluster.wire.messages.subscriptions import OpenReply, OpenSubscription
@@ -337,7 +338,7 @@ class Authorization:
         if not refused:
             return True
         if len(refused) == len(items):
-            exchange.reply([list(refused.values())])
+            exchange.reply(Results(results=list(refused.values())))
             return False
         parts = exchange.parts
         if parts and len(parts) != len(items):

@@ -41,7 +41,7 @@ class KeyRequests:
 
     def _ask(self, exchange: Exchange, request: AskKeys) -> None:
         keys = [key for key in self._with_warnings() if request.user in (None, key.user)]
-        exchange.reply(Keys(keys))
+        exchange.reply(Keys(keys=keys))
 
     def _issue(self, exchange: Exchange, request: IssueKey) -> None:
         if not is_key_name(request.user):

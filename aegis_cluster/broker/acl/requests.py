@@ -25,6 +25,7 @@ from aegis_cluster.wire.messages.acls import (
     SetMode,
     in_chunks,
 )
+from aegis_cluster.wire.messages.base import EmptyReply
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -108,7 +109,14 @@ class AclRequests:
         removed = in_chunks([rule for rule in listed if rule not in acls.rules])
         has_keys = exchange.client.key_owner is not None
         exchange.reply(
-            KnownAcls(acls.version, acls.mode, has_keys, changed is None, added, removed)
+            KnownAcls(
+                version=acls.version,
+                mode=acls.mode,
+                has_keys=has_keys,
+                is_whole=changed is None,
+                added=added,
+                removed=removed,
+            )
         )
 
     def _check(self, exchange: Exchange, request: CheckAcls) -> None:
@@ -117,7 +125,7 @@ class AclRequests:
         missing = [n for n in request.needs if not authorizer.allows(caller, request.api.name, n)]
         if missing:
             raise authorizer.forbidden(caller, missing[0])
-        exchange.reply([])
+        exchange.reply(EmptyReply())
 
     def _change_grants(self, exchange: Exchange, request: ChangeGrants) -> None:
         self._controller.submit(
@@ -128,4 +136,4 @@ class AclRequests:
     def _ask_grants(self, exchange: Exchange, request: AskGrants) -> None:
         self._env.leader(METADATA_LOG)
         grants = [grant for grant in self._metadata.table().grants if grant.user == request.user]
-        exchange.reply(Grants(in_chunks(grants)))
+        exchange.reply(Grants(chunks=in_chunks(grants)))

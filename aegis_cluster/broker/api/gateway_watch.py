@@ -47,7 +47,11 @@ class GatewayWatch:
         else:
             self._evaluate()
         controller = self._env.controller
-        exchange.reply(NodeState(controller.node if controller else 0, self._is_silent))
+        exchange.reply(
+            NodeState(
+                controller=controller.node if controller else 0, is_gateway_silent=self._is_silent
+            )
+        )
 
     def _called(self) -> None:
         if self._is_silent:

@@ -78,7 +78,7 @@ class _Listeners(ABC):
                 self._name(client, named)
                 context = self._env.context
                 marks = self._swap_marks(hello, request.fields)
-                exchange.reply([*context.hello.to_fields(), context.timeouts.link_ms, *marks])
+                exchange.reply_raw([*context.hello.to_fields(), context.timeouts.link_ms, *marks])
                 return
             if not client.greeted:
                 raise NotReady(

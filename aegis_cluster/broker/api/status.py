@@ -17,7 +17,7 @@ from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import NodeId
 from aegis_cluster.limits import MIB, OPEN_TRANSACTIONS_PER_PARTITION_MAX
 from aegis_cluster.raft.progress import ReplicationState
-from aegis_cluster.wire.messages.records import AskStatus, ReplicaReport
+from aegis_cluster.wire.messages.records import AskStatus, ReplicaReport, Status
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.api.gateway_watch import GatewayWatch
@@ -97,7 +97,15 @@ class StatusRequests:
         )
         linked = sorted({key.node for key in env.links.connected_peers()})
         problems = env.registry.report() if logs is None or env.store.space.is_full else []
-        exchange.reply([identity, linked, replicas, problems, [] if logs is None else None])
+        exchange.reply(
+            Status(
+                identity=identity,
+                linked=linked,
+                replicas=replicas,
+                damaged=problems,
+                hidden=[] if logs is None else None,
+            )
+        )
 
     def _reports(self, partitions: Iterable[Partition]) -> Iterator[ReplicaReport]:
         tail_bytes = 0

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def register(env: Environment, line: SupervisorChannel | None) -> None:
     def pass_on(exchange: Exchange, request: AskView | LeaseAction) -> None:
         if env.context.leases is not None:
-            exchange.reply(list(env.context.leases(request)))
+            exchange.reply(env.context.leases(request))
             return
         if line is None:
             raise NotReady("This node runs without a supervisor, so it has no cluster view.")

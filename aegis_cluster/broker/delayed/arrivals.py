@@ -106,8 +106,13 @@ def receive(
         arrivals.appended(ship, index)
 
     def answer() -> None:
-        is_repeat = offset is None
-        exchange.reply([partition.high_watermark - 1 if is_repeat else offset, not is_repeat])
+        # A repeat has no offset of its own.
+        exchange.reply(
+            BatchForwarded(
+                offset=partition.high_watermark - 1 if offset is None else offset,
+                is_exact=offset is not None,
+            )
+        )
 
     partition.on_commit(index, answer, exchange.refuse)
 

@@ -36,6 +36,7 @@ from aegis_cluster.limits import KIB
 from aegis_cluster.wire.batch import batch_header, decode_columns
 from aegis_cluster.wire.messages import delayed as messages
 from aegis_cluster.wire.messages import tasks
+from aegis_cluster.wire.messages.base import EmptyReply
 from aegis_cluster.wire.protocol import buffer_at
 
 if TYPE_CHECKING:
@@ -161,7 +162,7 @@ class DelayRequests(Coordinators[Scheduler]):
         scheduler.check_capacity()
         note = DelayAnnotation(target=request.target, topic=request.topic, has_task_rows=True)
         scheduler.reply_on_commit(
-            scheduler.take(batch, batch_header(batch), note).index, exchange, []
+            scheduler.take(batch, batch_header(batch), note).index, exchange, EmptyReply()
         )
 
     def _find(self, exchange: Exchange, request: tasks.FindRows) -> None:
@@ -170,7 +171,7 @@ class DelayRequests(Coordinators[Scheduler]):
 
         def find(timetable: Timetable) -> tasks.FoundRows:
             found = timetable.rows_of(request.target, request.keys, request.size, now_ms)
-            return tasks.FoundRows(msgspec.msgpack.encode(found))
+            return tasks.FoundRows(rows=msgspec.msgpack.encode(found))
 
         _answer(scheduler, exchange, find)
 
@@ -193,7 +194,7 @@ class DelayRequests(Coordinators[Scheduler]):
         def find(timetable: Timetable) -> tasks.RemovedTasks:
             with timetable.file.opened() as db:
                 return tasks.RemovedTasks(
-                    task_rows.removed(db, target, request.after, request.count), now_ms
+                    tasks=task_rows.removed(db, target, request.after, request.count), now_ms=now_ms
                 )
 
         _answer(scheduler, exchange, find)
@@ -219,7 +220,7 @@ class DelayRequests(Coordinators[Scheduler]):
             rows = [
                 messages.WaitingMessage(e.id, e.stored_ms, e.due_ms, e.schedule) for e in entries
             ]
-            return messages.WaitingPage(rows, now.lived_ms, now.wall_ms)
+            return messages.WaitingPage(messages=rows, now_ms=now.lived_ms, wall_ms=now.wall_ms)
 
         _answer(scheduler, exchange, page)
 
@@ -237,7 +238,7 @@ class DelayRequests(Coordinators[Scheduler]):
                 for target, t in timetable.targets().items()
                 if target in first_ms and t.topic != SUBSCRIPTIONS_TOPIC
             ]
-            return messages.Counts(rows, dropped)
+            return messages.Counts(topics=rows, dropped=dropped)
 
         _answer(scheduler, exchange, counts)
 

@@ -37,7 +37,7 @@ from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.security.acl.model import Kind, Mode, Operation, Permission
 from aegis_cluster.security.acl.rules import AclDecision, decide
 from aegis_cluster.wire.batch import batch_header, encode_batch
-from aegis_cluster.wire.messages.delayed import BatchForwarded, ForwardBatch
+from aegis_cluster.wire.messages.delayed import BatchForwarded, Cancelled, ForwardBatch
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.arrivals import BatchForwarder
@@ -258,7 +258,7 @@ class Scheduler(Coordinator[Any]):
             self._arrived -= set(inputs.arrived)
             self._forwarder.forwarded -= set(inputs.forwarded)
             for exchange, in_time in zip(exchanges, answers, strict=True):
-                exchange.reply([in_time])
+                exchange.reply(Cancelled(in_time=in_time))
             self._is_in_round = False
             if self._cancels or self._arrived or self._planned is None:
                 self._begin_round()

@@ -208,7 +208,9 @@ def outcomes(
         for offset in offsets:
             end = spans.pop()[1] if spans and spans[-1][0] == offset + 1 else offset + 1
             spans.append((offset, end))
-        return Candidates(tuple(spans), offsets[-1] if len(offsets) == request.count else 0)
+        return Candidates(
+            spans=tuple(spans), floor=offsets[-1] if len(offsets) == request.count else 0
+        )
     most = OUTCOMES_PASSED_AT_ONCE
     others = (State.SUCCEEDED.value, State.FAILED.value, State.CANCELLED.value)
     offsets = list(islice(merge(*(falling(state, most) for state in others), reverse=True), most))
@@ -219,7 +221,7 @@ def outcomes(
         end = max(0, offset)
         if len(spans) == request.count:
             break
-    return Candidates(tuple(spans), end)
+    return Candidates(spans=tuple(spans), floor=end)
 
 
 def removed(

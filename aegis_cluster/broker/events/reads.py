@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.events.indexer import Frames, VersionRange, find_all, frames_of_prefix
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.index_file import IndexDamaged
-from aegis_cluster.broker.network.exchange import error_result
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, StreamHeld
 from aegis_cluster.wire.event_frames import NO_STREAM, SETTINGS_PREFIX
+from aegis_cluster.wire.messages.events import PrefixRead, Span, StreamRead, StreamsListed
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.events.indexer import Indexer, StreamFrames
@@ -27,9 +27,6 @@ if TYPE_CHECKING:
 
 SHORT_LOG = 64
 """So few records cost less to read than to look up."""
-_FOLLOWING: Final = 4
-_SPANS: Final = 5
-"""Indexes into a result, which is the success code 0 and then the fields of a `StreamRead`."""
 
 
 class Reads:
@@ -40,7 +37,7 @@ class Reads:
         partition: Partition,
         bytes_max: int,
         recent: RecentSpans | None,
-        answer: Callable[[list[list[Any]], bytes], None],
+        answer: Callable[[list[StreamRead | StreamHeld], bytes], None],
     ) -> None:
         self._partition = partition
         self._state_machine = partition.state.of(EventStateMachine)
@@ -49,8 +46,8 @@ class Reads:
         """Earlier events have expired, even if their files still wait for a snapshot or backup."""
         self._recent = recent
         self._answer = answer
-        self._results: list[list[Any]] = []
-        self._missed: list[tuple[VersionRange, list[Any]]] = []
+        self._results: list[StreamRead | StreamHeld] = []
+        self._missed: list[tuple[VersionRange, StreamRead]] = []
         """The reads that need the index, with their results so far."""
         self._index = 0
         """The last frame that they need."""
@@ -69,7 +66,7 @@ class Reads:
         stable = self._partition.last_stable_offset
         time_ms = max(0, self._partition.time.wall_ms())
         try:
-            self._results = [self._look(read, stable, time_ms) for read in reads]
+            self._results = [self._begin_read(read, stable, time_ms) for read in reads]
         except Corruption as error:
             refuse(self._partition.integrity.unreadable(error))
             return
@@ -80,20 +77,30 @@ class Reads:
         else:
             self._found([])
 
-    def _look(self, asked: ReadStream, stable: int, time_ms: int) -> list[Any]:
+    def _begin_read(self, asked: ReadStream, stable: int, time_ms: int) -> StreamRead | StreamHeld:
         state_machine = self._state_machine
         name = asked.stream
         # An open transaction holds (locks) the streams that it has appended to.
         if state_machine.is_held(name):
             # The transaction may be committed already, and a client may have seen that elsewhere.
-            return error_result(StreamHeld(f"Stream {name!r} is held by a transaction; ask again."))
+            return StreamHeld(f"Stream {name!r} is held by a transaction; ask again.")
         last, before, deleted = _head(state_machine, name)
         state = state_machine.stream(name)
         settings = state_machine.settings(name)
         # A stream's settings, such as its truncation, are events of a companion stream.
         has_settings = state_machine.stream(SETTINGS_PREFIX + name) is not None
-        result: list[Any] = [0, last, before, deleted, None, [], stable, settings.before]
-        result += [time_ms, state_machine.stamp, has_settings]
+        result = StreamRead(
+            last=last,
+            before=before,
+            deleted=deleted,
+            following=None,
+            spans=(),
+            stable=stable,
+            deleted_before=settings.before,
+            time_ms=time_ms,
+            stamp=state_machine.stamp,
+            has_settings=has_settings,
+        )
         low, high = _range(before, last, asked)
         if state is None or deleted or low > high or (has_settings and asked.unless_settings):
             return result
@@ -119,17 +126,21 @@ class Reads:
         self._answer(self._results, b"".join(self._frames.taken.values()))
 
 
-def _fill(result: list[Any], wanted: VersionRange, found: StreamFrames, kept_from: int) -> None:
+def _fill(result: StreamRead, wanted: VersionRange, found: StreamFrames, kept_from: int) -> None:
     spans = found.spans
-    result[_SPANS] = [
-        [span.first, span.count, span.offset] for span in spans if span.offset >= kept_from
-    ]
+    result.spans = tuple(
+        [
+            Span(first=span.first, count=span.count, offset=span.offset)
+            for span in spans
+            if span.offset >= kept_from
+        ]
+    )
     if found.complete:
         return
     if wanted.backwards:
-        result[_FOLLOWING] = spans[-1].first - 1 if spans else wanted.high
+        result.following = spans[-1].first - 1 if spans else wanted.high
     else:
-        result[_FOLLOWING] = spans[-1].last + 1 if spans else wanted.low
+        result.following = spans[-1].last + 1 if spans else wanted.low
 
 
 def _head(state_machine: EventStateMachine, name: str) -> tuple[int, int, int]:
@@ -168,13 +179,13 @@ def list_streams(
     def find(index: StreamIndex) -> list[str]:
         return index.names(log.log_id, asked.prefix, asked.after, asked.limit)
 
-    def shown(names: list[str]) -> list[list[Any]]:
+    def shown(names: list[str]) -> list[tuple[str, int, int]]:
         rows = []
         for name in names:
             last, before, deleted = _head(state_machine, name)
             state = state_machine.stream(name)
             if state is not None and state.index >= kept_from and not deleted:
-                rows.append([name, last, before])
+                rows.append((name, last, before))
         return rows
 
     def answer(names: list[str]) -> None:
@@ -183,9 +194,8 @@ def list_streams(
         except Corruption as error:
             exchange.refuse(partition.integrity.unreadable(error))
             return
-        exchange.reply(
-            [rows, names[-1] if len(names) == asked.limit else None, state_machine.stamp]
-        )
+        following = names[-1] if len(names) == asked.limit else None
+        exchange.reply(StreamsListed(streams=rows, following=following, stamp=state_machine.stamp))
 
     indexer.read(partition, partition.applied, find, answer, exchange.refuse)
 
@@ -201,7 +211,7 @@ def read_prefix(
     log = partition.log
     stable = partition.last_stable_offset
     if not asked.frames and stable - asked.offset <= SHORT_LOG:
-        exchange.reply([asked.offset, [], True], [b""])
+        exchange.reply(PrefixRead(end=asked.offset, frames=[], is_last=True), [b""])
         return
 
     def find(index: StreamIndex) -> tuple[int, list[int], bytes]:
@@ -224,6 +234,8 @@ def read_prefix(
             exchange.refuse(error)
         else:
             end, rest, data = found
-            exchange.reply([end, rest, end in (asked.offset, stable)], [data])
+            exchange.reply(
+                PrefixRead(end=end, frames=rest, is_last=end in (asked.offset, stable)), [data]
+            )
 
     indexer.read(partition, partition.applied, find, answer, exchange.refuse)

@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from msgspec.structs import astuple
+
 from aegis_cluster.broker.events.indexer import Indexer
 from aegis_cluster.broker.events.reads import Reads, list_streams, read_prefix
 from aegis_cluster.broker.events.recent import RecentSpans
@@ -39,7 +41,6 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.limits import ANNOTATION_BYTES_MAX, EVENT_READ_BYTES_MAX, EVENTS_PER_APPEND_MAX
-from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.descriptions import EVENT_STORE
 from aegis_cluster.wire.event_frames import (
     ANY,
@@ -56,8 +57,10 @@ from aegis_cluster.wire.event_frames import (
     encode_annotation,
 )
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
+from aegis_cluster.wire.messages.base import Results
 from aegis_cluster.wire.messages.events import (
     Append,
+    Appended,
     AppendEvents,
     AskStamps,
     ListStreams,
@@ -65,7 +68,10 @@ from aegis_cluster.wire.messages.events import (
     ReadStream,
     ReadStreams,
     ReserveStamps,
+    Stamped,
     StreamAppend,
+    StreamRead,
+    StreamsRead,
 )
 
 if TYPE_CHECKING:
@@ -178,24 +184,25 @@ class EventRequests:
         return max(seen, self._newest[name])
 
     def _reserve(self, exchange: Exchange, request: ReserveStamps) -> None:
-        results: list[list[Any]] = []
+        results: list[Stamped | list[Any]] = []
         for item in request.items:
             try:
                 partition, _ = self._partition(item.log)
                 after = self._after(partition, item.after)
                 stamp = self._lead(partition).sequencer.reserve(after, item.hold_ms)
-                results.append([0, stamp, partition.high_watermark])
+                results.append(Stamped(code=0, stamp=stamp, end=partition.high_watermark))
             except AegisError as error:
                 results.append(error_result(error))
-        exchange.reply([results])
+        exchange.reply(Results(results=results))
 
     def _stamps(self, exchange: Exchange, request: AskStamps) -> None:
-        call = ResultCollector(len(request.items), lambda results: exchange.reply([results]))
+        call = ResultCollector(
+            len(request.items), lambda results: exchange.reply(Results(results=results))
+        )
 
         def settle(slot: int, partition: Partition) -> None:
-            call.settle(
-                slot, [0, partition.state.of(EventStateMachine).stamp, partition.high_watermark]
-            )
+            stamp = partition.state.of(EventStateMachine).stamp
+            call.settle(slot, Stamped(code=0, stamp=stamp, end=partition.high_watermark))
 
         for slot, item in enumerate(request.items):
             refuse = partial(call.refuse, slot)
@@ -320,27 +327,31 @@ class EventRequests:
     def _read(self, exchange: Exchange, request: ReadStream) -> None:
         partition, _ = self._partition(request.log)
 
-        def answer(results: list[list[Any]], frames: bytes) -> None:
-            code, *fields = results[0]
-            if code:
-                exchange.refuse(error_from_reply(code, fields))
+        def answer(results: list[StreamRead | StreamHeld], frames: bytes) -> None:
+            (result,) = results
+            if isinstance(result, StreamHeld):
+                exchange.refuse(result)
             else:
-                exchange.reply(fields, [frames])
+                exchange.reply(result, [frames])
 
         reads = Reads(partition, request.bytes_max, None, answer)
         self._confirm(exchange, partition, reads, [request], exchange.refuse)
 
     def _read_many(self, exchange: Exchange, request: ReadStreams) -> None:
         parts = [b""] * len(request.items)
-        call = ResultCollector(len(parts), lambda results: exchange.reply([results], parts))
+        call = ResultCollector(
+            len(parts), lambda results: exchange.reply(Results(results=results), parts)
+        )
         share = EVENT_READ_BYTES_MAX // len(parts)
 
-        def answer(slot: int, results: list[list[Any]], frames: bytes) -> None:
+        def answer(slot: int, results: list[StreamRead | StreamHeld], frames: bytes) -> None:
             if len(frames) + sum(map(len, parts)) > 2 * EVENT_READ_BYTES_MAX:
                 call.refuse(slot, Throttled("These streams do not fit one reply; ask for each."))
             else:
                 parts[slot] = frames
-                call.settle(slot, [0, results])
+                call.settle(
+                    slot, StreamsRead(code=0, results=[_with_code(read) for read in results])
+                )
 
         for slot, item in enumerate(request.items):
             try:
@@ -389,7 +400,9 @@ class _Appending(NamedTuple):
     batch: bytes
     header: BatchHeader
 
-    def answer(self, result: list[Any], wait_for: LogIndex, *, is_proposer: bool) -> None:
+    def answer(
+        self, result: Appended | list[Any], wait_for: LogIndex, *, is_proposer: bool
+    ) -> None:
         """Set the result once `wait_for` is committed."""
         settle = partial(self.call.settle, self.slot, result)
         self.partition.on_commit(
@@ -397,16 +410,27 @@ class _Appending(NamedTuple):
         )
 
 
-def _answer_of(decision: AppendDecision, stamp: int) -> list[Any]:
+def _with_code(read: StreamRead | StreamHeld) -> list[Any]:
+    return error_result(read) if isinstance(read, StreamHeld) else [0, *astuple(read)]
+
+
+def _answer_of(decision: AppendDecision, stamp: int) -> Appended | list[Any]:
     """Return the result for a repeated or refused append."""
     if decision.error is not None:
         return error_result(decision.error)
     known = decision.known
-    versions = [[events.first, events.last] for events in known]
-    return [0, [events.offset for events in known], known[0].time_ms, versions, True, stamp]
+    versions = tuple([(events.first, events.last) for events in known])
+    return Appended(
+        code=0,
+        offsets=tuple([events.offset for events in known]),
+        time_ms=known[0].time_ms,
+        versions=versions,
+        known=True,
+        stamp=stamp,
+    )
 
 
-def _result(prepared: PreparedAppends, stamp: int) -> list[Any]:
+def _result(prepared: PreparedAppends, stamp: int) -> Appended:
     """Return the result for events that were appended now or earlier by the same transaction."""
     offsets = []
     versions = []
@@ -414,9 +438,16 @@ def _result(prepared: PreparedAppends, stamp: int) -> list[Any]:
     for _stream, first, ids, _marks in prepared.streams:
         if count := len(ids) // EVENT_ID_BYTES:
             offsets.append(offset)
-            versions.append([first, first + count - 1])
+            versions.append((first, first + count - 1))
             offset += count
-    return [0, offsets, prepared.time_ms, versions, False, stamp]
+    return Appended(
+        code=0,
+        offsets=tuple(offsets),
+        time_ms=prepared.time_ms,
+        versions=tuple(versions),
+        known=False,
+        stamp=stamp,
+    )
 
 
 def _check_records(header: BatchHeader, item: Append) -> None:

@@ -14,10 +14,17 @@ from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.broker.records.produce import check_batch
 from aegis_cluster.errors import InvalidTopic, Refused
 from aegis_cluster.wire.descriptions import FEED_KIND
-from aegis_cluster.wire.messages.feeds import AppendToFeed, FenceFeed, ReadFeed
+from aegis_cluster.wire.messages.feeds import (
+    AppendedToFeed,
+    AppendToFeed,
+    FeedPosition,
+    FenceFeed,
+    ReadFeed,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.feeds.table import FeedPoint
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
@@ -49,7 +56,9 @@ class FeedRequests:
     def _read(self, exchange: Exchange, request: ReadFeed) -> None:
         partition, _ = self._of(request.log)
         feed = partition.state.of(FeedTable)
-        partition.after_read_index(lambda: exchange.reply(feed.committed), exchange.refuse)
+        partition.after_read_index(
+            lambda: exchange.reply(_position(feed.committed).without_defaults()), exchange.refuse
+        )
 
     def _fence(self, exchange: Exchange, request: FenceFeed) -> None:
         partition, _ = self._of(request.log)
@@ -63,7 +72,9 @@ class FeedRequests:
             feed.appended(point, partition.append_state_entry(point.encode()))
         partition.on_commit(
             feed.ahead_index,
-            lambda: exchange.reply([*feed.committed, feed.moved_in != partition.replica.term]),
+            lambda: exchange.reply(
+                _position(feed.committed, may_have_lost=feed.moved_in != partition.replica.term)
+            ),
             exchange.refuse,
             is_proposer=point is not None,
         )
@@ -85,13 +96,24 @@ class FeedRequests:
             return
         if header is None:
             index = partition.append_state_entry(point.encode())
-            result = [NO_OFFSET, partition.time.now()]
+            result = AppendedToFeed(offset=NO_OFFSET, time_ms=partition.time.now())
         else:
             appended = partition.append(batch, header, point.encode())
             index = appended.index
-            result = [appended.base_offset, appended.time_ms]
+            result = AppendedToFeed(offset=appended.base_offset, time_ms=appended.time_ms)
         feed.appended(point, index)
         partition.on_commit(index, partial(exchange.reply, result), exchange.refuse)
+
+
+def _position(point: FeedPoint, *, may_have_lost: bool = True) -> FeedPosition:
+    return FeedPosition(
+        epoch=point.epoch,
+        writer=point.writer,
+        major=point.major,
+        minor=point.minor,
+        mark=point.mark,
+        may_have_lost=may_have_lost,
+    )
 
 
 def _refuse(partition: Partition, feed: FeedTable, exchange: Exchange, refusal: Refused) -> None:

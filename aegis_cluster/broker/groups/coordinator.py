@@ -33,8 +33,10 @@ from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerViolation, Refused
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset
 from aegis_cluster.limits import REBALANCE_TIMEOUT_MS
+from aegis_cluster.wire.messages import groups as messages
+from aegis_cluster.wire.messages.base import EmptyReply
 from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
-from aegis_cluster.wire.messages.hosted import MEMBERS_COMPRESSION
+from aegis_cluster.wire.messages.hosted import MEMBERS_COMPRESSION, KeptMembers
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import GroupMember
@@ -43,7 +45,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogIndex
-    from aegis_cluster.wire.messages import groups as messages
     from aegis_cluster.wire.messages.hosted import CommitHosted, StoreMembers
 
 EXPIRE_EVERY_MS: Final = 100
@@ -134,7 +135,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
         name = request.member
         member = self.state_machine.get(group).members.get(name)
         if member is None or member.session != request.session:
-            self.answer(group, exchange, [])
+            self.answer(group, exchange, EmptyReply())
             return
         known = self.sessions.get(group, name)
         if known is not None:
@@ -144,7 +145,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
                 known.connected = False
         else:
             self._remove(group, [name])
-        self.answer(group, exchange, [])
+        self.answer(group, exchange, EmptyReply())
 
     def commit(self, exchange: Exchange, request: messages.CommitOffsets) -> None:
         """Commit offsets of a member at once or with a transaction.
@@ -186,7 +187,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
         except Refused as refusal:
             self.refuse(command.group, exchange, refusal)
             return
-        self.reply_on_commit(self.append(command.group, [command]), exchange, [])
+        self.reply_on_commit(self.append(command.group, [command]), exchange, EmptyReply())
 
     def delete(self, exchange: Exchange, request: messages.DeleteGroup) -> None:
         """Delete a group without members. Refused with `GroupNotEmpty`. Raises `GroupNotFound`."""
@@ -200,7 +201,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
         self.sessions.last.pop(group, None)
         if reports := self.reports.forget_group(group):
             self.write(reports)
-        self.reply_on_commit(self.append(group, [DropGroup(group)]), exchange, [])
+        self.reply_on_commit(self.append(group, [DropGroup(group)]), exchange, EmptyReply())
 
     def keep_members(self, exchange: Exchange, request: StoreMembers, node: int) -> None:
         """Store a gateway's change of members, or confirm that the gateway is still their host.
@@ -223,9 +224,9 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
             self.append(name, [ChangeMembers(name, request.host, change)], compression)
         self._host_is_alive(name)
         if request.change is None:
-            self.read(exchange, lambda: [node])
+            self.read(exchange, lambda: KeptMembers(coordinator=node))
         else:
-            self.answer(name, exchange, [node], is_proposer=True)
+            self.answer(name, exchange, KeptMembers(coordinator=node), is_proposer=True)
 
     # ---- events
 
@@ -352,7 +353,13 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
             return
         assigned = numbers_by_topic(member.assigned)
         logs = {topic: state.logs[topic] for topic in assigned if topic in state.logs}
-        self.answer(group, exchange, [member.epoch, member.version, assigned, logs])
+        self.answer(
+            group,
+            exchange,
+            messages.Assignment(
+                epoch=member.epoch, version=member.version, assigned=assigned, logs=logs
+            ),
+        )
 
 
 def _check_commit(request: messages.CommitOffsets, group: StoredGroup) -> None:

@@ -15,6 +15,7 @@ from aegis_cluster import versions
 from aegis_cluster.errors import Refused
 from aegis_cluster.limits import MIB, REPORT_BYTES_MAX
 from aegis_cluster.wire.messages import reports as messages
+from aegis_cluster.wire.messages.base import EmptyReply
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.command_log import Coordinators
@@ -53,9 +54,9 @@ class ReportRequests:
             raise Refused("Its report is too large. Use shorter names for its topics.")
         coordinator.reports.hear(exchange.client.key, *request)
         if (index := self._store(coordinator, request.subject)) is None:
-            exchange.reply([])
+            exchange.reply(EmptyReply())
         else:
-            coordinator.reply_on_commit(index, exchange, [])
+            coordinator.reply_on_commit(index, exchange, EmptyReply())
 
     def _store(
         self, coordinator: GroupCoordinator, subject: messages.ConsumerIdentity
@@ -82,9 +83,9 @@ def _forget(
     coordinator: GroupCoordinator, exchange: Exchange, request: messages.ForgetReports
 ) -> None:
     if command := coordinator.reports.forget(request.subject):
-        coordinator.reply_on_commit(coordinator.write([command]).index, exchange, [])
+        coordinator.reply_on_commit(coordinator.write([command]).index, exchange, EmptyReply())
     else:
-        coordinator.read(exchange, list)
+        coordinator.read(exchange, EmptyReply)
 
 
 def _page(coordinator: GroupCoordinator, request: messages.ListReports) -> messages.Reports:
@@ -92,7 +93,7 @@ def _page(coordinator: GroupCoordinator, request: messages.ListReports) -> messa
     size = 0
     for subject in sorted(coordinator.reports)[request.skip :]:
         if size > PAGE_BYTES:
-            return messages.Reports(tuple(rows), request.skip + len(rows))
+            return messages.Reports(rows=tuple(rows), last=request.skip + len(rows))
         rows.append(coordinator.reports.row(subject))
         size += len(msgspec.msgpack.encode(rows[-1]))
-    return messages.Reports(tuple(rows), None)
+    return messages.Reports(rows=tuple(rows), last=None)

@@ -9,8 +9,8 @@ the gateway's state of such a group as a whole.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Container, Mapping
+from typing import TYPE_CHECKING, Final, cast
 
 from msgspec import DecodeError
 
@@ -29,6 +29,7 @@ from aegis_cluster.limits import GROUP_CONFIGS_MAX
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import hosted
+from aegis_cluster.wire.messages.base import EmptyReply
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
 from aegis_cluster.wire.protocol import buffer_at
 
@@ -149,7 +150,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         ):
             raise ConfigError(f"A group has at most {GROUP_CONFIGS_MAX} configs.")
         index = coordinator.append(group, [Configure(group, request.changes)])
-        coordinator.reply_on_commit(index, exchange, [])
+        coordinator.reply_on_commit(index, exchange, EmptyReply())
 
     def _members(
         self, coordinator: GroupCoordinator, request: hosted.AskMembers
@@ -157,14 +158,21 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         table = coordinator.state_machine.table
         group = table.get(request.group)
         host, revision, heading, members = group.hosted
-        about = self._node, request.group in table.groups, len(group.members)
-        return hosted.MembersState(*about, host, revision, heading, tuple(members.values()))
+        return hosted.MembersState(
+            coordinator=self._node,
+            exists=request.group in table.groups,
+            natives=len(group.members),
+            host=host,
+            revision=revision,
+            heading=heading,
+            members=tuple(members.values()),
+        )
 
     # ---- offsets
 
     def _offsets(
         self, coordinator: GroupCoordinator, request: messages.AskOffsets
-    ) -> list[list[list[Any]]]:
+    ) -> messages.CommittedPositions:
         group = request.group
         table = coordinator.state_machine.table
         named = request.partitions
@@ -180,29 +188,30 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 " by its timeout at last."
             )
         rows = self._positions(coordinator.state_machine, group, asked)
-        if request.noted is True:  # with the leader epoch and metadata of Kafka's commits
+        if request.noted is True:
             committed = table.positions(group)
             pending = table.pending_partitions(group)
-            for row in rows:
-                partition = TopicPartition(*row[:2])
-                row += (
-                    *(committed[partition].note if row[2] >= 0 else NO_OFFSET_METADATA),
-                    partition in pending,
-                    row[2] >= 0 and not committed[partition].session,
-                )
-        return [rows]
+            rows = [_with_details(row, committed, pending) for row in rows]
+        return messages.CommittedPositions(positions=rows)
 
     def _positions(
         self, state_machine: GroupStateMachine, group: str, asked: list[TopicPartition] | None
-    ) -> list[list[Any]]:
+    ) -> list[messages.BriefPosition]:
         committed = state_machine.table.positions(group)
         state = state_machine.table.groups.get(group)
-        partitions = sorted(committed) if asked is None else asked
-        rows: list[list[Any]] = [
-            [*partition, *self._position_in(committed, state, partition)]
-            for partition in partitions
-        ]
-        return rows if asked is not None else [row for row in rows if row[2] >= 0]
+        rows = []
+        for partition in sorted(committed) if asked is None else asked:
+            offset, time_ms = self._position_in(committed, state, partition)
+            if asked is not None or offset >= 0:
+                rows.append(
+                    messages.BriefPosition(
+                        topic=partition.topic,
+                        partition=partition.partition,
+                        offset=offset,
+                        time_ms=time_ms,
+                    )
+                )
+        return rows
 
     def _position_in(
         self,
@@ -246,40 +255,49 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             )
             epoch = group.hosted.heading.epoch
         return messages.GroupState(
-            epoch, group.is_settled, self._node, members, tuple(last), _share_topics(group)
+            epoch=epoch,
+            settled=group.is_settled,
+            coordinator=self._node,
+            members=members,
+            last_fields=tuple(last),
+            share_topics=_share_topics(group),
         )
 
     def _describe_many(self, exchange: Exchange, request: messages.DescribeGroups) -> None:
         coordinator = self.of(request)
         caller = exchange.client.caller
 
-        def answer() -> list[Any]:
-            described: list[Any] = []
+        def answer() -> messages.DescribedGroups:
+            described: list[messages.DescribedGroup] = []
             rows = 0
             for count, name in enumerate(request.groups):
                 if rows >= DESCRIBED_ROWS:
-                    return [described, count]
+                    return messages.DescribedGroups(groups=tuple(described), answered=count)
                 is_seen = self._env.authorizer.sees(caller, Kind.GROUP, name)
                 if is_seen and name in coordinator.state_machine.table.groups:
                     state = self._describe(coordinator, messages.DescribeGroup(name))
                     positions = self._positions(coordinator.state_machine, name, None)
-                    described.append([name, state, [positions]])
+                    brief = messages.CommittedPositions(positions=positions)
+                    offsets = cast("messages.GroupPositions", brief)  # readers add the defaults
+                    described.append(
+                        messages.DescribedGroup(name=name, state=state, offsets=offsets)
+                    )
                     rows += len(state.members) + len(positions)
-            return [described, len(request.groups)]
+            return messages.DescribedGroups(groups=tuple(described), answered=len(request.groups))
 
         coordinator.read(exchange, answer)
 
-    def _list(self, coordinator: GroupCoordinator, _: messages.ListGroups) -> list[Any]:
+    def _list(self, coordinator: GroupCoordinator, _: messages.ListGroups) -> messages.ListedGroups:
         rows = [
-            [
-                name,
-                group.size,
-                group.is_settled,
-                b"" if group.members else group.hosted.heading.state,
-            ]
+            messages.ListedGroup(
+                name=name,
+                members=group.size,
+                settled=group.is_settled,
+                hosted=b"" if group.members else group.hosted.heading.state,
+            )
             for name, group in sorted(coordinator.state_machine.table.groups.items())
         ]
-        return [rows, self._node]
+        return messages.ListedGroups(groups=tuple(rows), coordinator=self._node)
 
     def _member(
         self, coordinator: GroupCoordinator, group: StoredGroup, name: str
@@ -288,20 +306,40 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         session = coordinator.sessions.get(group.name, name)
         left_ms = 0 if session is None else max(0, session.deadline_ms - self._env.now_ms)
         return messages.MemberState(
-            name,
-            member.client,
-            member.static,
-            member.epoch,
+            name=name,
+            client=member.client,
+            static=member.static,
+            epoch=member.epoch,
             # Without the entry that names the member's user for ACL checks.
-            without_reader(member.topics),
-            messages.numbers_by_topic(member.assigned),
-            messages.numbers_by_topic(member.revoking),
-            messages.numbers_by_topic(group.target.get(name, frozenset())),
-            left_ms,
-            session is not None and session.connected,
-            member.session_timeout_ms,
-            0 if session is None else session.unacknowledged,
+            topics=without_reader(member.topics),
+            assigned_by_topic=messages.numbers_by_topic(member.assigned),
+            revoking_by_topic=messages.numbers_by_topic(member.revoking),
+            target_by_topic=messages.numbers_by_topic(group.target.get(name, frozenset())),
+            ms_left=left_ms,
+            connected=session is not None and session.connected,
+            timeout_ms=member.session_timeout_ms,
+            unacknowledged=0 if session is None else session.unacknowledged,
         )
+
+
+def _with_details(
+    row: messages.BriefPosition,
+    committed: Mapping[TopicPartition, CommittedOffset],
+    pending: Container[TopicPartition],
+) -> messages.GroupPosition:
+    partition = row.topic_partition
+    commit = committed[partition] if row.offset >= 0 else None
+    leader_epoch, note = NO_OFFSET_METADATA if commit is None else commit.note
+    return messages.GroupPosition(
+        topic=row.topic,
+        partition=row.partition,
+        offset=row.offset,
+        time_ms=row.time_ms,
+        leader_epoch=leader_epoch,
+        note=note,
+        is_pending=partition in pending,
+        is_reset=commit is not None and not commit.session,
+    )
 
 
 def _share_topics(group: StoredGroup) -> tuple[str, ...] | None:
@@ -313,12 +351,22 @@ def _share_topics(group: StoredGroup) -> tuple[str, ...] | None:
 
 
 def _configs(coordinator: GroupCoordinator, request: hosted.AskConfigs) -> hosted.Configs:
-    return hosted.Configs(coordinator.state_machine.table.configs.get(request.group, {}))
+    return hosted.Configs(configs=coordinator.state_machine.table.configs.get(request.group, {}))
 
 
 def _hosted_member(member: hosted.HostedMember, left_ms: int) -> messages.MemberState:
     """Describe a hosted member. Only its gateway knows when it was last heard."""
-    about = member.name, member.client, member.static, member.epoch, member.topics
-    partitions = member.assigned, member.revoking, member.target
     left_ms = min(left_ms, member.timeout_ms)
-    return messages.MemberState(*about, *partitions, left_ms, True, member.timeout_ms)
+    return messages.MemberState(
+        name=member.name,
+        client=member.client,
+        static=member.static,
+        epoch=member.epoch,
+        topics=member.topics,
+        assigned_by_topic=member.assigned,
+        revoking_by_topic=member.revoking,
+        target_by_topic=member.target,
+        ms_left=left_ms,
+        connected=True,
+        timeout_ms=member.timeout_ms,
+    )

@@ -26,15 +26,19 @@ from aegis_cluster.errors import Corruption, NotReady, StorageFailed, Throttled
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire.messages.backups import (
+    CutFrames,
     CutLogs,
     HoldLogs,
     LogCut,
     NoteBackup,
     PinLogs,
+    Pinned,
     ReadFrames,
     ReadState,
     ShardCut,
+    StateChunk,
 )
+from aegis_cluster.wire.messages.base import EmptyReply
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -147,7 +151,7 @@ class Backups:
         if request.cuts_soon:
             pin.cuts_until_ms = self._env.now_ms + CUT_SOON_MS
         self._enforce()
-        exchange.reply([pin.serial])
+        exchange.reply(Pinned(serial=pin.serial))
 
     def _hold(self, exchange: Exchange, request: HoldLogs) -> None:
         pin = self._pins.get(request.token)
@@ -159,7 +163,7 @@ class Backups:
         pin.trusted = {}
         pin.held_until_ms = self._env.now_ms + request.hold_ms
         self._enforce()
-        exchange.reply([])
+        exchange.reply(EmptyReply())
 
     def _client_gone(self, client: object, *, was_silent: bool) -> None:
         for pin in self._pins.values():
@@ -191,7 +195,7 @@ class Backups:
         cut = self._capture(pin)
         pin.held_until_ms = None
         self._enforce()
-        exchange.reply([], [msgspec.msgpack.encode(cut)])
+        exchange.reply(EmptyReply(), [msgspec.msgpack.encode(cut)])
 
     def _of_cut(self, token: str, cut: int) -> _Pin | None:
         pin = self._pins.get(token)
@@ -237,7 +241,7 @@ class Backups:
         except (Corruption, StorageFailed) as error:
             del pin.states[request.log]  # a repeat would take the failed read for the end
             raise NotReady(f"The node cannot read the state: {error}") from error
-        exchange.reply([state.is_last], [state.chunk])
+        exchange.reply(StateChunk(is_last=state.is_last), [state.chunk])
 
     def _read_frames(self, exchange: Exchange, request: ReadFrames) -> None:
         self._clients.check_capacity(exchange.client)
@@ -251,7 +255,9 @@ class Backups:
             # Counts the bytes against the client's memory limit.
             self._clients.set_aside(exchange.client, -FRAMES_BYTES)
             if result is not None:
-                exchange.reply([self._trusted_to(request, partition)], [result.data])
+                exchange.reply(
+                    CutFrames(trusted_to=self._trusted_to(request, partition)), [result.data]
+                )
             elif partition.integrity.damage is not None:
                 exchange.refuse(partition.integrity.not_serving_error())
             else:

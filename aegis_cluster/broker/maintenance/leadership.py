@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.broker.reconcile.members import preferred_of
 from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.wire.messages.moves import Elected, Election, ElectPreferred
-from aegis_cluster.wire.messages.records import StepDown
+from aegis_cluster.wire.messages.records import StepDown, SteppedDown
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -184,7 +184,9 @@ class Leadership:
     # ---- an operator's elections
 
     def _elect(self, exchange: Exchange, request: ElectPreferred) -> None:
-        exchange.reply(Elected([self._hand_to_first(log_id).value for log_id in request.logs]))
+        exchange.reply(
+            Elected(results=[self._hand_to_first(log_id).value for log_id in request.logs])
+        )
 
     def _hand_to_first(self, log_id: LogId) -> Election:
         partition = self._env.partitions.get(log_id)
@@ -219,7 +221,7 @@ class Leadership:
             if left and deadline_ms > self._env.now_ms:
                 waiting.append((deadline_ms, exchange))
             else:
-                exchange.reply([len(left)])
+                exchange.reply(SteppedDown(left=len(left)))
         self._stepping_down = waiting
         if waiting:
             for partition in left:

@@ -23,6 +23,7 @@ from aegis_cluster.broker.network.packet_loss import PacketLoss
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.ids import NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
+from aegis_cluster.wire.messages.base import EmptyReply
 from aegis_cluster.wire.messages.peers import ShardState
 from aegis_cluster.wire.protocol import Reply
 
@@ -221,7 +222,7 @@ class Liveness:
             self._lossy_shards.add(key)
         else:
             self._lossy_shards.discard(key)
-        exchange.reply([])
+        exchange.reply(EmptyReply())
         self._disks.heard(key, full=state.full, sync_ms=state.sync_ms)
 
     # ---- regular work

@@ -141,7 +141,9 @@ class CompactionAgreement:
         ):
             raise NotLeader("This node has no intact replica of the partition.")
         clean_to = self._compaction.wanted(partition, RecordOffset(request.clean_to))
-        exchange.reply([min(partition.applied, partition.log.durable_index), clean_to])
+        exchange.reply(
+            Compacted(held=min(partition.applied, partition.log.durable_index), clean_to=clean_to)
+        )
 
     def _answered(self, poll: _Poll, member: Member, count: int, reply: Reply | AegisError) -> None:
         try:

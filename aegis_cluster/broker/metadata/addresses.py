@@ -174,7 +174,7 @@ class AddressKeeper:
             for key in env.links.connected_peers()
             if key.shard == 0 and (address := env.addresses.get(key.node)) is not None
         ]
-        exchange.reply(Addresses(env.metadata.index, reached))
+        exchange.reply(Addresses(index=env.metadata.index, nodes=reached))
 
     def tick(self) -> None:
         env = self._env

@@ -26,7 +26,13 @@ def register(env: Environment) -> None:
         me = node_to_fields(context.node_info)
         # `finalized` is the release that this node's data has irreversibly upgraded to.
         exchange.reply(
-            BootstrapStatus(context.cluster_id, context.finalized, me, initial_members, [])
+            BootstrapStatus(
+                cluster_id=context.cluster_id,
+                release=context.finalized,
+                node=me,
+                initial_members=initial_members,
+                peers=[],
+            )
         )
 
     env.registry.register(handlers={AskBootstrapStatus: answer, BootstrapCluster: answer})

@@ -107,7 +107,14 @@ class JoinRequests:
             if isinstance(result, AegisError):
                 exchange.refuse(result)
             else:
-                exchange.reply(NodeAdded(index, info.node, is_new, internal_replicas))
+                exchange.reply(
+                    NodeAdded(
+                        index=index,
+                        node=info.node,
+                        is_new=is_new,
+                        internal_replicas=internal_replicas,
+                    )
+                )
 
         def registered(result: Command | AegisError | None, _: LogIndex) -> None:
             if isinstance(result, AegisError):

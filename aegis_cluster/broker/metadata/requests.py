@@ -38,6 +38,7 @@ from aegis_cluster.wire.descriptions import (
 )
 from aegis_cluster.wire.messages import peers
 from aegis_cluster.wire.messages import records as messages
+from aegis_cluster.wire.messages.base import Results
 from aegis_cluster.wire.protocol import Api
 
 if TYPE_CHECKING:
@@ -154,12 +155,12 @@ class MetadataRequests:
             hidden = [name for name in request.topics or () if not self._describes(caller, name)]
         known = [table.topics[name] for name in wanted if name in table.topics]
         reply = messages.Metadata(
-            self._env.context.cluster_id,
-            table.index,
-            key.node if key else 0,
-            [node_to_fields(info) for info in self._metadata.nodes()],
-            list(map(self._led, known)),
-            self._finalizing.release,
+            cluster_id=self._env.context.cluster_id,
+            index=table.index,
+            controller=key.node if key else 0,
+            nodes=[node_to_fields(info) for info in self._metadata.nodes()],
+            topics=list(map(self._led, known)),
+            release=self._finalizing.release,
         )
         if listed is not messages.Listed.ASKED or is_limited:
             reply.listed = listed
@@ -265,7 +266,9 @@ class MetadataRequests:
         if any(api not in messages.TOPIC_CHANGES for api, _ in request.changes):
             raise PeerViolation("Only changes of topics can be sent together.")
         env = self._env
-        results = ResultCollector(len(request.changes), lambda rows: exchange.reply([rows]))
+        results = ResultCollector(
+            len(request.changes), lambda rows: exchange.reply(Results(results=rows))
+        )
 
         def done(slot: int, reply: Reply | AegisError) -> None:
             results.settle(
@@ -328,7 +331,11 @@ class MetadataRequests:
             if isinstance(result, AegisError) and not isinstance(result, NotReady):
                 exchange.refuse(result)
             else:
-                exchange.reply([index, str(result) if isinstance(result, NotReady) else ""])
+                exchange.reply(
+                    messages.Finalized(
+                        index=index, why=str(result) if isinstance(result, NotReady) else ""
+                    )
+                )
 
         hello = exchange.client.hello
         needed = versions.needed_for(request.wanted, hello.newest if hello else versions.NEWEST)
@@ -336,7 +343,7 @@ class MetadataRequests:
             without = request.without if isinstance(request.without, list) else ()
             self._finalizing.finalize(answer, without=without)
         elif self._finalizing.begins_for(request.wanted, needed):
-            exchange.reply([0, _FINALIZES])
+            exchange.reply(messages.Finalized(index=0, why=_FINALIZES))
         else:
             self._controller.submit(lambda _: None, answer)
 
@@ -355,7 +362,7 @@ class MetadataRequests:
 
         def answer(result: Command | AegisError | None, _: LogIndex) -> None:
             if isinstance(result, GrantProducerIds):
-                exchange.reply([result.first, result.count])
+                exchange.reply(peers.ProducerIdBlock(first=result.first, count=result.count))
             elif isinstance(result, AegisError):
                 exchange.refuse(result)
 
@@ -386,6 +393,6 @@ def reply_with_log_index(exchange: Exchange) -> Answer:
         if isinstance(result, AegisError):
             exchange.refuse(result)
         else:
-            exchange.reply([index])
+            exchange.reply(messages.MetadataChanged(index=index))
 
     return answer

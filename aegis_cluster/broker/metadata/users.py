@@ -61,7 +61,9 @@ class UserRequests:
         tokens = (
             known[key] for key in (known if request.id is None else known.keys() & [request.id])
         )
-        exchange.reply(Tokens(sorted(tokens, key=lambda token: (token.created_ms, token.id))))
+        exchange.reply(
+            Tokens(tokens=sorted(tokens, key=lambda token: (token.created_ms, token.id)))
+        )
 
     def _fresh_table(self) -> MetadataTable:
         # Fresh metadata has caught up with the controller since this process started.
@@ -72,4 +74,4 @@ class UserRequests:
     def _ask(self, exchange: Exchange, request: AskUsers) -> None:
         known = self._fresh_table().users
         names = known.keys() if request.names is None else known.keys() & request.names
-        exchange.reply(Users([known[name] for name in sorted(names)]))
+        exchange.reply(Users(users=[known[name] for name in sorted(names)]))

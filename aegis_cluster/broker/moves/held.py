@@ -49,7 +49,11 @@ class LeaderReporter:
             dependencies += self._leaderships()
         free_bytes = env.store.space.free_bytes - env.store.limits.reserve_bytes
         free_bytes = 0 if env.store.space.is_full else max(0, free_bytes)
-        exchange.reply(ShardReplicaReport(env.metadata.index, free_bytes, chunks, dependencies))
+        exchange.reply(
+            ShardReplicaReport(
+                index=env.metadata.index, free_bytes=free_bytes, led=chunks, ties=dependencies
+            )
+        )
 
     def _led(self, partition: Partition) -> LeaderReport:
         replica = partition.replica

@@ -211,7 +211,7 @@ class MoveRequests:
             if isinstance(result, AegisError):
                 exchange.refuse(result)
             else:
-                exchange.reply(Reassigned(index, results))
+                exchange.reply(Reassigned(index=index, results=results))
 
         self._controller.submit(decide, answer)
 
@@ -255,7 +255,14 @@ class MoveRequests:
         ]
         waiting = sum(step.size * len(step.receivers) for step in plan.steps)
         rate = table.move_rate or MOVE_RATE_DEFAULT
-        return Moves(nodes, rows[:ROWS_MAX], len(plan.steps), waiting, table.is_rebalancing, rate)
+        return Moves(
+            nodes=nodes,
+            moves=rows[:ROWS_MAX],
+            waiting=len(plan.steps),
+            waiting_bytes=waiting,
+            is_rebalancing=table.is_rebalancing,
+            rate=rate,
+        )
 
     def _running(self, reports: ShardReports, log_id: LogId, origin: tuple[Member, ...]) -> MoveRow:
         table = self._env.metadata
@@ -306,7 +313,13 @@ def _planned(table: MetadataTable, plan: planner.MovePlan, notes: list[str]) -> 
         row.left = step.size * len(step.receivers)
         row.size = step.size
     left = sum(step.size * len(step.receivers) for step in plan.steps)
-    return PlannedMoves(0, rows[:ROWS_MAX], len(plan.steps) + len(plan.blocked), left, notes)
+    return PlannedMoves(
+        index=0,
+        moves=rows[:ROWS_MAX],
+        count=len(plan.steps) + len(plan.blocked),
+        left=left,
+        notes=notes,
+    )
 
 
 def _blocked(table: MetadataTable, plan: planner.MovePlan) -> list[MoveRow]:

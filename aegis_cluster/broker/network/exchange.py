@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Client
     from aegis_cluster.broker.network.transport import Transport
     from aegis_cluster.errors import AegisError
+    from aegis_cluster.wire.messages.base import Message
     from aegis_cluster.wire.protocol import Request as RawRequest
     from aegis_cluster.wire.protocol import WireBuffer
 
@@ -59,7 +60,15 @@ class Exchange:
         """The time after which to refuse, so that the client still waits and gets the reason."""
         return self.wait_ms * 3 // 4
 
-    def reply(self, fields: Iterable[Any], parts: Sequence[WireBuffer] = ()) -> None:
+    def reply(self, message: Message, parts: Sequence[WireBuffer] = ()) -> None:
+        self.reply_raw(message, parts)
+
+    def reply_raw(self, fields: Iterable[Any], parts: Sequence[WireBuffer] = ()) -> None:
+        """Reply with fields that no type checks.
+
+        For replies that are only passed on, for the greeting, and for produce and fetch, which are
+        too frequent to build a `Message` for each.
+        """
         if self.edit is not None:
             fields = self.edit(list(fields))
         request = self.request
@@ -109,7 +118,7 @@ class OwnExchange(Exchange):
         super().__init__(request, client, transport)
         self._done = done
 
-    def reply(self, fields: Iterable[Any], parts: Sequence[WireBuffer] = ()) -> None:
+    def reply_raw(self, fields: Iterable[Any], parts: Sequence[WireBuffer] = ()) -> None:
         if self.edit is not None:
             fields = self.edit(list(fields))
         self._done(Reply(self.request.api, 0, 0, 0, list(fields), list(parts)))
@@ -121,12 +130,12 @@ class OwnExchange(Exchange):
 class ResultCollector:
     """Collects the results of a request with several items. `done` gets them all, in order."""
 
-    def __init__(self, count: int, done: Callable[[list[list[Any]]], None]) -> None:
-        self._results: list[list[Any]] = [[]] * count
+    def __init__(self, count: int, done: Callable[[list[Any]], None]) -> None:
+        self._results: list[Any] = [[]] * count
         self._open = count
-        self._done: Callable[[list[list[Any]]], None] | None = done
+        self._done: Callable[[list[Any]], None] | None = done
 
-    def settle(self, slot: int, result: list[Any]) -> None:
+    def settle(self, slot: int, result: Message | list[Any]) -> None:
         """Set the result of one item."""
         self._results[slot] = result
         self._open -= 1

@@ -85,7 +85,7 @@ class SupervisorChannel:
         if reply.code:
             exchange.refuse(error_from_reply(reply.code, reply.fields))
         else:
-            exchange.reply(reply.fields)
+            exchange.reply_raw(reply.fields)
 
     def expire(self, now_ms: int) -> None:
         """Answer the requests whose deadline has passed with `OutcomeUnknown`."""

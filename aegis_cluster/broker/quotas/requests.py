@@ -68,7 +68,9 @@ class QuotaRequests:
             raise NotReady("This node has not caught up with the cluster's metadata.")
         table = self._env.metadata
         is_known = request.known == table.quotas_index
-        exchange.reply(Quotas(table.quotas_index, None if is_known else [*table.quotas.values()]))
+        exchange.reply(
+            Quotas(index=table.quotas_index, quotas=None if is_known else [*table.quotas.values()])
+        )
 
     def _expire(self) -> None:
         self._tracker.keep_only(
@@ -82,9 +84,11 @@ class QuotaRequests:
             Usage(budget, min(spent.size, NUMBER_MAX), min(int(spent.delayed_ms), NUMBER_MAX))
             for budget, spent in self._tracker.spent.items()
         ]
-        exchange.reply(Usages(sorted(usages, key=lambda usage: -usage.delayed_ms)[:QUOTAS_MAX]))
+        exchange.reply(
+            Usages(usages=sorted(usages, key=lambda usage: -usage.delayed_ms)[:QUOTAS_MAX])
+        )
 
     def _book(self, exchange: Exchange, request: ReserveQuota) -> None:
         self._env.leader(METADATA_LOG)
         wait_ms = self._tracker.book(request.budget, request.size, self._env.now_ms)
-        exchange.reply(QuotaReserved(min(wait_ms, NUMBER_MAX)))
+        exchange.reply(QuotaReserved(wait_ms=min(wait_ms, NUMBER_MAX)))

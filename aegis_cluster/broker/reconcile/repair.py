@@ -43,7 +43,7 @@ from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
 from aegis_cluster.storage.types import HardState
 from aegis_cluster.wire.frame import FrameKind, decode_header, iter_frames
 from aegis_cluster.wire.gap import check_received
-from aegis_cluster.wire.messages.peers import CopyLog
+from aegis_cluster.wire.messages.peers import CopiedLog, CopyLog
 from aegis_cluster.wire.protocol import Reply, WireBuffer, buffer_at
 
 if TYPE_CHECKING:
@@ -86,14 +86,14 @@ def copy_log(
         partition.copying[asker] = first
     chunk = pace.take() if is_paced else RAFT_APPEND_BYTES_MAX
     if first > last or not chunk:
-        exchange.reply([last], [b""])
+        exchange.reply(CopiedLog(last=last), [b""])
         return
 
     def done(result: ReadResult | None) -> None:
         if is_paced:
             pace.used(chunk, 0 if result is None else len(result.data))
         if result is not None:
-            exchange.reply([last], [result.data])
+            exchange.reply(CopiedLog(last=last), [result.data])
 
     partition.integrity.read_later(partial(partition.log.read_range, first, last, chunk), done)
 

@@ -163,7 +163,12 @@ class SnapshotServer:
             del self._captures[number]  # a repeat would take the failed read for the end
             raise
         capture.expires_ms = self._env.now_ms + CAPTURE_MS
-        exchange.reply([number, capture.following is None, capture.last_index], [data])
+        exchange.reply(
+            SnapshotChunk(
+                capture=number, is_last=capture.following is None, last_index=capture.last_index
+            ),
+            [data],
+        )
 
 
 def _chunks(

@@ -9,7 +9,13 @@ from aegis_cluster.basics.topic_roles import role_by_name
 from aegis_cluster.errors import InvalidTopic, OffsetOutOfRange
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.wire.descriptions import FEED_KIND
-from aegis_cluster.wire.messages.records import DeleteRecords, DescribeProducers, KnownProducer
+from aegis_cluster.wire.messages.records import (
+    DeleteRecords,
+    DescribeProducers,
+    KnownProducer,
+    KnownProducers,
+    LogStart,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -52,7 +58,9 @@ def delete_records(env: Environment, exchange: Exchange, request: DeleteRecords)
     index = partition.set_log_start(start)
 
     def committed() -> None:  # readers get the new start once this replica's disk has it, too
-        partition.on_local_sync(index, lambda: exchange.reply([start]), exchange.refuse)
+        partition.on_local_sync(
+            index, lambda: exchange.reply(LogStart(offset=start)), exchange.refuse
+        )
 
     partition.on_commit(index, committed, exchange.refuse)
     partition.step()  # and retention sees this one, so that the start never moves back
@@ -67,7 +75,15 @@ def describe_producers(env: Environment, exchange: Exchange, request: DescribePr
         for producer, state in partition.state.producers.known():
             last = state.batches[-1] if state.batches else None
             sequence, time_ms = (None, None) if last is None else (last.last, last.time_ms)
-            rows.append(KnownProducer(producer, state.epoch, sequence, time_ms, state.open_since))
-        exchange.reply([rows])
+            rows.append(
+                KnownProducer(
+                    producer=producer,
+                    epoch=state.epoch,
+                    last_sequence=sequence,
+                    time_ms=time_ms,
+                    open_since=state.open_since,
+                )
+            )
+        exchange.reply(KnownProducers(producers=tuple(rows)))
 
     partition.after_read_index(answer, exchange.refuse)

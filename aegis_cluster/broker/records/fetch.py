@@ -516,9 +516,9 @@ class Fetches:
             more = sum(map(len, parts)) - call.counted
             self._delays.pacer.spend(call.quota, more, self._env.now_ms)
         if call.session is None:
-            call.exchange.reply([results], parts)
+            call.exchange.reply_raw([results], parts)
             return
         reported = call.reported
         call.reported = {}
         logs = [*(item.log_id for item in call.items), *reported]
-        call.exchange.reply([[*results, *reported.values()], logs, call.kept], parts)
+        call.exchange.reply_raw([[*results, *reported.values()], logs, call.kept], parts)

@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from msgspec.structs import asdict
 
 from aegis_cluster.broker.network.exchange import ResultCollector
 from aegis_cluster.broker.replica.timeline import batch_before, is_aborted
@@ -18,7 +20,14 @@ from aegis_cluster.errors import AegisError, Corruption, NotLeader
 from aegis_cluster.limits import LOOK_UPS_PER_TURN
 from aegis_cluster.wire import fingerprint
 from aegis_cluster.wire.layout import CONTROL_BIT
-from aegis_cluster.wire.messages.records import ListOffsets
+from aegis_cluster.wire.messages.base import Results
+from aegis_cluster.wire.messages.records import (
+    FoundEnds,
+    FoundHistory,
+    FoundOffsets,
+    FoundTerms,
+    ListOffsets,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -42,9 +51,11 @@ class Offsets:
     def handle(self, exchange: Exchange, request: ListOffsets) -> None:
         """Answer once each partition has confirmed its leadership (read index)."""
         log_ids = request.logs
-        call = ResultCollector(len(log_ids), lambda results: exchange.reply([results]))
+        call = ResultCollector(
+            len(log_ids), lambda results: exchange.reply(Results(results=results))
+        )
         if not log_ids:
-            exchange.reply([[]])
+            exchange.reply(Results(results=[]))
         for slot, log_id in enumerate(log_ids):
             try:
                 partition = self._env.replica(log_id)
@@ -56,6 +67,7 @@ class Offsets:
     def _answer(
         self, call: ResultCollector, slot: int, partition: Partition, request: ListOffsets
     ) -> None:
+        find: Callable[[], FoundOffsets]
         if isinstance(request.before, int):
             find = partial(_history, partition, request.before)
         elif isinstance(request.time_ms, int):
@@ -66,7 +78,11 @@ class Offsets:
         self.look_ups.append(partial(self._look_up, call, slot, partition, find))
 
     def _look_up(
-        self, call: ResultCollector, slot: int, partition: Partition, find: Callable[[], list[Any]]
+        self,
+        call: ResultCollector,
+        slot: int,
+        partition: Partition,
+        find: Callable[[], FoundOffsets],
     ) -> None:
         """Read on the shard's own thread, because the index leads to one short part of a file."""
         if (
@@ -77,32 +93,43 @@ class Offsets:
             call.refuse(slot, NotLeader("This shard no longer has a replica of the partition."))
             return
         try:
-            call.settle(slot, [*_ends(partition), *find()])
+            call.settle(slot, find())
         except Corruption as error:
             call.refuse(slot, partition.integrity.unreadable(error))
 
 
-def _at_time(partition: Partition, time_ms: int) -> list[Any]:
+def _at_time(partition: Partition, time_ms: int) -> FoundOffsets:
     """Uncommitted records are left out, because they may still vanish."""
     offset = partition.log.offset_of_time(time_ms)
-    return [offset if offset is not None and offset < partition.high_watermark else None]
+    is_committed = offset is not None and offset < partition.high_watermark
+    return FoundOffsets(**asdict(_ends(partition)), at_time=offset if is_committed else None)
 
 
-def _history(partition: Partition, offset: int) -> list[Any]:
-    spans = [list(span) for span in partition.applier.timeline.spans]
-    # `removed_end` is the offset after the last record below the log's start.
-    fields: list[Any] = [None, partition.removed_end, spans]
+def _history(partition: Partition, offset: int) -> FoundTerms:
+    terms = FoundTerms(
+        **asdict(_ends(partition)),
+        removed_end=partition.removed_end,
+        terms=tuple(partition.applier.timeline.spans),
+    )
     found = batch_before(partition.log, offset) if offset <= partition.high_watermark else None
-    if found is not None:
-        header, batch = found
-        was_aborted = is_aborted(batch, partition.state.producers)
-        is_unread = was_aborted or batch.attributes & CONTROL_BIT
-        end = batch.base_offset + batch.last_offset_delta + 1 if is_unread else 0
-        age_ms = max(0, partition.time.now() - header.time_ms)
-        fields += [fingerprint.of_frame(header), was_aborted, end, age_ms]
-    return fields
+    if found is None:
+        return terms
+    header, batch = found
+    was_aborted = is_aborted(batch, partition.state.producers)
+    is_unread = was_aborted or batch.attributes & CONTROL_BIT
+    return FoundHistory(
+        **asdict(terms),
+        fingerprint=fingerprint.of_frame(header),
+        is_aborted=was_aborted,
+        unread_end=batch.base_offset + batch.last_offset_delta + 1 if is_unread else 0,
+        age_ms=max(0, partition.time.now() - header.time_ms),
+    )
 
 
-def _ends(partition: Partition) -> list[Any]:
-    stable = partition.readable_end(committed=True)
-    return [0, partition.log_start_offset, partition.high_watermark, stable]
+def _ends(partition: Partition) -> FoundEnds:
+    return FoundEnds(
+        code=0,
+        log_start=partition.log_start_offset,
+        high_watermark=partition.high_watermark,
+        last_stable_offset=partition.readable_end(committed=True),
+    )

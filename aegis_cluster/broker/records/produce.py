@@ -84,7 +84,7 @@ class ProduceCall(ResultCollector):
 
     def _answer(self, results: list[list[Any]]) -> None:
         self.give_back(self.size)
-        self._exchange.reply([results])
+        self._exchange.reply_raw([results])
 
     def give_back(self, size: int) -> None:
         self._clients.give_back(self._exchange.client, size)

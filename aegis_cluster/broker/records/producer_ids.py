@@ -15,7 +15,7 @@ from aegis_cluster.ids import ProducerId
 from aegis_cluster.limits import REQUESTS_WAITING_MAX
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.peers import ProducerIdBlock, TakeProducerIds
-from aegis_cluster.wire.messages.records import InitProducer
+from aegis_cluster.wire.messages.records import FreshProducer, InitProducer
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -55,7 +55,7 @@ class ProducerIds:
             if isinstance(result, AegisError):
                 exchange.refuse(result)
             else:
-                exchange.reply([result, 0])
+                exchange.reply(FreshProducer(producer_id=result, epoch=0))
 
         self.take(self._env.now_ms + exchange.refusal_timeout_ms, done)
 

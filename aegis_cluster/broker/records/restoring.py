@@ -13,7 +13,7 @@ from aegis_cluster.basics.topic_roles import role_by_name
 from aegis_cluster.errors import InvalidBatch, InvalidTopic
 from aegis_cluster.wire.batch import check_client_batch
 from aegis_cluster.wire.descriptions import FEED_KIND
-from aegis_cluster.wire.messages.records import RestoreBatches
+from aegis_cluster.wire.messages.records import RestoreBatches, RestoredTo
 from aegis_cluster.wire.restored_batches import BATCHES_MAX, RESTORING, SEQUENCES
 
 if TYPE_CHECKING:
@@ -67,7 +67,9 @@ def restore_batches(
         end += header.last_offset_delta + 1
     # `RESTORING` is the reserved producer id of all restored batches.
     _, index = partition.state.producers.epoch_of(RESTORING)
-    partition.on_commit(index, lambda: exchange.reply([_restored_to(partition)]), exchange.refuse)
+    partition.on_commit(
+        index, lambda: exchange.reply(RestoredTo(end=_restored_to(partition))), exchange.refuse
+    )
 
 
 def _checked(batch: bytes) -> BatchHeader:

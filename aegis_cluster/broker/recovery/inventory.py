@@ -65,12 +65,12 @@ class InventoryRequests:
         size = POSITIONS_PER_LIST
         exchange.reply(
             ShardInventory(
-                node_to_fields(env.context.node_info),
-                env.metadata.index,
-                self.is_ready(),
-                [_inventory_of(env, partition) for partition in env.partitions.values()],
-                packed,
-                [rows[start : start + size] for start in range(0, len(rows), size)],
+                node=node_to_fields(env.context.node_info),
+                index=env.metadata.index,
+                is_ready=self.is_ready(),
+                replicas=[_inventory_of(env, partition) for partition in env.partitions.values()],
+                table=packed,
+                positions=[rows[start : start + size] for start in range(0, len(rows), size)],
             )
         )
 

@@ -27,6 +27,7 @@ from aegis_cluster.errors import DiskFull, NotReady, Refused
 from aegis_cluster.ids import METADATA_LOG, METADATA_TOPIC, RecordOffset, TopicPartition, is_leap
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.storage.files.snapshot import encode_slice
+from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.messages.recovery import RecoverLogs
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ class RecoveryRequests:
             raise NotReady("This node is recovering the cluster's metadata already.")
         partition = env.partitions.get(METADATA_LOG)
         if partition is not None and partition.log.last_term >= start.term:
-            exchange.reply([env.metadata.index])  # a repeat
+            exchange.reply(MetadataChanged(index=env.metadata.index))  # a repeat
             return
         # The metadata including entries that are not known to be committed.
         old = whole_table(env)
@@ -180,7 +181,7 @@ class RecoveryRequests:
                 else:
                     self._env.store.snapshots.install(ticket, rebuild=True)
                     self._replicas.wait_for_round(self._replicas.reopen(METADATA_LOG))
-                exchange.reply([table.index])
+                exchange.reply(MetadataChanged(index=table.index))
 
         self._copies.write(METADATA_LOG, copied, written, rebuilding=False)
 

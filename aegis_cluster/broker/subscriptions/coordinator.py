@@ -18,7 +18,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
@@ -57,6 +57,8 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_FORMER_DEAD_LETTERS_KEPT,
     SUBSCRIPTION_REASON_CHARS_MAX,
 )
+from aegis_cluster.wire.messages import subscriptions as messages
+from aegis_cluster.wire.messages.base import EmptyReply
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
@@ -64,7 +66,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId, ProducerId
     from aegis_cluster.wire.messages import subscription_admin
-    from aegis_cluster.wire.messages import subscriptions as messages
 
 DRIFT_MS: Final = 10_000
 """Delays are written again if the log's clock and ours have drifted apart by this much."""
@@ -224,7 +225,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         key = key_of(request)
         live = self.known(key)
         if live.state.token == request.token:
-            live.answer(exchange, [], is_proposer=False)
+            live.answer(exchange, EmptyReply(), is_proposer=False)
             return
         if self.is_in_use(live):
             self.refuse_on_commit(live.index, exchange, _in_use(live))
@@ -238,7 +239,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             live.append([command, *self._if_finalized(past), *_restored_progress(request)])
             self.restart_dispatch(live)
         self._note_new(live)
-        live.answer(exchange, [])
+        live.answer(exchange, EmptyReply())
 
     def drop(self, exchange: Exchange, request: subscription_admin.DeleteSubscription) -> None:
         """Delete a subscription with its parked messages."""
@@ -247,7 +248,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         if live is None:
             raise _not_found(key)
         self._drop(live)
-        live.answer(exchange, [])
+        live.answer(exchange, EmptyReply())
 
     def _drop(self, live: LiveSubscription) -> None:
         key = live.state.key
@@ -439,12 +440,15 @@ def pairs(starts: Iterable[messages.StartOffset]) -> tuple[tuple[LogId, int], ..
     return tuple((start.log, start.offset) for start in starts)
 
 
-def _opened(state: Subscription, past: tuple[messages.Period, ...] = ()) -> list[object]:
-    """Return the fields of an `OpenReply`, without the empty ones at its end."""
-    fields = [past, state.definition, state.former_dead_letters]
-    while fields and not fields[-1]:
-        fields.pop()
-    return [state.token, list(state.rules.stored), *fields]
+def _opened(state: Subscription, past: tuple[messages.Period, ...] = ()) -> messages.OpenReply:
+    rules = cast("messages.QueueSettings", state.rules.stored)  # readers add the defaults
+    return messages.OpenReply(
+        token=state.token,
+        rules=rules,
+        periods=past,
+        definition=state.definition,
+        former_dead_letters=state.former_dead_letters,
+    ).without_defaults()
 
 
 def _restored_progress(

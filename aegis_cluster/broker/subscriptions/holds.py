@@ -29,7 +29,7 @@ def holds_of(queues: Iterable[Subscription], logs: Sequence[AgedLog]) -> Retenti
         if queue.rules.keep_unfinished:
             for log, offset in _needed_by(queue, by_topic):
                 lowest[log] = min(offset, lowest.get(log, offset))
-    return RetentionHolds(tuple(StartOffset(log, offset) for log, offset in lowest.items()))
+    return RetentionHolds(lowest=tuple(StartOffset(log, offset) for log, offset in lowest.items()))
 
 
 def _needed_by(

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -62,6 +62,7 @@ from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages import subscriptions as messages
+from aegis_cluster.wire.messages.base import EmptyReply
 from aegis_cluster.wire.task_header import KEY_DIGEST_BYTES, NO_KEY, OPTIONS_SHIFT, key_in
 
 if TYPE_CHECKING:
@@ -72,6 +73,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.tasks.effects import Effects
     from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
+    from aegis_cluster.wire.messages.base import Message
 
     LogsOf = Callable[[str], dict[LogId, int]]
 
@@ -309,7 +311,12 @@ class LiveSubscription:
                     machine.renew_name((log, offset), name)
             self.coordinator.apply_effects(self.manager, machine.effects)
         scan_from = self.dispatcher.scan.next_offset(log)
-        self.answer(exchange, messages.ReportReply(scan_from, False, False, False))
+        self.answer(
+            exchange,
+            messages.ReportReply(
+                next_offset=scan_from, is_reader=False, has_capacity=False, keyed=False
+            ),
+        )
 
     def _take_report(self, report: WaitingReport) -> None:
         exchange, request, keys, partition, _, lookup = report
@@ -340,8 +347,16 @@ class LiveSubscription:
             self._answer_polls()
         is_reader = self.readers.reader_of(partition) == request.consumer
         scan_from = self.dispatcher.scan.next_offset(log)
-        needs = (keyed, bool(manager), self.needs_digests)
-        exchange.reply(messages.ReportReply(scan_from, is_reader, self.has_capacity, *needs))
+        exchange.reply(
+            messages.ReportReply(
+                next_offset=scan_from,
+                is_reader=is_reader,
+                has_capacity=self.has_capacity,
+                keyed=keyed,
+                has_tasks=bool(manager),
+                needs_digests=self.needs_digests,
+            )
+        )
 
     def settle(
         self,
@@ -356,7 +371,8 @@ class LiveSubscription:
         before = self.state.settled.get(session)
         if before is not None and before.number >= number:
             refused = before.refused if before.number == number else ()
-            self.answer(exchange, [list(refused)], is_proposer=False)
+            reply = messages.SettleReply(refused=_ranges(refused))
+            self.answer(exchange, reply.without_defaults(), is_proposer=False)
             return
         marks = (
             request.marks if self.manager is None else sparing_replays(self.state, request.marks)
@@ -376,7 +392,12 @@ class LiveSubscription:
             )
             answers = ConsumerOutcomes(marks, {(log, at): result for log, at, result in results})
             self._record_outcome(command, outcome.failures, answers)
-        self.answer(exchange, [outcome.refused, outcome.crowded])
+        self.answer(
+            exchange,
+            messages.SettleReply(
+                refused=_ranges(outcome.refused), crowded=_ranges(outcome.crowded)
+            ),
+        )
         self.serve()
 
     def _learn_keys(self, marks: Iterable[messages.SettleRange]) -> None:
@@ -413,7 +434,8 @@ class LiveSubscription:
         if added:
             counted = [Settle(key, lost=min(request.lost, len(added)))] if request.lost else []
             self.append([SettleOnCommit(key, producer, epoch, tuple(added)), *counted])
-        self.answer(exchange, [[[letter.log, letter.offset] for letter in allowed]])
+        offsets = [messages.StartOffset(letter.log, letter.offset) for letter in allowed]
+        self.answer(exchange, messages.AllowedLetters(messages=tuple(offsets)))
 
     def _may_write(
         self, letter: messages.DeadLetterEntry, request: messages.SettleDeadLetters
@@ -428,7 +450,7 @@ class LiveSubscription:
         self.consumers.remove(request.consumer)
         self.release_held(request.consumer, may_live=False)
         self.serve()
-        self.answer(exchange, [], is_proposer=False)
+        self.answer(exchange, EmptyReply(), is_proposer=False)
 
     # ---- consumers
 
@@ -561,7 +583,7 @@ class LiveSubscription:
 
     # ---- the log
 
-    def answer(self, exchange: Exchange, reply: Iterable[Any], *, is_proposer: bool = True) -> None:
+    def answer(self, exchange: Exchange, reply: Message, *, is_proposer: bool = True) -> None:
         self.coordinator.reply_on_commit(self.index, exchange, reply, is_proposer=is_proposer)
 
     def skip(self, gaps: Sequence[OffsetRun], *, are_lost: bool) -> None:
@@ -794,7 +816,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
             for command in succession.commands_for(key, table.handler, key.name, finished):
                 self.append_for(manager, [command])
 
-    def _answer_for(self, manager: TaskManager, exchange: Exchange, reply: Iterable[Any]) -> None:
+    def _answer_for(self, manager: TaskManager, exchange: Exchange, reply: Message) -> None:
         live = self.live.get(manager.key)
         index = manager.index if live is None else max(manager.index, live.index)
         self.reply_on_commit(index, exchange, reply)
@@ -870,3 +892,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         live.refuse_all(NotReady("The coordinator starts over."))
         if live.manager is not None:
             live.manager.refuse_ends(NotReady("The coordinator starts over."))
+
+
+def _ranges(runs: Iterable[OffsetRun]) -> tuple[messages.Range, ...]:
+    return tuple([messages.Range(log=run.log, first=run.first, end=run.end) for run in runs])

@@ -35,7 +35,8 @@ from aegis_cluster.errors import NotReady, Refused
 from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages import subscription_admin
-from aegis_cluster.wire.messages.tasks import State, key_at
+from aegis_cluster.wire.messages.subscription_admin import FreshLetters, Replayed
+from aegis_cluster.wire.messages.tasks import Resolved, State, key_at
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
@@ -110,7 +111,7 @@ class FailedMessageRequests:
         coordinator.restart_dispatch(live)
         for log, end in ends.items():
             live.dispatcher.scan.skip_reports(log, end)
-        live.answer(exchange, [count])
+        live.answer(exchange, Replayed(count=count))
         live.serve()
         self._notify_watchers(live)
 
@@ -163,7 +164,7 @@ class FailedMessageRequests:
             if left:
                 begin(live)
             else:
-                live.answer(exchange, [count])
+                live.answer(exchange, Replayed(count=count))
             live.serve()
 
         begin(live)
@@ -213,7 +214,7 @@ class FailedMessageRequests:
                 _dismiss(live, lookup, [at for at in failed if _is_settled(live, at)], commands)
             elif commands:
                 _revive(live, lookup, [message[:2] for message in reopened], commands)
-            live.answer(exchange, [offsets], is_proposer=bool(commands))
+            live.answer(exchange, FreshLetters(offsets=tuple(offsets)), is_proposer=bool(commands))
             live.serve()
 
         self._with_records(exchange, live, originals.values(), decide)
@@ -230,14 +231,17 @@ class FailedMessageRequests:
             status = live.manager.machine(live.deliveries, lookup).status(key_at(*position))
             noted = [Settle(live.state.key, request.session, 1)] if request.session else []
             if status.state is not State.FAILED or status.attempts != request.attempts:
-                live.answer(exchange, [False, request.session in live.state.settled])
+                live.answer(
+                    exchange,
+                    Resolved(has_letter=False, is_done=request.session in live.state.settled),
+                )
                 return
             has_letter = _is_settled(live, position) and not request.lacks_letter
             if _is_parked(live, position):
                 _resolve_parked(live, lookup, [position], noted, dismisses=request.dismisses)
             elif not has_letter:
                 _resolve_without_letter(live, lookup, position, request, noted)
-            live.answer(exchange, [has_letter, not has_letter])
+            live.answer(exchange, Resolved(has_letter=has_letter, is_done=not has_letter))
             live.serve()
 
         self._with_records(exchange, live, [position], decide)

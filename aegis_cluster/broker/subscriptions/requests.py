@@ -11,7 +11,7 @@ A `LiveSubscription` is a subscription in use, with its uncommitted state and it
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from heapq import nsmallest
 from itertools import filterfalse, islice
@@ -263,21 +263,28 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 
     def _parked(
         self, coordinator: SubscriptionCoordinator, request: subscription_admin.ListParked
-    ) -> Iterable[Any]:
+    ) -> subscription_admin.ParkedMessages:
         key = key_of(request)
         # Asks for the failed messages whose dead letters are not written yet.
         if request.unwritten is True:
             return subscription_admin.ParkedMessages(
-                tuple(_unwritten(coordinator.known(key), request)), True
+                messages=tuple(_unwritten(coordinator.known(key), request)), are_unwritten=True
             )
         state = coordinator.committed(key)
         logs = self._logs_of(key.topic)
         page = islice(state.parked_after(request.log, request.offset), request.count)
         rows = [
-            [logs.get(log, -1), log, at, parked.count, parked.reason, parked.time_ms]
+            subscription_admin.Parked(
+                partition=logs.get(log, -1),
+                log=log,
+                offset=at,
+                count=parked.count,
+                reason=parked.reason,
+                time_ms=parked.time_ms,
+            )
             for log, at, parked in page
         ]
-        return [rows]
+        return subscription_admin.ParkedMessages(messages=tuple(rows)).without_defaults()
 
 
 def _progress(
@@ -328,20 +335,32 @@ def _unwritten(
     for log, offset in nsmallest(request.count, later):
         progress = live.state.of(log)
         (error, _) = live.dispatcher.failure_of(log, offset)
-        why = progress.deliveries(offset), error, progress.open[offset].at_ms or live.log_ms
-        yield subscription_admin.Parked(live.logs.get(log, -1), log, offset, *why)
+        yield subscription_admin.Parked(
+            partition=live.logs.get(log, -1),
+            log=log,
+            offset=offset,
+            count=progress.deliveries(offset),
+            reason=error,
+            time_ms=progress.open[offset].at_ms or live.log_ms,
+        )
 
 
 def _list(
     coordinator: SubscriptionCoordinator, _: subscription_admin.ListSubscriptions
-) -> list[list[Any]]:
+) -> subscription_admin.ListedSubscriptions:
     consumers = {key: len(live.consumers) for key, live in coordinator.live.items()}
     rows = [
-        [*key, consumers.get(key, 0), state.unsettled + state.spilled, state.parked]
+        subscription_admin.ListedSubscription(
+            topic=key.topic,
+            name=key.name,
+            consumers=consumers.get(key, 0),
+            unsettled=state.unsettled + state.spilled,
+            parked=state.parked,
+        )
         for key, state in sorted(coordinator.state_machine.table.subscriptions.items())
         if not coordinator.is_orphan(state)
     ]
-    return [rows]
+    return subscription_admin.ListedSubscriptions(subscriptions=tuple(rows))
 
 
 def _holds(

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.broker.command_log import SpeculativeCoordinator
@@ -30,7 +30,14 @@ from aegis_cluster.broker.transactions.markers import MarkerToSend
 from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.errors import AegisError, NoOpenTransaction, NotReady, Refused
 from aegis_cluster.limits import TRANSACTIONAL_ID_EXPIRY_MS
-from aegis_cluster.wire.messages.transactions import Phase, VerifyTransaction
+from aegis_cluster.wire.messages.base import EmptyReply
+from aegis_cluster.wire.messages.transactions import (
+    Begun,
+    EndResult,
+    Phase,
+    Verified,
+    VerifyTransaction,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
@@ -126,7 +133,7 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
     def begin(
         self, exchange: Exchange, request: BeginProducer, deadline_ms: int | None = None
     ) -> None:
-        """Reply [producer id, epoch] once the previous producer's transaction has ended."""
+        """Reply with the producer's identity once the previous producer's transaction has ended."""
         name = request.key
         deadline_ms = deadline_ms or self._now_ms + exchange.wait_ms
         try:
@@ -143,7 +150,12 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
             self.refuse(name, exchange, refusal)
             return
         now = self.state_machine.get(name)
-        self.answer(name, exchange, [] if now is None else [*now.identity], is_proposer=True)
+        reply = (
+            EmptyReply()
+            if now is None
+            else Begun(producer=now.identity.producer, epoch=now.identity.epoch)
+        )
+        self.answer(name, exchange, reply, is_proposer=True)
 
     def join(
         self,
@@ -152,8 +164,7 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
         participants: Sequence[Participant],
         deadline_ms: int | None = None,
     ) -> None:
-        """Reply once all these logs have joined the transaction: [serial] to a log that verifies
-        it, and [] to a producer."""
+        """Reply once all these logs have joined the transaction."""
         name = request.key
         deadline_ms = deadline_ms or self._now_ms + exchange.wait_ms
         try:
@@ -166,16 +177,15 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
             self.refuse(name, exchange, refusal)
         else:
             is_log = isinstance(request, VerifyTransaction)
-            self.answer(
-                name,
-                exchange,
-                [self.state_machine.get(name).serial or 0] if is_log else [],
-                is_proposer=True,
+            reply = (
+                Verified(serial=self.state_machine.get(name).serial or 0)
+                if is_log
+                else EmptyReply()
             )
+            self.answer(name, exchange, reply, is_proposer=True)
 
     def end(self, exchange: Exchange, request: EndTransaction) -> None:
-        """Reply [committed, reason, producer id, epoch]: the decision and the next transaction's
-        identity.
+        """Reply with the decision and the next transaction's identity.
 
         The decision may be an earlier and different one. Epoch -1 means that another producer has
         taken over.
@@ -202,17 +212,23 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
         outcome = decided or (after.outcome_of(identity) if after is not None else None)
         if after is None or outcome is None:
             raise NotReady("The transaction is not known; ask again.")
-        fields = [outcome.committed, outcome.reason, *decisions.next_identity_of(after, outcome)]
+        following = decisions.next_identity_of(after, outcome)
+        result = EndResult(
+            committed=outcome.committed,
+            reason=outcome.reason,
+            next_producer=following.producer,
+            next_epoch=following.epoch,
+        )
         if not after.is_decided:
-            self.answer(name, exchange, fields, is_proposer=True)
+            self.answer(name, exchange, result, is_proposer=True)
             return
-        reply = partial(self._answer_decided, name, identity, after.serial, exchange, fields)
+        reply = partial(self._answer_decided, name, identity, after.serial, exchange, result)
         self._end_requests[name].append(
             _WaitingRequest(exchange, self._now_ms + WAIT_TIMEOUT_MS, reply)
         )
 
     def abort(self, exchange: Exchange, request: AbortTransaction) -> None:
-        """Reply [] once the open transaction is aborted and all its markers are written."""
+        """Reply once the open transaction is aborted and all its markers are written."""
         name = request.key
         try:
             txn = self.state_machine.get(name)
@@ -220,24 +236,24 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
             return
-        reply = partial(self.answer, name, exchange, [], is_proposer=True)
+        reply = partial(self.answer, name, exchange, EmptyReply(), is_proposer=True)
         self._waiting[name].append(
             _WaitingRequest(exchange, self._now_ms + exchange.wait_ms, reply)
         )
 
     def release(self, exchange: Exchange, request: ReleaseProducer) -> None:
-        """Delete a transactional id that its producer has no further use for, and reply []."""
+        """Delete a transactional id that its producer has no further use for."""
         name = request.key
         self._append(name, decisions.release(self.state_machine.get(name), request.identity))
-        self.answer(name, exchange, [], is_proposer=True)
+        self.answer(name, exchange, EmptyReply(), is_proposer=True)
 
     def verify(self, exchange: Exchange, request: VerifyTransaction) -> None:
-        """Reply [serial] if this transaction is open and includes this log, by what is committed.
+        """Reply with the serial if the committed state shows this log in an open transaction.
 
         Refuses only after this replica has confirmed that it still leads. Raises `NotLeader`.
         """
 
-        def answer() -> list[Any]:
+        def answer() -> Verified:
             if not self._takes_part(request):
                 txn = self.state_machine.table.transactions.get(request.key)
                 decisions.check_owner(request.key, txn, request.identity)
@@ -246,7 +262,7 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
                     " it join first.",
                     transactional_id=request.key,
                 )
-            return [self.state_machine.table.transactions[request.key].serial or 0]
+            return Verified(serial=self.state_machine.table.transactions[request.key].serial or 0)
 
         if self._takes_part(request):
             exchange.reply(answer())
@@ -449,14 +465,14 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
         identity: ProducerIdAndEpoch,
         serial: int | None,
         exchange: Exchange,
-        fields: list[Any],
+        result: EndResult,
     ) -> None:
         """Reply at once if the decision is committed; later commands for this name need not be."""
         txn = self.state_machine.table.transactions.get(name)
         if txn is not None and txn.outcome_of(identity) is not None and txn.serial == serial:
-            exchange.reply(fields)
+            exchange.reply(result)
         else:
-            self.answer(name, exchange, fields, is_proposer=True)
+            self.answer(name, exchange, result, is_proposer=True)
 
 
 def _take_late(

@@ -23,6 +23,7 @@ from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.event_frames import encode_committed
 from aegis_cluster.wire.markers import Marker, encode_marker
 from aegis_cluster.wire.messages import base
+from aegis_cluster.wire.messages.base import Results
 from aegis_cluster.wire.messages.transactions import MarkerToWrite, WriteMarkers, Written
 
 if TYPE_CHECKING:
@@ -100,7 +101,9 @@ class MarkerSender:
 
 def write_markers(env: Environment, exchange: Exchange, request: WriteMarkers) -> None:
     """Append markers to logs that this shard leads. Each result follows its commit."""
-    call = ResultCollector(len(request.markers), lambda results: exchange.reply([results]))
+    call = ResultCollector(
+        len(request.markers), lambda results: exchange.reply(Results(results=results))
+    )
     for slot, row in enumerate(request.markers):
         term = row.coordinator_term % 2**31
         # The serial numbers the transactions of a producer that keeps its epoch.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.topic_roles import role_by_name
 from aegis_cluster.broker.command_log import Coordinators
@@ -145,18 +145,19 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         lacking = coordinator.lacking_markers(txn.name)
         age_ms = coordinator.partition.time.age(txn.since_ms) if txn.since_ms else 0
         return messages.TransactionState(
-            *txn.identity,
-            txn.phase,
-            txn.timeout_ms,
-            age_ms,
-            txn.client,
-            tuple(
+            producer=txn.identity.producer,
+            epoch=txn.identity.epoch,
+            phase_number=txn.phase,
+            timeout_ms=txn.timeout_ms,
+            age_ms=age_ms,
+            client=txn.client,
+            parts=tuple(
                 messages.TransactionParticipant(*part.name, txn.is_decided and part not in lacking)
                 for part in txn.participants
             ),
-            tuple(messages.PastTransaction(*past) for past in txn.outcomes),
-            self._env.context.me.node,
-            txn.serial,  # the number of the transaction within its epoch
+            past=tuple(messages.PastTransaction(*past) for past in txn.outcomes),
+            coordinator=self._env.context.me.node,
+            serial=txn.serial,
         )
 
 
@@ -164,33 +165,37 @@ def _known_outcomes(
     coordinator: TransactionCoordinator, request: messages.AskOutcomes
 ) -> messages.KnownOutcomes:
     return messages.KnownOutcomes(
-        recovered.known_outcomes(coordinator.state_machine.table.transactions.values(), request)
+        fates=recovered.known_outcomes(
+            coordinator.state_machine.table.transactions.values(), request
+        )
     )
 
 
 def _owner(coordinator: TransactionCoordinator, request: messages.AskOwner) -> messages.Owner:
-    return messages.Owner(coordinator.state_machine.table.names.get(request.producer, ""))
+    return messages.Owner(
+        transactional_id=coordinator.state_machine.table.names.get(request.producer, "")
+    )
 
 
 def _page(
     coordinator: TransactionCoordinator,
     request: messages.ListTransactions,
     sees: Callable[[str], bool],
-) -> list[Any]:
+) -> messages.ListedTransactions:
     transactions = coordinator.state_machine.table.transactions
     age = coordinator.partition.time.age
     names = sorted(name for name in transactions if name > request.after and sees(name))
     listed = [transactions[name] for name in names[: request.count]]
     rows = [
-        [
-            txn.name,
-            int(txn.phase),
-            age(txn.since_ms) if txn.since_ms else 0,
-            len(txn.participants),
-            txn.client,
-            txn.identity.producer,
-            txn.last_committed,
-        ]
+        messages.ListedTransaction(
+            name=txn.name,
+            phase_number=int(txn.phase),
+            age_ms=age(txn.since_ms) if txn.since_ms else 0,
+            parts=len(txn.participants),
+            client=txn.client,
+            producer=txn.identity.producer,
+            committed=txn.last_committed,
+        )
         for txn in listed
     ]
-    return [rows, len(names) > request.count]
+    return messages.ListedTransactions(transactions=tuple(rows), more=len(names) > request.count)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.network.supervisor_channel import SupervisorChannel
 from aegis_cluster.errors import NotReady
+from aegis_cluster.wire.messages.records import View
 from aegis_cluster.wire.protocol import Api
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ class SimulatedSupervisor(SupervisorChannel):
             for other in self._nodes
         ]
         is_up = 2 * sum(map(self._hears, self._nodes)) > len(nodes)
-        exchange.reply([{"state": "up" if is_up else "down", "nodes": nodes}])
+        exchange.reply(View(view={"state": "up" if is_up else "down", "nodes": nodes}))
 
     def _hears(self, other: SimulatedNode) -> bool:
         is_cut = self._node.network.is_cut(other.number, self._node.number)

@@ -10,11 +10,11 @@ types state the limits, and `read` checks them.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Any, ClassVar, Generic, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, Generic, Self, TypeVar, get_args
 
 import msgspec
 from msgspec import UNSET, Meta
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from aegis_cluster.ids import LogId, TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, KAFKA_NAME_BYTES_MAX, TOPIC_NAME_CHARS_MAX
@@ -49,6 +49,16 @@ class Message(msgspec.Struct, array_like=True):
         """Yield the fields as they are sent, without trailing ones that are `UNSET`."""
         fields = astuple(self)
         return iter(fields[: fields.index(UNSET)] if UNSET in fields else fields)
+
+    def without_defaults(self) -> Self:
+        """Return a copy to send, which leaves out the trailing fields that have their defaults."""
+        unset = {}
+        defaults = reversed(self.__struct_defaults__)
+        for name, default in zip(reversed(self.__struct_fields__), defaults, strict=False):
+            if getattr(self, name) != default:
+                break
+            unset[name] = UNSET
+        return replace(self, **unset)
 
 
 class EmptyReply(Message):

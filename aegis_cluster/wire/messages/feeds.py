@@ -8,7 +8,6 @@ from aegis_cluster.limits import (
     FEED_MARK_BYTES_MAX,
 )
 from aegis_cluster.wire.messages.base import (
-    EmptyReply,
     Log,
     Message,
     Number,
@@ -56,7 +55,14 @@ class FenceFeed(Request[FeedPosition]):
     writer: Writer
 
 
-class AppendToFeed(Request[EmptyReply]):
+class AppendedToFeed(Message):
+    """The offset and time of an append. The offset is -1 if it had no batch."""
+
+    offset: int
+    time_ms: Number
+
+
+class AppendToFeed(Request[AppendedToFeed]):
     """Append the attached record batch, if there is one, and move the position."""
 
     api = Api.FEED_APPEND

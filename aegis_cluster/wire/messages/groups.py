@@ -146,22 +146,35 @@ class CommitOffsets(GroupRequest[EmptyReply]):
     producer_epoch: ProducerEpoch | UnsetType = UNSET
 
 
-class GroupPosition(PartitionItem):
+class BriefPosition(PartitionItem):
     """A group's position in one partition.
 
     offset: the next one to read, `NO_POSITION` or `FROM_BEGINNING`.
     time_ms: time of the commit.
+    """
+
+    offset: Annotated[int, Meta(ge=FROM_BEGINNING)]
+    time_ms: Number
+
+
+class GroupPosition(BriefPosition):
+    """A position with the details that a coordinator sends only if they are asked for.
+
     leader_epoch, note: the leader epoch and metadata of a Kafka client's commit.
     is_pending: a transaction may still change it.
     is_reset: it was committed by no member.
     """
 
-    offset: Annotated[int, Meta(ge=FROM_BEGINNING)]
-    time_ms: Number
     leader_epoch: int = -1
     note: Text = ""
     is_pending: bool = False
     is_reset: bool = False
+
+
+class CommittedPositions(Message):
+    """The `GroupPositions` that a coordinator sends before ACLs hide any of them."""
+
+    positions: list[BriefPosition]
 
 
 class GroupPositions(Message):

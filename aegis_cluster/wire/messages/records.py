@@ -198,6 +198,7 @@ class Finalize(Request[Finalized]):
 
 class FreshProducer(Message):
     producer_id: Number
+    epoch: Number = 0
 
 
 class InitProducer(Request[FreshProducer]):
@@ -341,30 +342,41 @@ class LeaseAction(Request[LeaseState]):
 # ---- offsets
 
 
-class FoundOffsets(Message):
+class FoundEnds(Message):
+    """The result of `ListOffsets` for one partition. Its subclasses add what a request asks for."""
+
+    code: Number
+    log_start: Number
+    high_watermark: Number
+    last_stable_offset: Number
+
+
+class FoundOffsets(FoundEnds):
     """Offsets of one partition.
 
     at_time: offset of the first batch with a message of the requested time or later; None if there
         is none.
     """
 
-    code: Number
-    log_start: Number
-    high_watermark: Number
-    last_stable_offset: Number
     at_time: Number | None = None
 
 
-class FoundHistory(FoundOffsets):
-    """The history of a log, with which a checkpoint is compared. The releases up to 0.3 send only
-    the offsets.
+class FoundTerms(FoundOffsets):
+    """The terms of a log. The releases up to 0.3 send only the offsets.
 
     removed_end: the offset after the last record below the log's start.
-    fingerprint, is_aborted: of the batch before the requested offset, unless it is gone.
     """
 
     removed_end: Number | None = None
     terms: tuple[TermSpan, ...] = ()
+
+
+class FoundHistory(FoundTerms):
+    """The history of a log, with which a checkpoint is compared.
+
+    fingerprint, is_aborted: of the batch before the requested offset, unless it is gone.
+    """
+
     fingerprint: Number = 0
     is_aborted: bool = False
     unread_end: Number = 0

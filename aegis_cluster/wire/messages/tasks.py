@@ -264,7 +264,7 @@ class QueueProgress(Message):
     open: tuple[Number, ...] = ()
 
 
-class TaskViews(Message):
+class TaskStates(Message):
     """The reply to `AskTasks`.
 
     unsent: the log indexes of the topic's batches of tasks that may not have reached `__later+`.
@@ -275,7 +275,7 @@ class TaskViews(Message):
     unsent: tuple[Number, ...] = ()
 
 
-class AskTasks(TaskRequest[TaskViews]):
+class AskTasks(TaskRequest[TaskStates]):
     """Describe tasks. Without any, the reply has the queue's progress, and what is unsent."""
 
     api = Api.TASK_DESCRIBE

@@ -20,7 +20,7 @@ from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
 from aegis_cluster.broker.subscriptions import dispatcher, spilling
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import batch_header, encode_batch
-from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelDelayed, ForwardBatch
+from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelDelayed, Cancelled, ForwardBatch
 from tests.broker.delayed.cluster import site_of
 from tests.broker.delayed.model import batch_of, message
 
@@ -113,7 +113,7 @@ def test_cancels_of_one_moment_get_one_answer_each(site, rounds, monkeypatch):
     site.wait(1)
     exchanges = [cancel(site, receipt) for receipt in receipts]
     site.wait(0.2)
-    assert list(map(answers, exchanges)) == [[[n in (0, 2, 3)]] for n in range(5)]
+    assert list(map(answers, exchanges)) == [[Cancelled(n in (0, 2, 3))] for n in range(5)]
     assert max(len(call.kwargs["inputs"].cancels) for call in rounds.mock_calls) == 2
 
 

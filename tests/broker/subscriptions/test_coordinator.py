@@ -101,7 +101,7 @@ def test_an_acknowledgement_with_a_current_and_an_expired_lock_is_accepted(
     marks = [*(marks if good_first else reversed(marks)), SettleRange("ack", LOG, 1, 2, 1, 0, "")]
     exchange = model.settle_all("a", 1, *marks)
     model.partition.commit()
-    assert exchange.answer == [[OffsetRun(LOG, 1, 2)], []]
+    assert exchange.answer == [[[LOG, 1, 2]], []]
 
 
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(1, 6))))

@@ -173,7 +173,7 @@ def test_a_message_that_cannot_be_parked_can_still_be_acknowledged(
     assert accepted(model, "a", "park", 0, 1)
     exchange = model.settle("a", "park", 1, 1)
     model.partition.commit()
-    assert exchange.answer == [[(LOG, 1, 2)], [(LOG, 1, 2)]]
+    assert exchange.answer == [[[LOG, 1, 2]], [[LOG, 1, 2]]]
     assert accepted(model, "a", "ack", 1, 1), "the message is still held"
 
 

@@ -35,7 +35,7 @@ def candidates(table: TaskTable, queue: Deliveries | None, request: ListTasks) -
     floor = highest.pop()[0] if len(highest) > request.count else 0
     # Spans that end together must not stop the paging.
     floor = min(floor, max(0, request.below - 1))
-    return Candidates(tuple((first, end) for end, first in highest), floor)
+    return Candidates(spans=tuple((first, end) for end, first in highest), floor=floor)
 
 
 def _in_table(table: TaskTable, log: LogId, state: str) -> Iterator[Span]:

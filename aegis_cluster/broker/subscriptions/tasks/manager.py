@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.subscriptions.commands import TaskChanges, TaskCommand, TaskTableState
 from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.errors import AegisError
     from aegis_cluster.ids import LogId, LogIndex
+    from aegis_cluster.wire.messages.base import Message
 
 
 class TaskManager:
@@ -43,7 +44,7 @@ class TaskManager:
         self,
         table: TaskTable,
         time: LogClock,
-        answer: Callable[[TaskManager, Exchange, Iterable[Any]], None],
+        answer: Callable[[TaskManager, Exchange, Message], None],
         *,
         is_written: bool,
     ) -> None:
@@ -87,7 +88,7 @@ class TaskManager:
     def log_ms(self) -> int:
         return self._time.now()
 
-    def answer(self, exchange: Exchange, reply: Iterable[Any]) -> None:
+    def answer(self, exchange: Exchange, reply: Message) -> None:
         """Reply once all that was decided so far is committed. Every request may be repeated."""
         self._answer(self, exchange, reply)
 
@@ -180,8 +181,10 @@ def confirmation_of(view: TaskView, dispatcher: TaskDispatcher | None, now_ms: i
     """Return whether a worker may still begin a task that has ended."""
     position = position_in(view.key)
     if dispatcher is None or position is None:
-        return EndTaskReply(view)
+        return EndTaskReply(view=view)
     # `stopping` has the cancelled tasks whose workers do not know yet.
     return EndTaskReply(
-        view, position not in dispatcher.stopping, dispatcher.may_start_for_ms(position, now_ms)
+        view=view,
+        is_worker_notified=position not in dispatcher.stopping,
+        may_start_for_ms=dispatcher.may_start_for_ms(position, now_ms),
     )

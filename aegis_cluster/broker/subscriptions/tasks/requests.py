@@ -38,6 +38,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.limits import KIB, MIB, TASK_PROGRESS_BYTES_MAX, TASK_VALUE_BYTES_MAX
 from aegis_cluster.wire.messages import tasks as messages
+from aegis_cluster.wire.messages.base import EmptyReply
 from aegis_cluster.wire.messages.delayed import SCHEDULE
 from aegis_cluster.wire.messages.tasks import State, is_value, position_in, read_part
 from aegis_cluster.wire.protocol import buffer_at
@@ -130,7 +131,7 @@ class TaskRequests:
         coordinator, manager = self._manager(request)
         if not manager.is_written:
             coordinator.append_for(manager, [])
-        manager.answer(exchange, [])
+        manager.answer(exchange, EmptyReply())
 
     def _bind(self, exchange: Exchange, request: messages.BindTasks) -> None:
         coordinator, manager = self._manager(request)
@@ -141,7 +142,7 @@ class TaskRequests:
         is_renamed = request.is_new and handler == table.handler != ""
         succeeds = is_renamed and (queue is None or not coordinator.is_in_use(queue))
         if not (manager.is_written or request.creates):
-            manager.answer(exchange, [""])
+            manager.answer(exchange, messages.TaskTableOwner(name=""))
         elif request.name == request.queue:
             if handler not in ("", table.handler):
                 coordinator.append_for(
@@ -150,11 +151,11 @@ class TaskRequests:
                 )
             elif not manager.is_written:
                 coordinator.append_for(manager, [])
-            manager.answer(exchange, [request.name])
+            manager.answer(exchange, messages.TaskTableOwner(name=request.name))
         elif not succeeds and (queue is not None or request.is_new):
             if not manager.is_written:
                 coordinator.append_for(manager, [])
-            manager.answer(exchange, [request.name])
+            manager.answer(exchange, messages.TaskTableOwner(name=request.name))
         else:
             if succeeds and queue is not None:
                 coordinator.note_finished(manager, queue.state.settled_runs())
@@ -171,7 +172,7 @@ class TaskRequests:
     def _receive(self, exchange: Exchange, request: messages.TransferTable) -> None:
         coordinator, manager = self._any_manager(request)
         transfer.receive(coordinator, manager, request, bytes(buffer_at(exchange.parts, 0, "page")))
-        manager.answer(exchange, [])
+        manager.answer(exchange, EmptyReply())
 
     # ---- tasks
 
@@ -207,7 +208,7 @@ class TaskRequests:
             machine = manager.machine(coordinator.deliveries_of(manager), lookup)
             answers = machine.enqueue(request.tasks, schedules)
             coordinator.apply_effects(manager, machine.effects)
-            manager.answer(exchange, [answers])
+            manager.answer(exchange, messages.Enqueued(tasks=tuple(answers)))
             if machine.effects.claims.entries:
                 coordinator.serve_tasks(manager)
             send = partial(self._outbox_sender.send, coordinator)
@@ -259,8 +260,9 @@ class TaskRequests:
                 )
                 for log, of_log in progress.items()
             ]
+            unsent = () if request.keys else tuple(coordinator.unsent_of(manager))
             manager.answer(
-                exchange, [views, reach, () if request.keys else coordinator.unsent_of(manager)]
+                exchange, messages.TaskStates(views=tuple(views), reach=tuple(reach), unsent=unsent)
             )
 
         self._with_rows(exchange, coordinator, manager, request.keys, describe, REPLY_BYTES)
@@ -323,7 +325,14 @@ class TaskRequests:
                     unconfirmed.append(view.key)
                 elif view.state == State.PLACED:
                     placed.append(TaskRecords.decode(view.rows).target)
-            manager.answer(exchange, [len(machine.effects.records), placed, unconfirmed])
+            manager.answer(
+                exchange,
+                messages.CancelledTasks(
+                    count=len(machine.effects.records),
+                    placed=tuple(placed),
+                    unconfirmed=tuple(unconfirmed),
+                ),
+            )
 
         self._with_rows(exchange, coordinator, manager, request.keys, cancel)
 
@@ -338,7 +347,7 @@ class TaskRequests:
         self._subscriptions.repairs.resolve_task(exchange, queue, request)
 
     def _log_start(self, exchange: Exchange, request: messages.AskLogStart) -> None:
-        exchange.reply([self._env.leader(request.log).log_start_offset])
+        exchange.reply(messages.LogStart(offset=self._env.leader(request.log).log_start_offset))
 
     def _watch(self, exchange: Exchange, request: messages.WatchTasks) -> None:
         coordinator, manager = self._manager(request)
@@ -358,7 +367,7 @@ class TaskRequests:
             changed = values.change(manager.table, lookup, request.changes, data, manager.log_ms)
             machine.effects.records, numbers = changed
             coordinator.apply_effects(manager, machine.effects)
-            manager.answer(exchange, [numbers])
+            manager.answer(exchange, messages.Counted(numbers=tuple(numbers)))
 
         self._with_rows(exchange, coordinator, manager, values.keys_of(request.changes), change)
 
@@ -373,7 +382,7 @@ class TaskRequests:
             machine = live.manager.machine(live.deliveries)
             machine.note_progress(position, progress)
             live.coordinator.apply_effects(live.manager, machine.effects)
-        live.answer(exchange, [is_held])
+        live.answer(exchange, messages.Noted(is_held=is_held))
 
     # ---- regular work
 

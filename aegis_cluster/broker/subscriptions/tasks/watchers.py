@@ -67,7 +67,7 @@ class Watchers:
         watcher = watcher or WaitingClient(request.watcher, exchange.client.key)
         if request.number != watcher.number + 1:
             self.remove(watcher, None)
-            exchange.reply(WatchReply((), is_lost=True))
+            exchange.reply(WatchReply(views=(), is_lost=True))
             return None
         if len(self.by_key) + len(request.added) > TASKS_WATCHED_MAX:
             raise Throttled(f"Clients wait for {len(self.by_key):,} tasks of {request.topic}.")
@@ -141,7 +141,7 @@ class Watchers:
         if exchange is not None and error is not None:
             exchange.refuse(error)
         elif exchange is not None:
-            exchange.reply(WatchReply((), is_lost=True))
+            exchange.reply(WatchReply(views=(), is_lost=True))
 
     def _forget(self, watcher: WaitingClient, key: str) -> None:
         if key in watcher.keys:
@@ -158,4 +158,4 @@ class Watchers:
             del watcher.ready[:TASKS_AT_ONCE_MAX]
             watcher.size = watcher.size if watcher.ready else 0
             watcher.until_ms = now_ms + SILENCE_MS
-            self._answer(exchange, WatchReply(views))
+            self._answer(exchange, WatchReply(views=views))
