@@ -1,113 +1,29 @@
-"""The options of a topic, and its creation."""
+"""The creation of topics."""
 
 from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.arguments import INTEGER_MAX
 from aegis_cluster.basics.lazy_imports import lazy_imports
-from aegis_cluster.basics.options import (
-    ANY_DURATION,
-    ANY_SIZE,
-    TEXT,
-    Options,
-    integer,
-    option,
-    or_unlimited,
-    plain_value,
-)
-from aegis_cluster.basics.options import UNLIMITED as UNLIMITED  # other packages import it here
-from aegis_cluster.basics.quantities import duration_text
+from aegis_cluster.basics.options import UNLIMITED as UNLIMITED
 from aegis_cluster.basics.topic_roles import USER, Role
 from aegis_cluster.client.connection import dry_run
-from aegis_cluster.errors import AegisError, ConfigError, InvalidTopic, OutcomeUnknown, TopicExists
+from aegis_cluster.errors import AegisError, InvalidTopic, OutcomeUnknown, TopicExists
 from aegis_cluster.ids import is_internal_topic
-from aegis_cluster.limits import TOMBSTONE_RETENTION_MS_DEFAULT
+from aegis_cluster.wire.topic_options import OPTIONS, STORED_OPTIONS
+from aegis_cluster.wire.topic_options import TOPIC_KIND as TOPIC_KIND
+from aegis_cluster.wire.topic_options import TopicChanges as TopicChanges
+from aegis_cluster.wire.topic_options import TopicConfig as TopicConfig
+from aegis_cluster.wire.topic_options import TopicOptions as TopicOptions
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.quantities import Seconds, Size
     from aegis_cluster.client.session import Session
-    from aegis_cluster.config import StreamingConfig
-    from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
-
-TOPIC_KIND: Final = "topic"
+    from aegis_cluster.wire.descriptions import TopicInfo
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class TopicConfig(Options):
-    """The options of a topic. None means the default, which is given here in brackets.
-
-    partitions: the number of partitions (1).
-    replication_factor: the number of replicas (3, or the number of nodes if that is less).
-    retention: the time for which messages are stored (`"7d"`; `"unlimited"` for events).
-    retention_bytes: the largest size of each partition (`"unlimited"`).
-    compression: how producers without this option compress batches (`"none"`).
-    max_message_size: the largest size of a message (`"1MB"`).
-    cleanup: (`"delete"`) removes messages older than `retention`, `"compact"` keeps the latest
-        message of each key, whatever its age, and `"compact,delete"` does both. In a compacted
-        topic every message has a key. A message with the payload None, a tombstone, deletes its
-        key, and is itself removed after `tombstone_retention` (`"1d"`), so that readers see it.
-    """
-
-    partitions: int | None = option(integer(1, INTEGER_MAX))
-    replication_factor: int | None = option(integer(1, INTEGER_MAX))
-    retention: Seconds | None = option(or_unlimited(ANY_DURATION))
-    retention_bytes: Size | None = option(or_unlimited(ANY_SIZE))
-    cleanup: str | None = option(TEXT)
-    compression: str | None = option(TEXT)
-    max_message_size: Size | None = option(ANY_SIZE)
-    kind: str = option(TEXT, TOPIC_KIND)
-    tombstone_retention: Seconds | None = option(ANY_DURATION)
-
-    def settings(self, defaults: StreamingConfig | None = None) -> TopicSettings:
-        """The options as numbers, in bytes and milliseconds."""
-        from aegis_cluster.config import StreamingConfig
-        from aegis_cluster.wire.descriptions import EVENT_STORE, TopicSettings
-
-        defaults = defaults or StreamingConfig()
-        kept_ms = None if self.kind == EVENT_STORE else defaults.default_retention_ms
-        words = sorted(word.strip() for word in (self.cleanup or "delete").split(","))
-        return TopicSettings(
-            kind=self.kind,
-            retention_ms=plain_value(self, "retention", kept_ms),
-            retention_bytes=plain_value(self, "retention_bytes"),
-            cleanup=",".join(words),
-            compression=self.compression or "none",
-            max_message_bytes=plain_value(self, "max_message_size", defaults.max_message_bytes),
-            tombstone_retention_ms=plain_value(
-                self, "tombstone_retention", TOMBSTONE_RETENTION_MS_DEFAULT
-            ),
-        )
-
-    def changed_settings(self) -> dict[str, Any]:
-        """The options that are not None, as fields of `TopicSettings`, to alter a topic.
-
-        Raises `ConfigError` for a kind, which cannot be changed.
-        """
-        if self.kind != TOPIC_KIND:
-            raise ConfigError(f"kind = {self.kind!r}: a topic keeps its kind.", key="kind")
-        wanted = self.settings()
-        return {
-            field: getattr(wanted, field)
-            for name, field in _SETTINGS.items()
-            if getattr(self, name) is not None
-        }
-
-
-_SETTINGS: Final = {
-    "retention": "retention_ms",
-    "retention_bytes": "retention_bytes",
-    "cleanup": "cleanup",
-    "compression": "compression",
-    "max_message_size": "max_message_bytes",
-    "tombstone_retention": "tombstone_retention_ms",
-}
 
 
 async def create_topic(
@@ -198,8 +114,9 @@ def _warn_of_differences(topic: TopicInfo, chosen: TopicConfig) -> None:
     pairs: dict[str, tuple[object, object]] = {
         "partitions": (len(topic.partitions), chosen.partitions),
         "replication_factor": (topic.replication_factor, chosen.replication_factor),
-        **{name: (getattr(present, key), getattr(wanted, key)) for name, key in _SETTINGS.items()},
     }
+    for name, declared in STORED_OPTIONS.items():
+        pairs[name] = getattr(present, declared.setting), getattr(wanted, declared.setting)
     if chosen.kind != TOPIC_KIND:
         pairs["kind"] = present.kind, chosen.kind
     differences = [
@@ -217,28 +134,7 @@ def _warn_of_differences(topic: TopicInfo, chosen: TopicConfig) -> None:
 
 
 def _shown(name: str, value: Any) -> str:
-    if value is None:
-        return UNLIMITED
-    return duration_text(value) if _SETTINGS.get(name, "").endswith("_ms") else str(value)
-
-
-class TopicChanges(TypedDict, total=False):
-    """Keywords of `alter_topic`; each as in `TopicConfig`."""
-
-    partitions: int | None
-    replication_factor: int | None
-    retention: Seconds | None
-    retention_bytes: Size | None
-    cleanup: Literal["delete", "compact", "compact,delete", "delete,compact"] | None
-    compression: Literal["none", "gzip", "snappy", "lz4", "zstd"] | None
-    max_message_size: Size | None
-    tombstone_retention: Seconds | None
-
-
-class TopicOptions(TopicChanges, total=False):
-    """Keywords of `create_topic`; each as in `TopicConfig`."""
-
-    kind: str
+    return OPTIONS[name].text(value) if name in OPTIONS else str(value)
 
 
 if not TYPE_CHECKING:

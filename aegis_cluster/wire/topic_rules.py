@@ -13,12 +13,12 @@ from aegis_cluster.ids import (
     is_internal_topic,
 )
 from aegis_cluster.limits import (
-    MESSAGE_BYTES_MAX,
     REPLICATION_FACTOR_MAX,
     TOPIC_NAME_CHARS_MAX,
     TOPIC_PARTITIONS_MAX,
 )
 from aegis_cluster.wire.descriptions import EVENT_STORE
+from aegis_cluster.wire.topic_options import STORED_OPTIONS
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicSettings
@@ -33,8 +33,6 @@ _KAFKAS: Final = (
 """Tools take these for Kafka's own topics."""
 PLAIN: Final = "topic"
 _KINDS: Final = (PLAIN, EVENT_STORE, "cdc")
-_CLEANUPS: Final = ("delete", "compact", "compact,delete")
-_COMPRESSIONS: Final = ("none", "gzip", "snappy", "lz4", "zstd")
 
 
 def is_topic_name(name: str) -> bool:
@@ -92,28 +90,32 @@ def check_schemas_topic(name: str, partitions: int, settings: TopicSettings) -> 
 
 def check_settings(name: str, settings: TopicSettings) -> None:
     """Raise `InvalidTopic` unless a topic may have these settings."""
-    for what, value, allowed in (
-        ("kind", settings.kind, _KINDS),
-        ("cleanup", settings.cleanup or "delete", _CLEANUPS),  # Kafka's empty policy keeps all
-        ("compression", settings.compression, _COMPRESSIONS),
-    ):
-        if value not in allowed:
-            raise InvalidTopic(
-                f"Topic {name!r}: {what} {value!r} is not possible; use {' or '.join(allowed)}."
-            )
+    _check_choice(name, "kind", settings.kind, _KINDS)
+    for option, declared in STORED_OPTIONS.items():
+        value = getattr(settings, declared.setting)
+        if not declared.choices:
+            _check_bounds(name, option, value, *declared.bounds)
+        elif value or option != "cleanup":  # Kafka's empty policy keeps everything
+            _check_choice(name, option, value, declared.choices)
     if settings.compacts and settings.kind != PLAIN:
         raise InvalidTopic(
             f"Topic {name!r} is of kind {settings.kind!r}, which needs all of its records: it"
             " cannot be compacted."
         )
-    if not 1 <= settings.max_message_bytes <= MESSAGE_BYTES_MAX:
+
+
+def _check_choice(topic: str, option: str, value: str, choices: tuple[str, ...]) -> None:
+    if value not in choices:
         raise InvalidTopic(
-            f"Topic {name!r}: max_message_size {settings.max_message_bytes} is not possible;"
-            f" 1 to {MESSAGE_BYTES_MAX} bytes are."
+            f"Topic {topic!r}: {option} {value!r} is not possible; use {' or '.join(choices)}."
         )
-    for what, limit in (
-        ("retention", settings.retention_ms),
-        ("retention_bytes", settings.retention_bytes),
-    ):
-        if limit is not None and limit < 1:
-            raise InvalidTopic(f"Topic {name!r}: {what} must be positive, or absent for no limit.")
+
+
+def _check_bounds(topic: str, option: str, value: int | None, low: int, high: int | None) -> None:
+    if value is None or low <= value <= (value if high is None else high):
+        return
+    if high is None:
+        raise InvalidTopic(f"Topic {topic!r}: {option} must be positive, or absent for no limit.")
+    raise InvalidTopic(
+        f"Topic {topic!r}: {option} {value} is not possible; {low} to {high} bytes are."
+    )

@@ -117,6 +117,6 @@ def build_editable(
 
 def build_sdist(sdist_directory: str, config_settings: Any = None) -> str:
     name = _setuptools().build_sdist(sdist_directory, config_settings)
-    backend = [ROOT / "tools/__init__.py", *sorted(ROOT.glob("tools/backend/*.py"))]
+    backend = [ROOT / "tools/__init__.py", *sorted(ROOT.glob("tools/backend/*.*"))]
     archives.add_to_sdist(Path(sdist_directory, name), ROOT, backend)
     return name

@@ -1,4 +1,4 @@
-"""Lets mypyc translate the modules that `[tool.aegis]` in pyproject.toml lists into C.
+"""Lets mypyc translate the modules that `settings.toml` lists into C.
 
 The idea: mypyc reads a copy of the package, in which all other modules are only outlines. Checking
 their functions would take longer than the translation.
@@ -38,7 +38,7 @@ MYPY_OPTIONS: Final = (
 
 
 def settings() -> dict[str, list[str]]:
-    return tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["aegis"]
+    return tomllib.loads(Path(__file__).with_name("settings.toml").read_text("utf-8"))
 
 
 def hot_modules() -> list[str]:

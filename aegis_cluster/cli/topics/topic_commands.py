@@ -19,7 +19,7 @@ from aegis_cluster.cli.topics.topic_report import (
     show_topics,
 )
 from aegis_cluster.errors import NotReady
-from aegis_cluster.monitoring.explain.topics import settings_in_words
+from aegis_cluster.wire.topic_options import OPTIONS, TopicOption, Unit, settings_in_words
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -39,51 +39,29 @@ def _with_unit(_context: click.Context, _option: click.Parameter, text: str | No
     return text
 
 
-def _settings(*, partitions: str, replication_factor: str, new: bool) -> Callable[..., Any]:
-    """The options of `create` and `alter`, with the default values that new topics have."""
-
-    def default(value: str) -> str:
-        return f"  [default: {value}]" if new else ""
-
-    unlimited = "" if new else ', or "unlimited"'
-    options = (
-        click.option("--partitions", type=click.IntRange(min=1), help=partitions),
-        click.option("--replication-factor", type=click.IntRange(min=1), help=replication_factor),
-        click.option(
-            "--retention",
-            callback=_with_unit,
-            metavar="DURATION",
-            help=f'How long messages are kept, such as "7d"{unlimited}.',
-        ),
-        click.option(
-            "--retention-bytes",
-            metavar="SIZE",
-            help=f'How much each partition keeps, such as "10GB"{unlimited}.',
-        ),
-        click.option(
-            "--cleanup",
-            type=click.Choice(["delete", "compact", "compact,delete"]),
-            help="Delete old messages, or keep the newest of each key." + default("delete"),
-        ),
-        click.option(
-            "--tombstone-retention",
-            callback=_with_unit,
-            metavar="DURATION",
-            help='How long a compacted topic keeps messages without a payload, such as "1d".',
-        ),
-        click.option(
-            "--compression",
-            type=click.Choice(["none", "lz4", "zstd"]),
-            help="How producers compress batches." + default("none"),
-        ),
-        click.option(
-            "--max-message-size", metavar="SIZE", help='The largest message, such as "1MB".'
-        ),
+def _flag(name: str, declared: TopicOption, *, shows_default: bool) -> Callable[..., Any]:
+    by_unit: dict[Unit, dict[str, Any]] = {
+        Unit.COUNT: {"type": click.IntRange(min=1)},
+        Unit.DURATION: {"metavar": "DURATION", "callback": _with_unit},
+        Unit.SIZE: {"metavar": "SIZE"},
+        Unit.WORD: {"type": click.Choice(declared.choices)},
+    }
+    example = {Unit.DURATION: ', such as "12h"', Unit.SIZE: ', such as "5MB"'}.get(
+        declared.unit, ""
+    )
+    unlimited = ', or "unlimited"' if declared.may_be_unlimited else ""
+    default = f"  [default: {declared.default}]" if shows_default else ""
+    return click.option(
+        f"--{name.replace('_', '-')}",
+        help=f"{declared.help}{example}{unlimited}.{default}",
+        **by_unit[declared.unit],
     )
 
+
+def _topic_options(*, shows_defaults: bool) -> Callable[..., Any]:
     def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
-        for option in reversed(options):
-            command = option(command)
+        for name, declared in reversed(OPTIONS.items()):
+            command = _flag(name, declared, shows_default=shows_defaults)(command)
         return command
 
     return decorate
@@ -91,7 +69,7 @@ def _settings(*, partitions: str, replication_factor: str, new: bool) -> Callabl
 
 @topic.command()
 @click.argument("name")
-@_settings(partitions="[default: 1]", replication_factor="[default: min(3, nodes)]", new=True)
+@_topic_options(shows_defaults=True)
 @click.option("--if-not-exists", is_flag=True, help="Succeed if the topic exists already.")
 @cluster_command()
 async def create(
@@ -177,11 +155,7 @@ async def describe(engine: StreamingEngine, name: str) -> Output:
 
 @topic.command()
 @click.argument("name")
-@_settings(
-    partitions="The new number, which cannot be smaller.",
-    replication_factor="The new number of replicas.",
-    new=False,
-)
+@_topic_options(shows_defaults=False)
 @cluster_command()
 async def alter(engine: StreamingEngine, name: str, **settings: Any) -> Output:
     """Change settings of the topic NAME immediately; the others stay as they are.

@@ -31,6 +31,7 @@ from aegis_cluster.security.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode
 from aegis_cluster.security.acl.rules import decide_for_any
 from aegis_cluster.wire.messages.moves import AskMoves, Moves
 from aegis_cluster.wire.messages.records import AskView
+from aegis_cluster.wire.topic_options import OPTIONS
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
@@ -55,6 +56,10 @@ async def me(watch: ClusterMonitor, call: HttpCall) -> shapes.Me:
         has_acls=metadata.has_acls or acls.mode is Mode.ENFORCE,
         may_create=access.permits(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME)
         or decide_for_any(acls.rules, access.caller, Operation.CREATE, Kind.TOPIC).is_allowed,
+        topic_options=[
+            shapes.FormField(name, row.label, row.unit.name.lower(), row.default, row.choices)
+            for name, row in OPTIONS.items()
+        ],
     )
 
 

@@ -8,14 +8,25 @@ A shard is a worker process of a node, and a feed is the topic of a CDC connecto
 from datetime import datetime
 from typing import Annotated, Any, Literal
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, defstruct
 
 from aegis_cluster.client.message_json import Binary
 from aegis_cluster.http.data.shapes import Problem
 from aegis_cluster.limits import GROUP_COMMIT_POSITIONS_MAX
 from aegis_cluster.monitoring import model
+from aegis_cluster.wire.topic_options import OPTIONS, Unit
 
 _Number = Annotated[int, Meta(ge=0, lt=2**62)]
+
+
+class FormField(Struct):
+    """An option of topics, as the forms show it. `unit` is count, duration, size or word."""
+
+    name: str
+    label: str
+    unit: str
+    default: str
+    choices: tuple[str, ...]
 
 
 class Me(Struct):
@@ -30,6 +41,7 @@ class Me(Struct):
     sees_nodes: bool
     has_acls: bool = False
     may_create: bool = False
+    topic_options: list[FormField] = []
 
 
 class Disk(Struct):
@@ -185,23 +197,26 @@ class TopicDetails(TopicRow):
     queues: list[str] | None = None
 
 
-class TopicOptions(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The options of `aegis topic alter`, such as {"retention": "7d"}. Others do not change."""
+def _topic_body(name: str, description: str, *required: tuple[str, type]) -> type[Struct]:
+    types = {Unit.COUNT: int, Unit.SIZE: str | int}
+    optional = [(key, types.get(row.unit, str) | None, None) for key, row in OPTIONS.items()]
+    return defstruct(
+        name,
+        [*optional, *required],
+        namespace={"__doc__": description},
+        module=__name__,
+        forbid_unknown_fields=True,
+        kw_only=True,
+    )
 
-    partitions: int | None = None
-    replication_factor: int | None = None
-    retention: str | None = None
-    retention_bytes: str | int | None = None
-    cleanup: str | None = None
-    tombstone_retention: str | None = None
-    compression: str | None = None
-    max_message_size: str | int | None = None
 
-
-class NewTopic(TopicOptions, kw_only=True):
-    """A topic to create, with the options of `aegis topic create`."""
-
-    name: str
+TopicOptions = _topic_body(
+    "TopicOptions",
+    'The options of `aegis topic alter`, such as {"retention": "7d"}. Others do not change.',
+)
+NewTopic = _topic_body(
+    "NewTopic", "A topic to create, with the options of `aegis topic create`.", ("name", str)
+)
 
 
 class Done(Struct):

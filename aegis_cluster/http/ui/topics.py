@@ -24,8 +24,8 @@ from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import filter_text, page, visibility
 from aegis_cluster.http.ui.watch import ANSWER_S
 from aegis_cluster.limits import CONNECTOR_SILENT_S
-from aegis_cluster.monitoring.explain.topics import settings_in_words
 from aegis_cluster.security.acl.model import Kind, Operation
+from aegis_cluster.wire.topic_options import settings_in_words
 from aegis_cluster.wire.view_topics import view_in
 
 if TYPE_CHECKING:

@@ -32,6 +32,7 @@ from aegis_cluster.kafka.admin.config_values import (
 )
 from aegis_cluster.wire import kafka_configs
 from aegis_cluster.wire.descriptions import TopicSettings, settings_with
+from aegis_cluster.wire.topic_options import STORED_OPTIONS, TopicOption
 from aegis_cluster.wire.topic_rules import check_settings
 
 DEFAULTS: Final = TopicSettings(retention_ms=StreamingConfig().default_retention_ms)
@@ -64,18 +65,26 @@ def _limit_text(limit: int | None) -> str:
     return str(-1 if limit is None else limit)
 
 
-SETTINGS: Final = {
-    "cleanup.policy": Setting("cleanup", lambda text: ",".join(sorted(items_of(text)))),
-    "compression.type": Setting(
-        "compression",
-        lambda text: "none" if text in ("producer", "uncompressed") else text,
-        lambda codec: "producer" if codec == "none" else codec,
-    ),
-    "delete.retention.ms": Setting("tombstone_retention_ms", int),
-    BATCH_BYTES: Setting("max_message_bytes", _size, _size_text),
-    "retention.bytes": Setting("retention_bytes", _limit, _limit_text),
-    "retention.ms": Setting("retention_ms", _limit, _limit_text),
+def _codec(text: str) -> str:
+    return "none" if text in ("producer", "uncompressed") else text
+
+
+_IRREGULAR: Final[dict[str, tuple[Callable[[str], Any], Callable[[Any], str]]]] = {
+    "cleanup.policy": (lambda text: ",".join(sorted(items_of(text))), str),
+    "compression.type": (_codec, lambda codec: "producer" if codec == "none" else codec),
+    BATCH_BYTES: (_size, _size_text),
 }
+
+
+def _setting(declared: TopicOption) -> Setting:
+    if declared.kafka_name in _IRREGULAR:
+        return Setting(declared.setting, *_IRREGULAR[declared.kafka_name])
+    if declared.may_be_unlimited:
+        return Setting(declared.setting, _limit, _limit_text)
+    return Setting(declared.setting, str if declared.choices else int)
+
+
+SETTINGS: Final = {declared.kafka_name: _setting(declared) for declared in STORED_OPTIONS.values()}
 _LAGS: Final = (kafka_configs.UNCOMPACTED_MS, kafka_configs.COMPACTION_LAG_MS)
 _NEVER_IGNORED: Final = (
     AFTER_MS,

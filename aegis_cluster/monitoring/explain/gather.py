@@ -57,10 +57,10 @@ from aegis_cluster.monitoring.explain.topics import (
     ObservedReader,
     ObservedTopic,
     explain_topic,
-    settings_in_words,
 )
 from aegis_cluster.monitoring.explain.transactions import explain_transaction
 from aegis_cluster.wire.partitioner import partition_for
+from aegis_cluster.wire.topic_options import settings_in_words
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import OffsetBounds

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.quantities import duration_text, size_text
 from aegis_cluster.monitoring.explain.findings import (
     Finding,
     blocking_finding,
@@ -18,9 +17,6 @@ from aegis_cluster.monitoring.explain.partitions import explain_partition
 
 if TYPE_CHECKING:
     from aegis_cluster.monitoring.explain.partitions import ObservedPartition
-    from aegis_cluster.wire.descriptions import TopicSettings
-
-TOPIC_KIND = "topic"
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,21 +122,3 @@ def _readers(observed: ObservedTopic) -> Iterator[Finding]:
             else "",
             who=(reader.name,),
         )
-
-
-def settings_in_words(settings: TopicSettings) -> dict[str, str]:
-    """All settings in force, as `aegis topic alter` takes them."""
-    retention = settings.retention_ms
-    most = settings.retention_bytes
-    words = {
-        "kind": None if settings.kind == TOPIC_KIND else settings.kind,
-        "retention": "unlimited" if retention is None else duration_text(retention),
-        "retention-bytes": "unlimited" if most is None else size_text(most),
-        "cleanup": settings.cleanup or "none",
-        "tombstone-retention": duration_text(settings.tombstone_retention_ms)
-        if settings.compacts
-        else None,
-        "compression": settings.compression,
-        "max-message-size": size_text(settings.max_message_bytes),
-    }
-    return {name: value for name, value in words.items() if value is not None}

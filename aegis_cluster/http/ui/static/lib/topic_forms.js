@@ -5,39 +5,25 @@ import { fill, h } from "./dom.js";
 import { count, number } from "./format.js";
 import { choice, dialog, field, notice, to } from "./parts.js";
 
-// The name of an option, its label, and its choices or default.
-const OPTIONS = [
-  ["partitions", "Partitions", "1"],
-  ["replication_factor", "Replication factor", "up to 3"],
-  ["retention", "Retention", "7d"],
-  ["retention_bytes", "Size of each partition", "unlimited"],
-  ["cleanup", "Cleanup", ["delete", "compact", "compact,delete"]],
-  ["tombstone_retention", "Tombstones stay for", "1d"],
-  ["compression", "Compression", ["none", "lz4", "zstd"]],
-  ["max_message_size", "Largest message", "1MB"],
-];
-const COUNTS = ["partitions", "replication_factor"];
-const SIZES = ["retention_bytes", "max_message_size"];
-
-function control([name, label, usual], value) {
-  if (!Array.isArray(usual)) return h("input", { value, placeholder: usual, ...(COUNTS.includes(name) && { type: "number", min: 1 }) });
-  return choice(label, [...new Set([...usual, value ?? usual[0]])].map((each) => [each, each]), value, () => {});
+function control({ label, unit, default: usual, choices }, value) {
+  if (!choices.length) return h("input", { value, placeholder: usual, ...(unit === "count" && { type: "number", min: 1 }) });
+  return choice(label, [...new Set([...choices, value ?? usual])].map((each) => [each, each]), value, () => {});
 }
 
 /** `element.changes()` has only what was edited, so that others' changes and exact values stay. */
-function optionFields(present = {}) {
-  const controls = OPTIONS.map((option) => control(option, present[option[0]]));
+function optionFields({ me: { topic_options: options } }, present = {}) {
+  const controls = options.map((option) => control(option, present[option.name]));
   const before = controls.map((each) => each.value);
   controls.forEach((each) => (each.required = each.value !== ""));
-  const element = h("div.fields", controls.map((each, index) => field(OPTIONS[index][1], each)));
-  element.changes = () => Object.fromEntries(OPTIONS.flatMap(([name], index) => {
+  const element = h("div.fields", controls.map((each, index) => field(options[index].label, each)));
+  element.changes = () => Object.fromEntries(options.flatMap(({ name, unit }, index) => {
     const value = controls[index].value.trim();
-    return value === before[index] ? [] : [[name, COUNTS.includes(name) ? Number(value) : value]];
+    return value === before[index] ? [] : [[name, unit === "count" ? Number(value) : value]];
   }));
   // The API takes a plain number as bytes, which would delete nearly everything.
   element.checked = () => {
     const changes = element.changes();
-    for (const [name, label] of OPTIONS.filter(([name]) => SIZES.includes(name))) {
+    for (const { name, label } of options.filter(({ unit }) => unit === "size")) {
       if (/^[^a-z]+$|\d$/i.test(changes[name] ?? "")) throw new Error(`${label} needs a unit, such as ${changes[name]}MB.`);
     }
     return changes;
@@ -46,7 +32,7 @@ function optionFields(present = {}) {
 }
 
 export function createTopic(page) {
-  const [input, options] = [h("input", { required: true, spellcheck: "false" }), optionFields()];
+  const [input, options] = [h("input", { required: true, spellcheck: "false" }), optionFields(page)];
   dialog("Create a topic", [field("Name", input), options], "Create", async () => {
     const { name } = await post(api`/topics`, { name: input.value.trim(), ...options.checked() });
     page.go(to`/topics/${name}`);
@@ -55,7 +41,7 @@ export function createTopic(page) {
 }
 
 export function alterTopic(page, { name, partitions, replicas, options: present }) {
-  const [options, warnings] = [optionFields({ ...present, partitions, replication_factor: replicas }), h("div.stack")];
+  const [options, warnings] = [optionFields(page, { ...present, partitions, replication_factor: replicas }), h("div.stack")];
   options.oninput = () => {
     const changed = options.changes();
     fill(warnings,
