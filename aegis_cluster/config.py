@@ -44,7 +44,7 @@ SECRET_VARIABLE: Final = "AEGIS_SECRET"
 BASE_PORT_DEFAULT: Final = 7_100
 ENVIRONMENT: Final = "environment"
 """The source of a value that is in no file."""
-MISSPELT: Final = 0.8
+TYPO_SIMILARITY_MIN: Final = 0.8
 """A variable that resembles a setting's this much is refused. Others belong to somebody else:
 Kubernetes gives every pod `AEGIS_PORT` if there is a service `aegis`."""
 

@@ -5,8 +5,8 @@ A caller must always know what happened to its data, so the main classes differ 
 bytes are damaged. `PeerViolation` and `Misuse`: the other side, or the caller, made a mistake.
 `InvariantBroken` is not an `AegisError`: this program itself is wrong, and the process ends.
 
-Below, a shard is a worker process of a node, a frame is an entry of a Raft log, and a step is an
-operator of a stream processor. A subject is a person whose data has its own encryption key.
+
+A subject is a person whose data has its own encryption key.
 """
 
 from __future__ import annotations

@@ -2,10 +2,6 @@
 
 The rule it protects: every queue, retry, cache, message and batch has a limit, so memory is limited
 whatever clients and other nodes do. Numbers are bytes unless the name says otherwise.
-
-A shard is a worker process of a node, and a turn is one iteration of its event loop. A frame is a
-Raft log entry, and its annotation is metadata beside its batch. The journal is a shard's
-write-ahead log. A step is an operator of a stream processor.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The settings of a node, from its file or the environment; see `config`, which clients load.
-
-A node runs shards, the worker processes that hold partitions, and gateways for Kafka and HTTP.
-"""
+"""The settings of a node, from its file or the environment; see `config`, which clients load."""
 
 from __future__ import annotations
 
@@ -29,10 +26,10 @@ from aegis_cluster.config import (
     FIRST_JOIN,
     GROUP_RETENTION,
     HIDDEN,
-    MISSPELT,
     PARTITIONS,
     PATH,
     PORT_MAX,
+    TYPO_SIMILARITY_MIN,
     HostPort,
     KafkaListener,
     NodeAddress,
@@ -338,8 +335,7 @@ def _meant_key(name: str) -> str | None:
 
     keys = {variable_of(key).removeprefix("AEGIS_"): key for key in kinds_of(NodeConfig, "node")}
     word = re.sub("^NODE_+", "", name.removeprefix("AEGIS_").upper())
-    # `MISSPELT` is the similarity from which a name counts as a typo.
-    close = difflib.get_close_matches(word, keys, n=1, cutoff=MISSPELT)
+    close = difflib.get_close_matches(word, keys, n=1, cutoff=TYPO_SIMILARITY_MIN)
     return keys[close[0]] if close else None
 
 

@@ -1,8 +1,4 @@
-"""Parses and checks single values of a node's settings: names, hosts, addresses and listeners.
-
-`SERVED_AT` is an address to listen on, `SERVED_HERE` one on the loopback interface, and
-`REACHED_AT` an advertised one. `SHARDS` is the number of a node's worker processes.
-"""
+"""Parses and checks single values of a node's settings: names, hosts, addresses and listeners."""
 
 from __future__ import annotations
 

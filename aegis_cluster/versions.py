@@ -9,9 +9,6 @@ neighbouring releases.
 
 The rule it protects: nothing that an older release cannot read is written while a node may still go
 back to it. The page docs/internals/design/formats.md is made from these tables.
-
-In the tables, a frame is a Raft log entry, a shard is a worker process of a node, a greeting is a
-connection's handshake, a feed is a CDC topic, and the cluster view tracks nodes and leases.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ PACKAGE = ROOT / "aegis_cluster"
 BOTH_SIDES = (
     "errors", "limits", "basics.topic_roles", "ids", "basics", "host", "versions", "config",
     "node_options", "node_config", "security.acl", "security", "network.pacing", "wire",
+    "topic_options", "wire.topic_rules",
     "logins", "network",
 )  # fmt: skip
 NODES = (

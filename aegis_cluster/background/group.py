@@ -1,8 +1,4 @@
-"""The services of a `Background`, or of one process of a long-running command.
-
-A *part* is an item of background work as the application declares it: a worker, a schedule, a
-function. A *service* is its running form, which a supervisor watches and may restart.
-"""
+"""The services of a `Background`, or of one process of a long-running command."""
 
 from __future__ import annotations
 

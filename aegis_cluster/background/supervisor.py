@@ -1,8 +1,4 @@
-"""Runs one service, and starts it again after a failure. No other loop restarts failed work.
-
-A *service* is one running item (*part*) of an application's background work, such as a worker. As
-`BackgroundActivity`, the supervisor lets tests wait until the service is idle.
-"""
+"""Runs one service, and starts it again after a failure. No other loop restarts failed work."""
 
 from __future__ import annotations
 
@@ -119,7 +115,6 @@ class Supervisor(BackgroundActivity):
                 return None
 
     async def _run_once(self) -> None:
-        # `block` is the exit stack for what `start` opens.
         async with self.service.block:
             await self.service.start(self._engine)
             self.has_started = True

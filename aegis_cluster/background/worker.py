@@ -1,8 +1,4 @@
-"""Declares a worker without an engine, so that `aegis worker` can run it.
-
-A *queue* is a persistent subscription: the server delivers each message to one consumer. A
-`Service` is the running form of a worker, which a `Background` starts, watches and stops.
-"""
+"""Declares a worker without an engine, so that `aegis worker` can run it."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 A new internal topic is one row of `NAMED`. If applications choose its name, it is one row of
 `STORED` instead, and is created with that role.
-
-A shard is a worker process of a node, and a feed is the topic to which a CDC connector writes.
 """
 
 from __future__ import annotations

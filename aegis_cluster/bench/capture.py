@@ -1,12 +1,10 @@
-"""Measures change data capture from a PostgreSQL server into a topic (feed), and on to a
+"""Measures change data capture from a PostgreSQL server into a feed, and on to a
 subscriber.
 
 It measures the snapshot of a table with ten columns, the capture of changes that wait in the
 server's log, and the time from before a commit until a subscriber has its change. The server is
 started for the run, on the same disk and cores as the nodes. The connector runs in the process of
 the benchmark.
-
-The `Stage` is the benchmark's cluster with its client.
 """
 
 from __future__ import annotations
@@ -32,7 +30,6 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.postgres_server import PostgresServer
 
 CHANGES_S: Final = "changes/s"
-# The figures of incrementally maintained tables.
 UPDATE: Final = "times the CPU of an update beside 100,000 rows"
 MAXIMUM: Final = "times the CPU of deleting a maximum beside 100,000 rows"
 MEMORY: Final = "times the peak memory with 100,000 rows"

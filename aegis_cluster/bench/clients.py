@@ -1,7 +1,7 @@
 """Measures whether a write costs the nodes more when many other clients are connected.
 
 Each client is an engine with its own connections and producer id. The writes are spread evenly over
-time, so that few and many clients give the nodes of the benchmark's cluster (the `Stage`) the same
+time, so that few and many clients give the nodes of the `Stage` the same
 chance to sync several at once.
 """
 

@@ -2,7 +2,7 @@
 
 Each key is written twice to one partition, which then becomes a compacted one. So every replica
 does all the work in one pass. What counts is the CPU time of the processes that compact, in the
-benchmark's cluster (the `Stage`). A node's `family` is its process tree.
+`Stage`. A node's `family` is its process tree.
 """
 
 from __future__ import annotations

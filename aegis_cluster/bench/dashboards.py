@@ -1,6 +1,6 @@
 """Measures what open dashboards and slow readers cost a writer, and a page of many topics.
 
-Runs with and without them alternate on the benchmark's cluster (the `Stage`). In each, the writer
+Runs with and without them alternate on the `Stage`. In each, the writer
 runs for a moment before it is measured, so the buffers of the slow readers are full, as they are
 for the rest of their lives.
 """

@@ -1,6 +1,6 @@
 """Scenarios of the data path: writing in bulk and one by one, latency, reading, many partitions.
 
-They run on the benchmark's cluster, the `Stage`. Every run that writes reads everything back at its
+They run on the `Stage`. Every run that writes reads everything back at its
 end, and fails if the counts differ.
 """
 

@@ -1,6 +1,6 @@
 """Measures the event store with a million events in a hundred thousand streams.
 
-One run on the benchmark's cluster (the `Stage`) does everything in this order: fill the streams by
+One run on the `Stage` does everything in this order: fill the streams by
 appends of 5 events, 64 at a time; load streams of 10 events, one after the other; read all events
 by a subscription; kill a node and start it again. Each count is compared with what was
 acknowledged, and the node is ready when leaders report that it holds all committed records.

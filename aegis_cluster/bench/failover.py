@@ -1,6 +1,6 @@
 """Measures how long writes pause when a leader is killed or frozen, or a node is restarted.
 
-In the benchmark's cluster (the `Stage`), one writer for each partition sends one message after
+In the `Stage`, one writer for each partition sends one message after
 another. The figure is the longest time without an acknowledgement after the fault. Each trial
 starts with all replicas in sync, so that it does not measure the recovery from the trial before.
 """

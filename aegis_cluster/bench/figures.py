@@ -1,8 +1,4 @@
-"""The benchmark's scenarios, their runs, and the figures that summarize several runs.
-
-A scenario runs on a `Stage`: a local cluster with a client. A limit is the measured raw speed of
-the machine's disk, loopback or encoding.
-"""
+"""The benchmark's scenarios, their runs, and the figures that summarize several runs."""
 
 from __future__ import annotations
 
@@ -25,7 +21,7 @@ P50_MS: Final = "p50 ms"
 P99_MS: Final = "p99 ms"
 CREATE_S: Final = "s to create"
 READY_S: Final = "s to ready after up"
-RELED_S: Final = "s to lead again"
+REELECTION_S: Final = "s to lead again"
 SETTLED_S: Final = "s to settle"
 PAUSE_S: Final = "s pause on retained partitions"
 IDLE_CPU: Final = "% of a core, idle"
@@ -41,8 +37,8 @@ PAGE_S: Final = "s, first page of 1,000 topics"
 FAILED_TOPICS: Final = "of 1,000 topics in one request fail"
 SMALLER_IS_BETTER: Final = frozenset(
     {
-        P50_MS, P99_MS, CREATE_S, READY_S, RELED_S, SETTLED_S, PAUSE_S, IDLE_CPU, RSS_MB, ELECTIONS,
-        BEHIND_S, STOP_LONGER_S, FAILED_TOPICS, HEALTH_MS, PAGE_S, START_S,
+        P50_MS, P99_MS, CREATE_S, READY_S, REELECTION_S, SETTLED_S, PAUSE_S, IDLE_CPU, RSS_MB,
+        ELECTIONS, BEHIND_S, STOP_LONGER_S, FAILED_TOPICS, HEALTH_MS, PAGE_S, START_S,
     }
 )  # fmt: skip
 

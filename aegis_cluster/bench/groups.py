@@ -3,8 +3,6 @@
 - `groups`: ten thousand groups commit a million offsets, one per request; then all nodes restart.
 - `rebalance`: a second member joins a group that reads a hundred partitions.
 - `subscription`: one client acknowledges messages of a persistent subscription, many at a time.
-
-They run on the benchmark's cluster, the `Stage`. A persistent subscription is a work queue.
 """
 
 from __future__ import annotations

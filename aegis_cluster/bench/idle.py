@@ -1,7 +1,4 @@
-"""Measures what idling costs, in CPU time and in the bytes that the kernel counts as written.
-
-The `Stage` is the benchmark's cluster with its client, and a node's `family` is its process tree.
-"""
+"""Measures what idling costs, in CPU time and in the bytes that the kernel counts as written."""
 
 from __future__ import annotations
 

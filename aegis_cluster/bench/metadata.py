@@ -1,6 +1,6 @@
 """Measures what a new topic costs beside many others, and a request that creates a thousand.
 
-What counts is the CPU time of the benchmark's cluster (the `Stage`) with its gateways, and of the
+What counts is the CPU time of the `Stage` with its gateways, and of the
 clients. These follow the topics all the while: one of ours by a pattern, and a producer and a
 group's member of Kafka.
 """

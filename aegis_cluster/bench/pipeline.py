@@ -1,7 +1,7 @@
 """Measures the cost of exactly once: the same pipeline runs with and without transactions.
 
 Both read a topic in a group and publish every message to another topic, a thousand at a time. Both
-take turns in one run on the benchmark's cluster (the `Stage`), so that other work on the machine
+take turns in one run on the `Stage`, so that other work on the machine
 affects both.
 """
 

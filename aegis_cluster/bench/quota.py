@@ -1,6 +1,6 @@
 """Measures what a user at a quota gets, and what it takes from another user.
 
-The other user writes single records to the benchmark's cluster (the `Stage`) all the time,
+The other user writes single records to the `Stage` all the time,
 alternately alone and beside the first.
 """
 

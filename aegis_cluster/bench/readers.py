@@ -1,7 +1,7 @@
 """Measures whether a consumer's CPU cost grows with its messages or with its partitions.
 
-A reader of few partitions and one of many get the same messages from the benchmark's cluster (the
-`Stage`), one at a time, beside the same topics. So the nodes' own upkeep of quiet partitions is in
+A reader of few partitions and one of many get the same messages from the `Stage`,
+one at a time, beside the same topics. So the nodes' own upkeep of quiet partitions is in
 both figures, and it is taken off where a reader is idle.
 """
 

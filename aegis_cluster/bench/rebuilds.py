@@ -1,8 +1,5 @@
 """Measures how long a materialized table takes to rebuild, without and with a long change history.
 
-A stream processor maintains this (live) table from the feed, a topic of PostgreSQL's changes in the
-benchmark's cluster (the `Stage`).
-
 The worker and the connector run in this process, so a snapshot counts in full. Each result is
 compared with the same query in PostgreSQL.
 """

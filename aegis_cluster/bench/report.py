@@ -1,7 +1,4 @@
-"""The benchmark's report for people: tables of figures and of the machine's limits, and a plot.
-
-A figure's "must" is its required value, and its "aim" the desired one.
-"""
+"""The benchmark's report for people: tables of figures and of the machine's limits, and a plot."""
 
 from __future__ import annotations
 

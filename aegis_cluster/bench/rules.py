@@ -1,6 +1,6 @@
 """Measures what enforced ACLs (rules) add to the CPU time of a record that is written and read.
 
-The benchmark's cluster (the `Stage`) alternates between short runs with ACLs off and on, so that
+The `Stage` alternates between short runs with ACLs off and on, so that
 the machine's noise affects both figures.
 """
 

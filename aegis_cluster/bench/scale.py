@@ -2,8 +2,6 @@
 
 Partitions are created, left idle and restarted, and lose a node. A partition is ready when its
 leader serves and reports that all replicas hold what is committed.
-
-The `Stage` is the benchmark's cluster with its client. In a status, "group" is a Raft log's id.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from aegis_cluster.bench.figures import (
     ELECTIONS,
     IDLE_CPU,
     READY_S,
-    RELED_S,
+    REELECTION_S,
     RSS_MB,
     Sample,
 )  # fmt: skip
@@ -66,8 +64,7 @@ async def scale(stage: Stage, seconds: float) -> Sample:
     figures[READY_S] = time.perf_counter() - start
     extra["processor s a node, to ready"] = stage.nodes_cpu_s() / NODES
     await asyncio.sleep(SETTLE_S)
-    # `RELED_S` is the time until every partition has a leader again.
-    figures[RELED_S], extra["leaders lost"] = await _kill_one(stage)
+    figures[REELECTION_S], extra["leaders lost"] = await _kill_one(stage)
     await asyncio.to_thread(stage.cluster.up, ClusterOptions())
     return Sample(PARTITIONS, 1.0, figures, extra=extra)
 

@@ -2,9 +2,6 @@
 
 A `Goal` has a unit, the machine's limit to compare with, a required value and a desired one. A
 scenario that runs `apart` gets its own cluster, and runs only if it is named.
-
-A limit is the measured raw speed of the disk, loopback or encoding. A unit is the label of a
-figure: `idle.WRITTEN` is "MB written a day". Goals are keyed by durability, `FSYNC` or `MEMORY`.
 """
 
 from __future__ import annotations
@@ -52,7 +49,7 @@ from aegis_cluster.bench.figures import (
     PAUSE_S,
     READY_S,
     RECORDS_S,
-    RELED_S,
+    REELECTION_S,
     RSS_MB,
     SETTLED_S,
     SHARE,
@@ -170,7 +167,7 @@ SCENARIOS: Final = (
             Goal(IDLE_CPU, None, 10.0, 3.0),
             Goal(RSS_MB, None, 400.0, 200.0),
             Goal(READY_S, None, 30.0),
-            Goal(RELED_S, None, 3.0, 1.0),
+            Goal(REELECTION_S, None, 3.0, 1.0),
         ),
     }, apart=True),
     Scenario("calm", "no fault, all cores busy", scale.calm, {

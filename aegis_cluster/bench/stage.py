@@ -155,7 +155,7 @@ def key_for(partition: int, partitions: int) -> bytes:
 
 
 def family(node: LocalNode) -> list[psutil.Process]:
-    """The processes of a node: its supervisor and its workers (shards). The list is empty if it
+    """The processes of a node: its supervisor and its shards. The list is empty if it
     does not run.
     """
     running_supervisor = running_process(node.config.data)

@@ -1,8 +1,6 @@
 """Measures the start of a node whose partitions have many single messages.
 
 What counts is the CPU time of all its processes, until every partition answers.
-
-A `Stage` is a cluster of the benchmark, with its client.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Measures how the memory of a broker process (shard) grows with the number of event streams.
+"""Measures how the memory of a shard grows with the number of event streams.
 
 Each stream gets one event and a name with a UUID, in a store with the default partitions, in the
-benchmark's cluster (the `Stage`).
+`Stage`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Measures the first start of a stream processor with many table joins, over three partitions.
-
-The tables come from a CDC topic (the feed) in the benchmark's cluster (the `Stage`).
-"""
+"""Measures the first start of a stream processor with many table joins, over three partitions."""
 
 from __future__ import annotations
 

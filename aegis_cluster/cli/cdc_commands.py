@@ -1,8 +1,4 @@
-"""The commands of `aegis cdc`: connectors, each in a process of its own.
-
-A connector captures the changes of a database into a topic, its feed. A mirror applies a feed to
-another database.
-"""
+"""The commands of `aegis cdc`: connectors, each in a process of its own."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Shows the progress and the result of `aegis cdc verify`.
-
-The command compares a database's tables with their CDC topic (the feed) and its copies. A row is
-"unsettled" if the comparison has reached no result for it.
-"""
+"""Shows the progress and the result of `aegis cdc verify`."""
 
 from __future__ import annotations
 

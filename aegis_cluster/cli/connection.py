@@ -1,7 +1,7 @@
 """Common parts of commands that use a cluster: options, the connection and the output.
 
-Such a command is a coroutine function under `@cluster_command()`: it gets the open engine (the
-cluster's client) and returns its `Output`, as a value for `--json` and as text for people.
+Such a command is a coroutine function under `@cluster_command()`: it gets the open engine
+and returns its `Output`, as a value for `--json` and as text for people.
 """
 
 from __future__ import annotations
@@ -373,7 +373,7 @@ async def _ask(
 def step_down(
     endpoint: str, timeout: float, keys: LinkKeys | None = None, cluster_id: str = ""
 ) -> None:
-    """Ask the shard (a node's worker process) at this endpoint to transfer its leaderships."""
+    """Ask the shard at this endpoint to transfer its leaderships."""
     from aegis_cluster.client.admin.status import step_down as ask
 
     # A supervisor only asks its own shards; the node's file was checked when it started.

@@ -1,8 +1,4 @@
-"""`aegis stream run | describe | plan | skip | replay | reset | delete | remove`: for processors.
-
-A step is an operator of a processor's topology, and to fill its state is to backfill it.
-`hint_if_timestamp` adds a hint to the error for an offset that may have been meant as a time.
-"""
+"""`aegis stream run | describe | plan | skip | replay | reset | delete | remove`: for processors."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""`aegis view plan | verify`: check materialized views against their source database.
-
-`Shapes` infers the schemas in a topology from the source's catalog, and finds each view's "way":
-maintained incrementally, or computed by the source. A feed is the CDC topic of the source.
-"""
+"""`aegis view plan | verify`: check materialized views against their source database."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""`aegis view run | plan | verify | status | wait | reset | remove`: the commands for views.
-
-The views are maintained from a feed: a topic with the captured changes of their source database.
-"""
+"""`aegis view run | plan | verify | status | wait | reset | remove`: the commands for views."""
 
 from __future__ import annotations
 

@@ -52,7 +52,6 @@ class DeliveryTracker(Generic[T]):
         """Identifies the read; 0 once the program has asked for more."""
         self.has_failed = False
         """Whether an exception has ended the work on the items."""
-        # The signal handlers that `interruptions` has last seen installed.
         self.known_handlers: list[Any] = []
         self._on_doubt = on_doubt
         self._is_received = True

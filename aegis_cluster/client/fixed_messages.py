@@ -40,7 +40,6 @@ def frozen_message(message: Any) -> Any:
 
 def fixed_messages(messages: Any) -> Any:
     """Fix a collection of messages now, and those of an iterator as they are yielded."""
-    # A series is an iterable of several messages, unlike a text or a mapping.
     if type(messages) is not list and not is_series(messages):
         return messages  # the call refuses it
     if not isinstance(messages, _COLLECTIONS):

@@ -62,7 +62,6 @@ def cluster_of(given: GatewayArguments, caller: Caller | None = None) -> Cluster
 
     caller: for whom it acts.
     """
-    # `data` is the endpoint for records of an embedded node, which gets all requests.
     return ClusterClient(
         given.nodes,
         routes=OneNodeRoutes(given.nodes[0], given.data) if given.data else None,
@@ -89,7 +88,6 @@ def _link_keys(given: GatewayArguments) -> LinkKeys:
     from aegis_cluster.security.secret import gateway_links, read_secrets
 
     if given.has_secret:
-        # Derive the connection's CURVE keys from the cluster's shared secret.
         return gateway_links(read_secrets(os.environ[SECRET_VARIABLE], None))
     own_node = PublicKey(given.server)
     return LinkKeys(load_pair(Path(given.key)), KeyList(Path(given.servers)), (own_node,))

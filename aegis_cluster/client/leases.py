@@ -92,7 +92,6 @@ class Lease:
         return lasts
 
     def _lasts(self) -> bool:
-        # `steady_s` is a monotonic clock that also counts while the machine sleeps.
         return not self._ended.is_set() and steady_s() < self._until
 
     def check(self) -> None:

@@ -96,7 +96,6 @@ def _parsed(location: Location) -> Path | list[str]:
     except ConfigError as error:
         if not isinstance(location, str) or ":" in location:
             raise
-        # The data directory of an embedded node has a file `identity`.
         if location and os.path.isfile(os.path.join(location, "identity")):  # as commands do
             return Path(location)
         raise ConfigError(f"{error} {_DIRECTORIES}") from None

@@ -83,7 +83,6 @@ def message_to_json(message: ReceivedMessage, *, is_exact: bool = True) -> dict[
 
     is_exact: False: bytes that are UTF-8 as text.
     """
-    # A search's result may be decoded by the schema registry; `stored` is the original.
     stored = message.stored if isinstance(message, FoundMessage) else message
     key = stored.key
     payload = stored.payload
@@ -101,10 +100,8 @@ def message_to_json(message: ReceivedMessage, *, is_exact: bool = True) -> dict[
     }
     if is_wrapped(payload):
         fields["payload_as"] = "json"
-    # `types` names the payload's values that JSON has no type for, such as dates.
     if types := exact_json.types_in(payload):
         fields["types"] = types
-    # `StoredHeaders` keep repeated names and null values, which Kafka clients may write.
     if isinstance(stored.headers, StoredHeaders):
         fields["all_headers"] = [
             [name, None if content is None else jsonable(header_from(content))]

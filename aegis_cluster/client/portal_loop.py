@@ -2,9 +2,6 @@
 
 Objects are dropped at any moment and in any thread, also while it holds a lock. So a drop only
 leaves a note for the event loop.
-
-An engine is the client of a cluster, and an object is dropped once nothing refers to it.
-A portal is the handle through which blocking code runs coroutines on this thread's event loop.
 """
 
 from __future__ import annotations

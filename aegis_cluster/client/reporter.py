@@ -88,7 +88,7 @@ class Reporter:
 
     @contextmanager
     def running(
-        self, subject: ConsumerIdentity, look: Look, failure: FirstError | None = None
+        self, subject: ConsumerIdentity, make_report: Look, failure: FirstError | None = None
     ) -> Iterator[None]:
         """Report a consumer during the block, and then how it has ended.
 
@@ -96,7 +96,7 @@ class Reporter:
         """
         consumer = self._of(subject)
         raised = None
-        consumer.looks.append(look)
+        consumer.looks.append(make_report)
         self._news.set()
         try:
             yield
@@ -104,16 +104,16 @@ class Reporter:
             raised = error
             raise
         finally:
-            consumer.looks.remove(look)
-            self._ended(subject, look, raised or (failure.error if failure else None))
+            consumer.looks.remove(make_report)
+            self._ended(subject, make_report, raised or (failure.error if failure else None))
 
     @contextmanager
-    def starting(self, subject: ConsumerIdentity, look: Look) -> Iterator[None]:
+    def starting(self, subject: ConsumerIdentity, make_report: Look) -> Iterator[None]:
         """Report a consumer as failed if the block raises."""
         try:
             yield
         except Exception as error:
-            self._ended(subject, look, error)
+            self._ended(subject, make_report, error)
             raise
 
     def error(
@@ -136,11 +136,13 @@ class Reporter:
 
         return OutputTopics(on_topic)
 
-    def _ended(self, subject: ConsumerIdentity, look: Look, error: BaseException | None) -> None:
+    def _ended(
+        self, subject: ConsumerIdentity, make_report: Look, error: BaseException | None
+    ) -> None:
         if error is not None:
             self.error(subject, error, is_fatal=True)
         state = "stopped" if error is None else "failed"
-        self._of(subject).end = replace(_report_from(look), state=state, problem="")
+        self._of(subject).end = replace(_report_from(make_report), state=state, problem="")
         self._news.set()
 
     def _of(self, subject: ConsumerIdentity) -> _ReportedConsumer:
@@ -238,9 +240,9 @@ def fault_of(error: BaseException | str, *, is_fatal: bool = False) -> ReportedE
     return ReportedError(_sentence(type(error).__name__, 64), _sentence(text), is_fatal)
 
 
-def _report_from(look: Look) -> Report:
+def _report_from(make_report: Look) -> Report:
     try:
-        return look()
+        return make_report()
     except Exception:
         log.debug("A consumer cannot describe itself.", exc_info=True)
         return Report("starting")
@@ -259,7 +261,6 @@ def _fitted(report: Report, subject: ConsumerIdentity, cluster: ClusterClient) -
         sinks=tuple(
             _sentence(sink, GROUP_NAME_CHARS_MAX) for sink in report.sinks[:REPORT_NAMES_MAX]
         ),
-        # A topic's `identity` changes if it is deleted and created again.
         identity=info.identity if info else 0,
     )
 

@@ -1,9 +1,6 @@
 """Prepares a message that was read, and perhaps edited, for publishing: its bytes and partition.
 
 The rule it protects: an edit is published or refused, and what is not edited stays as it was.
-
-In a message's JSON form, `decoded` and `decoded_key` show stored bytes in readable form, and
-`checksums` reveal whether they were edited.
 """
 
 from __future__ import annotations

@@ -50,5 +50,4 @@ def _version(definition: tuple[object, ...]) -> str:
         fingerprint,
     )
 
-    # A hash of the definition and of the application's own code that it refers to.
     return fingerprint(definition, FingerprintScope.OWN_CODE)

@@ -1,9 +1,4 @@
-"""The one life cycle of background work, which `Background` and the long-running commands follow.
-
-A `Background` runs and supervises such work during a `with` block. A `BackgroundPart` is what an
-application lists, such as a worker or a schedule. Its `Service` is started, awaited and stopped,
-and after a failure it may be started again.
-"""
+"""The life cycle of background work, which `Background` and the long-running commands follow."""
 
 from __future__ import annotations
 

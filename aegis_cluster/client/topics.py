@@ -13,11 +13,11 @@ from aegis_cluster.basics.topic_roles import USER, Role
 from aegis_cluster.client.connection import dry_run
 from aegis_cluster.errors import AegisError, InvalidTopic, OutcomeUnknown, TopicExists
 from aegis_cluster.ids import is_internal_topic
-from aegis_cluster.wire.topic_options import OPTIONS, STORED_OPTIONS
-from aegis_cluster.wire.topic_options import TOPIC_KIND as TOPIC_KIND
-from aegis_cluster.wire.topic_options import TopicChanges as TopicChanges
-from aegis_cluster.wire.topic_options import TopicConfig as TopicConfig
-from aegis_cluster.wire.topic_options import TopicOptions as TopicOptions
+from aegis_cluster.topic_options import OPTIONS, STORED_OPTIONS
+from aegis_cluster.topic_options import TOPIC_KIND as TOPIC_KIND
+from aegis_cluster.topic_options import TopicChanges as TopicChanges
+from aegis_cluster.topic_options import TopicConfig as TopicConfig
+from aegis_cluster.topic_options import TopicOptions as TopicOptions
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
@@ -43,7 +43,6 @@ async def create_topic(
     from aegis_cluster.wire.descriptions import settings_to_fields
 
     try:
-        # The role distinguishes an application's topic from one that the system manages.
         await session.cluster.create_topic(
             name,
             partitions=config.partitions,

@@ -60,7 +60,6 @@ def _watch_returns(frame: FrameType, event: str, _argument: object) -> None:
 
 def _has_application_threads() -> bool:
     """Whether other threads run, which may be in the middle of a call to an engine."""
-    # A `NodeThread` belongs to an embedded node.
     return any(
         not (isinstance(thread, NodeThread) or thread.name.startswith(_OUR_THREADS))
         for thread in threading.enumerate()

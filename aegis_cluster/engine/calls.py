@@ -1,9 +1,4 @@
-"""The calls of an open engine: topics, publishing, tasks, transactions, groups, queues, reading.
-
-An engine is the application's client object; its *session* holds the connections and defaults. A
-*parked* message is set aside for an operator. `finalize` is the command that completes an upgrade
-of the cluster, and so enables new features.
-"""
+"""The calls of an open engine: topics, publishing, tasks, transactions, groups, queues, reading."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A channel: the calls of an engine (the application's client object), bound to one topic."""
+"""A channel: the calls of an engine, bound to one topic."""
 
 from __future__ import annotations
 

@@ -6,9 +6,6 @@ engine's `request_timeout`. It covers the whole call, with its retries. The call
 
 The connection, producers and readers are imported on first use, so that importing the engine takes
 little time.
-
-The engine's *session* holds its connections, its event loop (`home`), and the objects that must be
-closed with it (`users`).
 """
 
 from __future__ import annotations
@@ -84,7 +81,6 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     """The connection of an application to its cluster, made by `open` or `connect`. An async
     context manager for one event loop."""
 
-    # Methods of earlier releases, which `LegacyMethods` forwards to these attributes.
     _EARLIER: ClassVar = {
         "background": "session.background",
         "forget": "session.users.discard",

@@ -3,9 +3,6 @@
 The idea: each process needs some memory whatever it does. Caches and buffers have the sizes in
 `limits`, and if the rest of the memory does not hold these, all shrink by the same factor: the
 *share*. Clients then wait sooner, and readers go to the disk sooner.
-
-A node consists of a supervisor, shards (the worker processes that hold partitions), and gateway
-processes for Kafka and HTTP.
 """
 
 from __future__ import annotations

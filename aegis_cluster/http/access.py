@@ -100,7 +100,6 @@ class RequestAccess(NamedTuple):
     caller: Caller
     request: str
     need: Permission
-    # Whether the request has come to the separate address for metrics and probes.
     is_monitor: bool
 
     def permits(self, operation: Operation, kind: Kind, name: str) -> bool:

@@ -65,7 +65,6 @@ def application(table: Sequence[DeclaredRoute], entrance: GatewayListener, *, ho
         invariant(
             isinstance(route, DeclaredRoute), "a route does not say what it needs", route=route
         )
-    # A monitor is the separate listener for metrics and probes.
     if entrance.is_monitor:
         table = [route for route in table if route.path in MONITORED]
     handlers: Any = {
@@ -84,7 +83,6 @@ def application(table: Sequence[DeclaredRoute], entrance: GatewayListener, *, ho
     prefix = entrance.proxy.public.prefix
     if any(f"{route.path}/".startswith(f"{prefix}/") for route in table):
         prefix = ""  # a path with it would be ambiguous, so the proxy has to take it off
-    # Checks origins and hosts, and limits the size, time and number of requests.
     guards = Guards(app, host=host, has_users=entrance.has_users, proxy=proxy, prefix=prefix)
     return proxy.with_cors(guards)
 

@@ -1,6 +1,6 @@
 """Whether this node lives, and whether it is ready for clients.
 
-`/health` is for whoever restarts processes: it fails only if a shard (worker process) of this node
+`/health` is for whoever restarts processes: it fails only if a shard of this node
 does not answer. It asks no other node. `/ready` is for whoever sends clients here, or stops the
 next node: it fails while the node starts, hears too few of the others, is not reached or not in
 sync, or has no free space for messages. Both name the reasons. Equal disks fill together, and their
@@ -104,8 +104,6 @@ class HealthRoutes:
 
     async def _why_out_of_sync(self, shards: Sequence[Status]) -> list[str]:
         cluster = self._session.cluster
-        # A shard's boot id changes at each start, and `linked` has the nodes that it is connected
-        # to.
         boot_ids = tuple(shard.identity["boot_id"] for shard in shards)
         if boot_ids != self._keeping_up.boot_ids:
             self._keeping_up = ReadinessTracker(boot_ids)

@@ -1,4 +1,4 @@
-"""Asks the worker processes (shards) of an HTTP gateway's own node for their status.
+"""Asks the shards of an HTTP gateway's own node for their status.
 
 No metadata and no other node is needed. The `ShardHeartbeats` is shared memory that shows whether a
 shard's event loop has stalled.

@@ -1,7 +1,5 @@
 """Tracks whether this node is reachable and its replicas are in sync, for `/ready`.
 
-A `ReadinessProblem` is one such problem, and its `blame` says whether this node is the cause.
-
 The idea: after its start, a node has to be seen in sync in all of its logs. From then on,
 only its own lasting failures count. Otherwise a moment of lag, or one broken peer, would take all
 nodes out of a load balancer.

@@ -115,7 +115,7 @@ class HttpGateway:
         node = OwnNode(given.node, given.shards, board, given.certificate)
         self._routes = routes(session, node, examiner, self.gate.logins.table_sizes)
         self._close: list[Callable[[], Awaitable[None]]] = [self.gate.close]
-        if given.serves_data:  # only then is the full client (engine) imported
+        if given.serves_data:  # only then is the engine imported
             from aegis_cluster.http.data.engines import Engines
             from aegis_cluster.http.data.routes import DataRoutes
 
@@ -143,7 +143,6 @@ class HttpGateway:
 
     def configured(self, host: str, *, is_monitor: bool = False) -> uvicorn.Config:
         """The application and limits of an address at this host."""
-        # A monitor is a listener that serves only metrics and probes.
         entrance = GatewayListener(
             self.gate, self._has_users, is_monitor, NO_PROXY if is_monitor else self._proxy
         )

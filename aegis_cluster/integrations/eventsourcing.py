@@ -102,7 +102,7 @@ class _StreamEnd(NamedTuple):
 
 
 class _Datastore:
-    """Accesses one topic of a shared client (engine) from any thread, with the library's errors."""
+    """Accesses one topic of a shared engine from any thread, with the library's errors."""
 
     def __init__(self, engine: SharedEngine, topic: str) -> None:
         self._shared = engine
@@ -112,7 +112,6 @@ class _Datastore:
 
     @property
     def _engine(self) -> SharedEngine:
-        # After a fork, `here` is a new engine for this process.
         return self._shared.here
 
     @property

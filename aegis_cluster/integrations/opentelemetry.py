@@ -2,8 +2,6 @@
 
 The context travels in the headers of the configured propagators, by default `traceparent`, as with
 instrumented Kafka clients. Spans follow the semantic conventions for messaging.
-
-A job is a worker's handling of one message; the context variable `CURRENT_JOB` has the current one.
 """
 
 from __future__ import annotations
@@ -35,7 +33,6 @@ __all__ = ["instrument", "process_span", "uninstrument"]
 FLUSH_MS: Final = 2_000
 
 
-# An engine is an Aegis client.
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     """Trace all engines and jobs of this process.
 

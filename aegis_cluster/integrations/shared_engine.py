@@ -3,8 +3,6 @@
 A library may create many objects, and each engine costs threads and connections. So they share
 an engine, which is closed with the last of them. A process may also end without closing it, since
 all acknowledged data is on disk.
-
-A `Portal` runs its event loop in another thread.
 """
 
 from __future__ import annotations

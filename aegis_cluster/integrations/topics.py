@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 async def topic_exists(engine: StreamingEngine, topic: str, timeout: float | None = None) -> bool:
-    """Only a topic that this client (engine) does not know costs a request."""
+    """Only a topic that this engine does not know costs a request."""
     await engine.cluster.look_up([topic], engine.deadline(timeout))
     return topic in engine.cluster.metadata.topics
 

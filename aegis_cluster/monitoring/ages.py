@@ -3,8 +3,6 @@
 The idea: a leader reports the age of any offset by its own clock, so neither a producer's
 timestamps nor this machine's clock matter. Each collection of metrics asks a limited number of
 times, keeps the answers, and estimates the rest from the end offsets that it has seen.
-
-A leader's answer has the record's fingerprint, an identifier that contains its append time.
 """
 
 from __future__ import annotations
@@ -37,12 +35,12 @@ class Age(NamedTuple):
     """How old a record is.
 
     offset: that of the record.
-    is_bound: it may be much older.
+    is_lower_bound: it may be much older.
     """
 
     seconds: float
     offset: int
-    is_bound: bool = False
+    is_lower_bound: bool = False
 
 
 class Ages:
@@ -50,7 +48,6 @@ class Ages:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        # For each Raft log, its end offsets at earlier collections.
         self._ends: defaultdict[LogId, AppendTimes] = defaultdict(AppendTimes)
         self._found: dict[tuple[LogId, int], tuple[int, int]] = {}
         """By position, the next record's offset and time. Times are those of the event loop."""
@@ -96,8 +93,8 @@ class Ages:
         if found is not None:
             self._found[key] = found
         offset, appended_ms = found or (position, ends.first_ms if estimate is None else estimate)
-        is_bound = found is None and estimate is None
-        return Age(max(0, self._now_ms() - appended_ms) / 1000, offset, is_bound)
+        is_lower_bound = found is None and estimate is None
+        return Age(max(0, self._now_ms() - appended_ms) / 1000, offset, is_lower_bound)
 
     async def _look_up(
         self, at: TopicPartition, offsets: range, deadline: float
@@ -113,7 +110,6 @@ class Ages:
             found = read_result(FoundHistory, reply.results[0])
             if not found.fingerprint:
                 break
-            # `unread_end` is the end of a batch that no reader gets: a marker, or an aborted one.
             if hop and found.unread_end in offsets[1:]:
                 offset = found.unread_end
                 continue

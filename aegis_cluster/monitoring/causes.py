@@ -1,8 +1,4 @@
-"""Explains the state of a consumer, including failures upstream that starve it of input.
-
-A consumer is "overtaken" if retention has deleted its position. A parked task has failed and is
-kept for a replay. A `Finding` blocks if it names something that stops progress.
-"""
+"""Explains the state of a consumer, including failures upstream that starve it of input."""
 
 from __future__ import annotations
 

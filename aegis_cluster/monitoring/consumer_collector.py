@@ -2,10 +2,6 @@
 
 Every step has a short deadline, because the result matters most while a part of the cluster is
 down. Consumers that were known before and cannot be listed now stay, in the state `unknown`.
-
-A `ConsumerIdentity` identifies a consumer by kind, topic and name. Consumers send status reports to
-a coordinator (`ReportedConsumer`), and `StallTracker` tracks how long they have made no progress. A
-feed is the topic of a CDC connector, and a mirror applies a feed to another database.
 """
 
 from __future__ import annotations
@@ -80,7 +76,6 @@ class ConsumerCollector:
         # The number of dead letters of each queue.
         self.letter_counts = LetterCounts(session, self._tasks)
         self._stalls = StallTracker()
-        # Follows the control topics, in which CDC connectors publish their statuses.
         self._controls = ControlTopics()
         self._last: dict[ConsumerIdentity, ObservedConsumer] = {}
         self._began = 0.0
@@ -300,7 +295,7 @@ class ConsumerCollector:
     async def _stored(
         self, snapshot: StatusSnapshot, topic: str
     ) -> dict[str, StoredSchedule] | None:
-        """A gateway imports the full client (engine) only if there are schedules."""
+        """A gateway imports the engine only if there are schedules."""
         from aegis_cluster.background.scheduling.store import ScheduleStore
         from aegis_cluster.engine import StreamingEngine
 
@@ -337,7 +332,6 @@ class ConsumerCollector:
         return [writers.of_connector(row) for row in found.values() if row]
 
 
-# Adds to the times since the last report, the last progress and the last error.
 def _aged(row: ReportedConsumer, ms: int) -> ReportedConsumer:
     return structs.replace(
         row, silent_ms=row.silent_ms + ms, still_ms=row.still_ms + ms, fault_ms=row.fault_ms + ms
@@ -360,7 +354,6 @@ def _with_outputs(
     )
     if row is None or kind == "processor":
         return observed
-    # Listed topics are those of applications, not internal ones.
     known = (t for t in row.outputs if t in snapshot.infos and snapshot.infos[t].role.is_listed)
     return replace(
         observed, writes=(*observed.writes, *(t for t in known if t not in observed.reads))

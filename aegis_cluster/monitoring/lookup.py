@@ -1,8 +1,4 @@
-"""Finds one consumer by its name, to explain its state or to remove it from the monitoring.
-
-A `ConsumerIdentity` identifies a consumer by kind, topic and name, also in the status reports that
-it sends. The topic of a CDC connector is its feed.
-"""
+"""Finds one consumer by its name, to explain its state or to remove it from the monitoring."""
 
 from __future__ import annotations
 
@@ -55,7 +51,6 @@ def find_consumer(found: ConsumerList, name: str, kind: str | None = None) -> Ob
         return matches[0]
     if matches:
         raise Misuse(f"Several consumers have this name: {_labels(matches)}. Name one in full.")
-    # `unknown` says why the list may be incomplete.
     if found.unknown:
         raise Unavailable(f"{name!r} is not among the consumers. {found.unknown}")
     there = f"There are: {_labels(candidates)}." if candidates else "None is known."
@@ -81,17 +76,18 @@ async def explain(
 
     watch_s: the time between two observations, if it has a lag.
     """
-    # The engine is the cluster's client, and its session has the connections.
     async with collector_of(engine.session) as collector:
-        found = await _look_for(collector, name, kind)
+        found = await _related_consumers(collector, name, kind)
         first = summary_of(find_consumer(found, name, kind))
         if first.state == "running" and first.lag:
             await asyncio.sleep(watch_s)
-            found = await _look_for(collector, name, kind)
+            found = await _related_consumers(collector, name, kind)
     return explain_in(found, name, kind, max(STUCK_S_MIN, watch_s))
 
 
-async def _look_for(collector: ConsumerCollector, name: str, kind: str | None) -> ConsumerList:
+async def _related_consumers(
+    collector: ConsumerCollector, name: str, kind: str | None
+) -> ConsumerList:
     """Find the consumers that bear on this one, or all if the error has to name them."""
     found = await collector.take(partial(_may_mean, name))
     try:
@@ -191,7 +187,7 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consum
     """Remove a retired consumer from the monitoring. Raises `Misuse` if it runs, or if it would
     stay because the cluster has its offsets."""
     async with collector_of(engine.session) as collector:
-        observed = find_consumer(await _look_for(collector, name, kind), name, kind)
+        observed = find_consumer(await _related_consumers(collector, name, kind), name, kind)
     consumer = summary_of(observed)
     consumer_id = observed.consumer_id
     if consumer.processes:

@@ -1,9 +1,4 @@
-"""The observed state of a consumer, and the summary that every interface shows.
-
-A `ConsumerIdentity` identifies a consumer by kind, topic and name, and `ReportedConsumer` has the
-last status report that it has sent. A mirror applies captured changes to another database. A parked
-task has failed and is kept for a replay.
-"""
+"""The observed state of a consumer, and the summary that every interface shows."""
 
 from __future__ import annotations
 

@@ -45,15 +45,13 @@ class LagMeter:
 
     async def _behind(self, at: TopicPartition, position: int, still_s: float) -> PartitionBacklog:
         row = self._snapshot.topics[at.topic][at.partition]
-        # `report` is the leader's status of the partition.
         if row.report is None or (bounds := row.bounds) is None:
             return PartitionBacklog(*at, None, None, still_s, "no_leader")
         if not (lag := bounds.lag(position)):
             return PartitionBacklog(*at, 0, 0.0, still_s)
         age = await self._ages.of(self._snapshot, at, position, self._deadline)
         is_held = row.report.last_stable <= age.offset
-        # `is_bound` means that the age is only a lower bound.
-        seconds = None if age.is_bound and age.seconds < 1 else age.seconds
+        seconds = None if age.is_lower_bound and age.seconds < 1 else age.seconds
         return PartitionBacklog(*at, lag, seconds, still_s, "transaction" if is_held else "")
 
     def _is_deleted(self, at: TopicPartition, position: int) -> bool:
@@ -128,24 +126,19 @@ class LagMeter:
         time_ms = group.committed_ms.get(at) if group else None
         return max(0, self._ages.time_ms() - time_ms) / 1000 if time_ms else None
 
-    # ---- projections, and mirrors of a database
-
     async def of_offsets(self, row: ReportedConsumer) -> ObservedConsumer:
         """A reader that stores its offsets in its target, and so has to report them."""
-        # `subject` is the reader's `ConsumerIdentity`.
         topic = row.subject.topic
         report = row.report
         offsets: Mapping[int, int] = dict(report.offsets or ()) if report else {}
         info = self._snapshot.infos.get(topic)
         obstacle = ""
-        # A topic's `identity` changes when it is created again.
         if info is None:
             obstacle = "no_topic"
         elif report is None or report.offsets is None:
             obstacle = "not_begun"
         elif report.identity not in (0, info.identity) or self._is_beyond(row, offsets):
             obstacle = "other_history"
-        # A partial reader reads only the partitions that it reports.
         behind = [
             await self._behind(at, offsets.get(at.partition, 0), row.still_ms / 1000)
             for at in self._partitions(topic)
@@ -170,7 +163,6 @@ class LagMeter:
         dead: int | None,
         oldest_letter_ms: int | None = None,
     ) -> ObservedConsumer:
-        # The queue's token is an id that changes at each reset.
         progress_state = (
             state.token,
             [

@@ -1,9 +1,4 @@
-"""Decides the state of a consumer, by the same rules for all kinds.
-
-The inputs are the consumer's own status report and its lag in each partition (`PartitionBacklog`),
-where `still_s` is the time without progress. A parked task has failed and is kept for a replay, and
-a tick is one due run of a schedule.
-"""
+"""Decides the state of a consumer, by the same rules for all kinds."""
 
 from __future__ import annotations
 
@@ -60,13 +55,11 @@ def summary_of(observed: ObservedConsumer, stuck_s: float | None = None) -> Cons
     lag, lag_s = _lag(observed.behind, is_partial=bool(observed.missing))
     processes = _processes(observed, report)
     verdict = _verdict(observed, report, processes, STUCK_S if stuck_s is None else stuck_s)
-    # A consumer is overtaken if retention has deleted its position.
     has_work_left = verdict.state == "stopped" and bool(
         lag or lag_s or verdict.cause == "overtaken"
     )
     has_given_up = bool(tasks and (tasks.parked or tasks.dead))
     is_at_risk = has_given_up or bool(expiry_in_words(tasks))
-    # The consumer's last error, which was `fault_ms` ago.
     fault = row and row.fault
     by_topic = groupby(sorted(observed.behind, key=lambda row: row.topic), lambda row: row.topic)
     return ConsumerSummary(

@@ -1,9 +1,4 @@
-"""Measures the lag of the sources of records: schedules and CDC connectors.
-
-A tick is one due run of a schedule, and a feed is a connector's topic. A `ConsumerIdentity`
-identifies the source, `ReportedConsumer` has its last status report, and `PartitionBacklog` is its
-lag in records and seconds.
-"""
+"""Measures the lag of the sources of records: schedules and CDC connectors."""
 
 from __future__ import annotations
 
@@ -63,7 +58,6 @@ def of_connector(row: ReportedConsumer) -> ObservedConsumer:
     feed = row.subject.topic
     lag_ms = report.lag_ms if report else None
     if not row.processes:
-        # `silent_ms` is the time since the last report.
         lag_ms = max(1, row.silent_ms + (lag_ms or 0))
     seconds = None if lag_ms is None else lag_ms / 1000
     return ObservedConsumer(
@@ -85,7 +79,6 @@ def as_reported(feed: str, message: Any, now_ms: int) -> ReportedConsumer:
     fault = ReportedError("Error", fault_of(str(error)).text, not is_alive) if error else None
     report = Report("failed" if fault else "stopped", client=str(status.get("holder", ""))[:255])
     if is_alive and role == "running":
-        # The database's time of the newest captured change.
         last_ms = status.get("last_ms")
         report.state = "running"
         if status.get("is_current"):

@@ -1,9 +1,4 @@
-"""Plans the removal of a feed with its capture, and of a mirror.
-
-A feed is the CDC topic of a database, and its capture is what the connector has installed there. A
-mirror applies a feed to another database. Traces are the feed's records in the connectors' control
-topic. To `claim` consumers is to refuse while they run, and to delete their monitoring data.
-"""
+"""Plans the removal of a feed with its capture, and of a mirror."""
 
 from __future__ import annotations
 

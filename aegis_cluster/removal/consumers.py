@@ -1,8 +1,4 @@
-"""Asks the monitoring what still runs a feature, or depends on its topics.
-
-A `ConsumerIdentity` identifies a consumer by kind, topic and name, and a report is the status that
-its process sends to the monitoring. A mirror applies a CDC topic to a database.
-"""
+"""Asks the monitoring what still runs a feature, or depends on its topics."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Plans the removal of a stream processor.
-
-Fences are the rows with fencing tokens that its tasks keep in a sink's database. To `claim`
-consumers is to refuse while they run, and to delete their monitoring data.
-"""
+"""Plans the removal of a stream processor."""
 
 from __future__ import annotations
 

@@ -1,9 +1,5 @@
 """Plans the removal of a projection. Only its own `drop` knows its tables, so that is tried and
-undone.
-
-The target is the database with its tables, whose "decoding" note names the event store's topic. To
-`claim` consumers is to refuse while they run, and to delete their monitoring data.
-"""
+undone."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Plans the removal of a schedule. The messages and tasks of its past ticks stay.
-
-A tick is one firing of a schedule. To `claim` the scheduler is to refuse while it runs, and to
-delete its monitoring data.
-"""
+"""Plans the removal of a schedule. The messages and tasks of its past ticks stay."""
 
 from __future__ import annotations
 

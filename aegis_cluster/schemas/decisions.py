@@ -115,7 +115,6 @@ def known(registry: Registry, subject: str, *, deleted: bool = False) -> dict[in
 
 def schema_of(registry: Registry, schema_id: int, subject: str = "") -> Schema:
     """The schema with this id. Raises `RegistryError`."""
-    # The users of an id are the versions that have it.
     users = registry.users_of(schema_id, subject)
     if not users:
         raise no_schema(schema_id)
@@ -142,7 +141,6 @@ def find(
 
 
 def _as_stored(registry: Registry, ask: RunSchemaJobs, posted: SubmittedSchema) -> Schema:
-    # `pinned` replaces "latest" in references with version numbers.
     schema = registry.pinned(posted.schema)
     job = SchemaJob("normal" if posted.normalize else "text", (source_of(schema, registry),))
     return replace(schema, text=ask([job])[0].result()[0])
@@ -207,7 +205,6 @@ def register(
             )
         schema_id = registry.id_of(schema) or registry.last_id + 1
         new = Version(subject, registry.next_number(subject), schema_id, schema)
-        # The id has, or had, another meaning in some context.
         if registry.shares_id(new):
             new = replace(new, id=registry.last_id + 1)
     if max(new.id, new.number) > ID_MAX:

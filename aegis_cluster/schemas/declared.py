@@ -1,8 +1,8 @@
 """The types that a schema, a header or a feed declares for the parts of a JSON value.
 
 A declaration has the shape of its value: a type name for a scalar, a dict for an object, a list for
-an array, and None if nothing is declared. A feed is the topic with a database's captured changes,
-and an envelope is one such change, with the row before and after.
+an array, and None if nothing is declared. An envelope
+is one such change, with the row before and after.
 """
 
 from __future__ import annotations
@@ -101,7 +101,6 @@ def of_envelope(envelope: Any) -> DeclaredTypes:
     """The types of the rows in a feed's change."""
     row: dict[str, DeclaredTypes] = {}
     for name, column in of_change(envelope).items():
-        # `digits` are a decimal's precision and scale, and `depth` counts array dimensions.
         row[name] = "decimal({},{})".format(*column.digits) if column.digits else column.type
         for _ in range(min(column.depth, DEPTH_MAX)):
             row[name] = [row[name]]

@@ -39,7 +39,6 @@ class Codec(Protocol):
         for wrong data.
     """
 
-    # A branch is the member of an Avro union that a value belongs to.
     def read(self, data: bytes, *, unwrap_unions: bool = False) -> Any:
         """The JSON value.
 

@@ -1,8 +1,5 @@
 """Parses and compares schemas for the registry's requests, without blocking the event loop.
 
-A *decision* computes the outcome of one request, and gets what it needs to know about a schema's
-text by calling `ask`. A gateway is a node's HTTP server.
-
 The idea: a decision is a plain function, and cannot wait. If an answer is not known yet, it ends
 with `_Unanswered`; the answer is worked out elsewhere, and the decision is made again. So nobody
 holds the permission to write while a schema is parsed.

@@ -2,8 +2,6 @@
 
 A reader decodes without waiting. So it first shows its records to `note`, and calls `load` if they
 name a schema that is not known yet.
-
-A `Model` converts payloads to the class that was given as `type=`.
 """
 
 from __future__ import annotations
@@ -42,7 +40,6 @@ class ModelDecoder:
         self.is_behind = False
 
     def note(self, topic: str, values: Iterable[bytes | None]) -> None:
-        # A value names a schema by Confluent's prefix: a zero byte and the schema's id.
         if any(
             names_a_schema(value)
             and (topic, id_in(value)) not in self._known
@@ -64,7 +61,6 @@ class ModelDecoder:
     ) -> Any:
         if not value or value[0] or not names_a_schema(value):
             return model.decode(value, headers)
-        # `IS_TEXT` is the header of a payload that was published as a string.
         if model.kind is bytes or IS_TEXT in headers or _is_json(value):
             return model.decode(value, headers)
         subject = f"{topic}-value"
@@ -109,8 +105,6 @@ def _with_branches(value: Any, declared: DeclaredTypes, name: str = "") -> Any:
     if not isinstance(value, dict):
         return float(value) if isinstance(value, float) else value
     fields = {key: _with_branches(item, nested_type(declared, key)) for key, item in value.items()}
-    # `declared` is a tree of type names, with a tuple for a map. The field `UNION_BRANCH_FIELD`
-    # names a record's type within a union.
     if type(declared) is not tuple and isinstance(fields.get(UNION_BRANCH_FIELD), str):
         name = fields.pop(UNION_BRANCH_FIELD)
     return Branch(name, fields) if name else fields

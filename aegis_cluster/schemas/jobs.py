@@ -1,7 +1,4 @@
-"""Requests to parse or compare schemas, and their answers, as plain data for worker processes.
-
-The registry's logic in `decisions` makes the requests, and `formats` answers them.
-"""
+"""Requests to parse or compare schemas, and their answers, as plain data for worker processes."""
 
 from __future__ import annotations
 

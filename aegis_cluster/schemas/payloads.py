@@ -1,8 +1,4 @@
-"""Decodes a client's messages by the cluster's registry, which it reads when one needs it.
-
-A key or payload "names a schema" if it begins with a zero byte and a schema id, as in Confluent's
-wire format. A feed is a topic of captured database changes, which carry their own column types.
-"""
+"""Decodes a client's messages by the cluster's registry, which it reads when one needs it."""
 
 from __future__ import annotations
 
@@ -98,7 +94,6 @@ class Payloads(Decoder):
         if schema_id in self._tried or schema_id > self._registry.last_id + _IDS_AHEAD_MAX:
             return not self._tried
         self._tried.add(schema_id)
-        # The users of an id are the versions that have it.
         return not self._registry.users_of(schema_id)
 
     async def load(self, deadline: float | None = None) -> None:
@@ -133,6 +128,5 @@ class Payloads(Decoder):
         return source_of(versions[0].schema, self._registry) if versions else None
 
     def latest_id(self, subject: str) -> int | None:
-        # `qualified` adds a context's prefix if only that context has the subject.
         versions = self._registry.versions(self._registry.qualified(subject))
         return versions[max(versions)].id if versions else None

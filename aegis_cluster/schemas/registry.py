@@ -1,7 +1,7 @@
 """The state of the registry, computed from all records that its topic ever had.
 
 The idea: anybody can write to the topic, for example to copy that of another registry. So each
-record is checked against those before it, and every gateway (a node's HTTP server) ignores the same
+record is checked against those before it, and every HTTP gateway ignores the same
 ones.
 
 The rule it protects: an id keeps its first meaning, which is its schema and the schemas that this
@@ -217,7 +217,6 @@ class Registry:
     def pass_over(self, value: bytes | None) -> None:
         """Only keep the id in a record from being given again."""
         with suppress(*_MALFORMED):
-            # `counted` checks that the value is a valid id.
             self.forget_up_to(counted(read_json(value or b"")["id"]))
 
     def _apply(self, key: Mapping[str, Any], value: dict[str, Any] | None) -> str | None:

@@ -88,7 +88,6 @@ class SchemaStore(TopicFollower):
         """The registry with all changes that were acknowledged before this call. Raises
         `RequestTimeout`, `Unavailable`, `OutcomeUnknown`."""
         late = RequestTimeout("Other requests to the schema registry take too long.")
-        # Take the lock, or raise `late` at the deadline, which quota throttling extends.
         async with self._session.cluster.delays.held(self._reading, deadline, late):
             try:
                 await self._read_to_end(deadline)

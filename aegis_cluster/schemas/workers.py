@@ -1,4 +1,4 @@
-"""Processes that parse and compare schemas for a gateway (a node's HTTP server).
+"""Processes that parse and compare schemas for an HTTP gateway.
 
 Each gets one job at a time, as a line of JSON.
 

@@ -1,8 +1,4 @@
-"""Background work for code that blocks.
-
-A *part* is one item of such work: a worker, a schedule, a stream processor. Each runs as an asyncio
-object (`inner`) on the engine's event loop thread, which blocking code calls through a *portal*.
-"""
+"""Background work for code that blocks."""
 
 from __future__ import annotations
 

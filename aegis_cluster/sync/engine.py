@@ -1,12 +1,4 @@
-"""Engines and channels for code that blocks. What their calls return is imported on first use.
-
-An engine is the application's client object, and a channel binds its calls to one topic.
-
-A *portal* runs coroutines on the engine's event loop thread, and waits for them. `blocking` and
-`loop_property` wrap a method or property of the asyncio object (`_inner`) in that way;
-`blocking_wrapped` also wraps the result. `_current_portal` is the current portal, and `_recreate`
-recreates an object after a fork.
-"""
+"""Engines and channels for code that blocks. What their calls return is imported on first use."""
 
 from __future__ import annotations
 
@@ -73,7 +65,6 @@ def _receipt(portal: Portal, inner: message.Receipt) -> Receipt:
 def _history_message(portal: Portal, inner: message.ReceivedMessage) -> ReceivedMessage:
     from aegis_cluster.sync.messages import ReceivedMessage
 
-    # A `loose` portal does not keep the engine open.
     return ReceivedMessage(portal.loose, inner)
 
 

@@ -53,7 +53,6 @@ class EventSubscription(BlockingReader[event.EventSubscription]):
     def poll(self, max_events: int = 500, timeout: Timeout = None) -> list[event.Event]:
         """See `aegis_cluster.event.EventSubscription.poll`."""
         polled = self._read(lambda: self._inner.poll(max_events, timeout))
-        # `tracked` returns a list that reports how far a loop over it has come.
         return self._delivery.tracked(polled)
 
     def __iter__(self) -> Iterator[Any]:

@@ -1,9 +1,4 @@
-"""An engine that a module can make at import, because it connects at its first use.
-
-`_inner` is the asyncio engine, and `_current_portal` the current *portal*, through which blocking
-code calls its event loop thread. A portal is *inherited* in a forked process, where that thread is
-gone.
-"""
+"""An engine that a module can make at import, because it connects at its first use."""
 
 from __future__ import annotations
 

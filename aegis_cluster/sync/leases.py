@@ -1,7 +1,4 @@
-"""Leases for code that blocks.
-
-The asyncio lease (`inner`) lives on the engine's event loop thread. The *portal* runs calls there.
-"""
+"""Leases for code that blocks."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Receipts and received messages for code that blocks.
-
-Each wraps an asyncio object (`inner`), whose calls a *portal* runs on the engine's event loop
-thread. A *loose* portal does not keep the engine open.
-"""
+"""Receipts and received messages for code that blocks."""
 
 from __future__ import annotations
 

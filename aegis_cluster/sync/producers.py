@@ -117,7 +117,6 @@ class Transaction(ThreadPosting[transaction.Transaction]):
         self, subscriber: Subscriber, *, unmoved: bool = False, timeout: Timeout = None
     ) -> None:
         """See `aegis_cluster.Transaction.send_offsets`."""
-        # `_fork_safe_inner` is the subscriber's `_inner`, renewed first if the process has forked.
         inner: Any = getattr(subscriber, "_fork_safe_inner", subscriber)
         self._portal.run(self._inner.send_offsets(inner, unmoved=unmoved, timeout=timeout))
 

@@ -1,9 +1,4 @@
-"""Persistent subscriptions for code that blocks.
-
-A persistent subscription is a work queue whose progress the server keeps. To *settle* a message is
-to ack, nack or *park* it (set it aside for an operator). A *portal* runs the calls of the asyncio
-object (`_inner`) on the engine's event loop thread, and waits.
-"""
+"""Persistent subscriptions for code that blocks."""
 
 from __future__ import annotations
 

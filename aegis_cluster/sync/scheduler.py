@@ -1,7 +1,4 @@
-"""Periodic jobs for code that blocks.
-
-The asyncio scheduler runs on the engine's event loop thread. The *portal* runs calls there.
-"""
+"""Periodic jobs for code that blocks."""
 
 from __future__ import annotations
 

@@ -1,10 +1,4 @@
-"""Subscribers and consumer groups for code that blocks.
-
-A *portal* runs calls of the asyncio object (`_inner`) on the engine's event loop thread, and waits;
-`blocking`, `on_event_loop`, `blocking_health_check` and `loop_property` make such methods and
-properties. A *run* is the rest of a fetched batch, which the reading thread takes without such
-calls. After a fork, an object takes the state of a newly made object.
-"""
+"""Subscribers and consumer groups for code that blocks."""
 
 from __future__ import annotations
 

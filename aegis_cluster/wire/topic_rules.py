@@ -17,8 +17,8 @@ from aegis_cluster.limits import (
     TOPIC_NAME_CHARS_MAX,
     TOPIC_PARTITIONS_MAX,
 )
+from aegis_cluster.topic_options import STORED_OPTIONS
 from aegis_cluster.wire.descriptions import EVENT_STORE
-from aegis_cluster.wire.topic_options import STORED_OPTIONS
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicSettings

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 LOCK_S = 8.0
-"""With this lock time, `moment_s` is one second."""
+"""With this lock time, `renewal_interval_s` is one second."""
 
 
 def lock(offset: int) -> MessageLock:
@@ -117,7 +117,7 @@ def test_messages_that_were_put_back_are_taken_first() -> None:
 @pytest.mark.parametrize("lock_s", [0.1, 1.0, 8.0, 43_200.0])
 def test_a_message_waits_for_less_than_half_of_its_lock_time(lock_s: float) -> None:
     held = LockedMessages(10, lock_s)
-    assert held.moment_s <= 1
+    assert held.renewal_interval_s <= 1
     held.add(ReceivedBatch(0, [lock(0)], [0]))
     assert held.is_stale(now=lock_s / 2)
 

@@ -51,7 +51,7 @@ NAMES = sorted(
     - WITH_ANOTHER
     | {
         f"{on}.{name}"
-        for on, name in asked_for("optional.node_only_call")
+        for on, name in asked_for("optional.required_for_nodes")
         if on in sys.modules and name != "name"
     }
     | {f"module {name}" for (name,) in asked_for("_optional")}

@@ -325,11 +325,11 @@ class Ticker(BackgroundActivity):
 
     async def run(self) -> None:
         reporting_failures = FirstError(self.label, log).reporting()
-        reported = self._session.reporter.running(self._subject, self._look)
+        reported = self._session.reporter.running(self._subject, self._current_status)
         with self._session.work.having(self), reporting_failures, reported:
             await self._run()
 
-    def _look(self) -> Report:
+    def _current_status(self) -> Report:
         return Report(writes=(self._schedule.topic,), due_ms=self.next_ms or None)
 
     async def _run(self) -> None:

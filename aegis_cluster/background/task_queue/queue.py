@@ -159,7 +159,6 @@ class TaskQueue(Worker[Any]):
             return self._engine
         running = _JOB.get()
         for engine in [*([running[0]] if running else []), *reversed(self._running_on)]:
-            # `home` says where the engine was opened, and `is_inherited` in a forked child.
             home = engine.session.home
             if engine.session.is_open and home is not None and not home.is_inherited:
                 return engine

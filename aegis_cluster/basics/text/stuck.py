@@ -1,4 +1,4 @@
-"""The message about a shard (a worker process of a node) whose event loop has stalled.
+"""The message about a shard whose event loop has stalled.
 
 The log, the health checks and the status all use it.
 """

@@ -214,7 +214,6 @@ def _decision(rules: RuleSet, caller: Caller, need: Permission) -> AclDecision:
     if need == WRITE_ANY:
         return may_produce(rules, caller)
     decision = decide_implied(rules, caller, need)
-    # `OPERATE` is the permission to change nodes and move replicas.
     if need == OPERATE and not decision.is_allowed:
         return decide(rules, caller, ADMINISTER)
     return decision

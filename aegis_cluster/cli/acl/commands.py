@@ -1,9 +1,4 @@
-"""`aegis acl add | remove | list | test | enable | disable`.
-
-A `Rule` is one ACL, and a `Permission` is an operation on a resource. A `Grant` is what was asked
-for: one ACL, or a preset, the set of ACLs for a role. The cluster records grants, so that removing
-one keeps the ACLs of others. `separate` gives a CDC feed its own control topic.
-"""
+"""`aegis acl add | remove | list | test | enable | disable`."""
 
 from __future__ import annotations
 

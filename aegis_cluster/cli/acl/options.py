@@ -1,8 +1,4 @@
-"""Turns the options of `aegis acl` into resources and rules.
-
-A `Rule` is one ACL, and a `Permission` is an operation on a resource. A `Grant` asks for one ACL or
-for a preset, the set of ACLs for a role such as `--producer`.
-"""
+"""Turns the options of `aegis acl` into resources and rules."""
 
 from __future__ import annotations
 

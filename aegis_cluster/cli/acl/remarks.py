@@ -1,8 +1,4 @@
-"""Warnings about a change of ACLs that may not do what the administrator expects.
-
-A `Rule` is one ACL, and a `Permission` is an operation on a resource. A `Grant` asks for one ACL or
-for a preset, the set of ACLs for a role.
-"""
+"""Warnings about a change of ACLs that may not do what the administrator expects."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""`aegis consumer list | forget`, and the table of consumers in `aegis cluster status`.
-
-A `view` here is the cluster's status as JSON. A mirror copies a database from its captured changes.
-A parked task has failed and is kept for a replay; a dead one is in the dead-letter topic.
-"""
+"""`aegis consumer list | forget`, and the table of consumers in `aegis cluster status`."""
 
 from __future__ import annotations
 
@@ -65,7 +61,6 @@ async def list_command(engine: StreamingEngine, kind: str | None) -> Output:
         consumer for consumer in map(summary_of, found.observed) if kind in (None, consumer.kind)
     ]
     empty = empty_list_message(engine, "consumers")
-    # `unknown` says why the list may be incomplete.
     if found.unknown:
         note(found.unknown)
     return msgspec.to_builtins(consumers), lambda: _show_all(consumers, empty)

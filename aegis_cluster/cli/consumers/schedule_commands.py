@@ -1,7 +1,4 @@
-"""`aegis schedule list | delete | remove`.
-
-A schedule publishes a message at each tick: a time given by a cron expression or an interval.
-"""
+"""`aegis schedule list | delete | remove`."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""`aegis queue`, and its commands that list, describe, change and delete queues.
-
-A queue is a persistent subscription to a topic. A parked message has failed and is kept for a
-replay. In a description, `to_bury` counts the messages still to be written as dead letters, and a
-consumer's `scouts` are the partitions that it prefetches.
-"""
+"""`aegis queue`, and its commands that list, describe, change and delete queues."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ Level = Literal["ok", "warning", "problem"]
 OTHER_FILES: Final = 100
 FILES_ADVISED: Final = 4_096
 SHARD_BYTES: Final = 36 * MIB
-"""The memory that a shard (a worker process of a node) takes before its first message."""
+"""The memory that a shard takes before its first message."""
 SKEW_WARNING_MS: Final = 1_000
 SKEW_PROBLEM_MS: Final = 60_000
 FREE_SPACE: Final = "Delete topics, shorten their retention, or make the disk larger."

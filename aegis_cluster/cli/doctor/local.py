@@ -1,9 +1,6 @@
 """The checks that need a node's machine: of its files, its disk, and the ports that it will take.
 
 The rule it protects: nothing of a node is changed, whether it runs or not.
-
-The area "doors" covers access: keys, listeners and file permissions. A node has ports for each of
-its worker processes (shards), and one for the cluster view, which tracks nodes and leases.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The checks of `aegis doctor` for running nodes, from what their worker processes (shards) report.
+"""The checks of `aegis doctor` for running nodes, from what their shards report.
 
 The area "doors" covers access: keys and listeners.
 """

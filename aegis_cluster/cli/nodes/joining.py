@@ -1,7 +1,4 @@
-"""The requests of `aegis node add`: for a node's id, the plan of its moves, and their progress.
-
-A move reassigns a partition's replicas. A node has its share once the cluster is balanced.
-"""
+"""The requests of `aegis node add`: for a node's id, the plan of its moves, and their progress."""
 
 from __future__ import annotations
 

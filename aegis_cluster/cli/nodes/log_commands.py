@@ -2,8 +2,6 @@
 
 The files are never changed: they are read through a read-only file layer, and `salvage` refuses a
 directory that a node uses.
-
-A frame is one entry of a Raft log, and the journal is the write-ahead log.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Prints reports on a node's files for people; scripts use `--json`.
-
-A frame is one entry of a Raft log, and "groups" are Raft logs. Each worker process of a node (a
-shard) has a write-ahead log (journal), written in group commits (rounds).
-"""
+"""Prints reports on a node's files for people; scripts use `--json`."""
 
 from __future__ import annotations
 

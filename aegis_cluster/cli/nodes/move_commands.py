@@ -1,7 +1,4 @@
-"""`aegis node list | drain | undrain | decommission` and `aegis cluster rebalance | moves`.
-
-A move reassigns a partition's replicas, and `Moves` is the status of all nodes and moves.
-"""
+"""`aegis node list | drain | undrain | decommission` and `aegis cluster rebalance | moves`."""
 
 from __future__ import annotations
 
@@ -99,7 +96,7 @@ async def _carry_out(
     return await send_request(work)
 
 
-async def _look() -> Moves:
+async def _fetch_moves() -> Moves:
     from aegis_cluster.client.admin import moves
     from aegis_cluster.client.admin.status import client_for
     from aegis_cluster.wire.messages.moves import AskMoves
@@ -234,7 +231,7 @@ async def list_nodes() -> Output:
     Example:
       aegis node list
     """
-    nodes = (await _look()).nodes
+    nodes = (await _fetch_moves()).nodes
     return list(map(move_report.node_value, nodes)), partial(move_report.show_nodes, nodes)
 
 
@@ -283,5 +280,5 @@ async def list_moves() -> Output:
     Example:
       aegis cluster moves
     """
-    moves = await _look()
+    moves = await _fetch_moves()
     return move_report.moves_value(moves), partial(move_report.show_moves, moves)

@@ -1,8 +1,4 @@
-"""`aegis node format` and `aegis node run`: one node, for service managers and containers.
-
-A shard is a worker process of a node, and an incarnation is the id of a formatted data directory.
-`with_stored_node_id` completes a node's settings from the identity in its directory.
-"""
+"""`aegis node format` and `aegis node run`: one node, for service managers and containers."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Prints the status of the cluster for people: a verdict, and the tables that explain it.
-
-The argument `view` is the status as JSON; its own field "view" has the leases. A shard is a worker
-process of a node, and "way_back" is the release to which nodes can still be downgraded.
-"""
+"""Prints the status of the cluster for people: a verdict, and the tables that explain it."""
 
 from __future__ import annotations
 

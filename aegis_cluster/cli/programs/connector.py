@@ -1,9 +1,4 @@
-"""The program of `aegis cdc run`: a connector, with the mirrors and publishers of its file.
-
-The connector captures a database's changes into a topic, the feed. Its followers read the feed: a
-mirror applies it to another database, and a publisher routes outbox rows or writes Debezium's
-format. The `Host` is the process that runs these services.
-"""
+"""The program of `aegis cdc run`: a connector, with the mirrors and publishers of its file."""
 
 from __future__ import annotations
 
@@ -116,7 +111,6 @@ class ShownCapture(Service):
         self._config = config
 
     async def start(self, engine: StreamingEngine) -> None:
-        # `block` is the service's exit stack.
         await self.block.enter_async_context(self._capture)
         await self.block.enter_async_context(background_tasks(self._report(), self._check_names()))
 

@@ -1,9 +1,4 @@
-"""The program of `aegis stream run`.
-
-The `Host` is the process that runs the processor, and `Running` is the processor's handle.
-`guarded_descendants` kills its subprocesses with it, and `suppress_failure_logs` keeps a failure
-that the command prints out of the log.
-"""
+"""The program of `aegis stream run`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The program of `aegis event project`, which builds tables from an event store by projections.
-
-The `Host` is the process that runs them. `suppress_failure_logs` keeps a failure that the command
-prints out of the log.
-"""
+"""The program of `aegis event project`, which builds tables from an event store by projections."""
 
 from __future__ import annotations
 
@@ -170,7 +166,7 @@ class _CatchingUp(ProjectionService):
 
 
 async def store_of(given: Any, engine: StreamingEngine) -> EventStore:
-    """Return a store like the application's, on the command's client (engine)."""
+    """Return a store like the application's, on the command's engine."""
     with users_code("--store"):
         store = given(engine) if callable(given) else given
         store = await store if inspect.isawaitable(store) else store
@@ -179,7 +175,6 @@ async def store_of(given: Any, engine: StreamingEngine) -> EventStore:
         raise click.UsageError("--store is an EventStore, or a function from an engine to one.")
     if store.engine is engine:
         return store
-    # `subject_keys` has the encryption keys of the persons that events are about.
     return EventStore(
         engine, store.topic, upcasters=store.upcasters, subject_keys=store.subject_keys
     )

@@ -1,9 +1,4 @@
-"""The program of `aegis view run`: a connector of its own, and a processor with the views.
-
-The CDC connector captures the source's tables into a topic (the feed), from which the stream
-processor maintains materialized views. The `Host` is the process that runs both, and the `Shown…`
-services also print their progress.
-"""
+"""The program of `aegis view run`: a connector of its own, and a processor with the views."""
 
 from __future__ import annotations
 
@@ -132,7 +127,6 @@ class ViewsProgram(Program):
                 f"{self._given}: view {self._shared[0]} would write into the source's own table"
                 f" {self._shared[0]}. Give the view another name."
             )
-        # `NO_TABLE` is the placeholder input of a view that reads no captured table.
         tables = [f"{table}*" if table == NO_TABLE else table for table in tables]
         # Views need only the current rows, so no lost change matters once these are read again.
         source = source_at(

@@ -1,9 +1,4 @@
-"""The program of `aegis worker`: a user's parts, or a function that makes or runs them.
-
-A part is a unit of background work, such as a `Worker` or a `Schedule`, and the `Host` is the
-process that runs the parts. A `Blocking` object is a synchronous wrapper, whose portal runs its
-calls on an event loop in another thread.
-"""
+"""The program of `aegis worker`: a user's parts, or a function that makes or runs them."""
 
 from __future__ import annotations
 

@@ -156,7 +156,6 @@ class _Feed:
 
 
 def _names(header: Row) -> list[str]:
-    # `named` drops the empty fields at the end.
     names = named(header.value)
     stripped = named([name.strip() for name in names])
     if len(set(stripped)) == len(stripped) and all(stripped[1:]):

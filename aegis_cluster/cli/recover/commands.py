@@ -141,7 +141,6 @@ def _mark_given_up(plan: RecoveryPlan, cluster_id: str) -> None:
     from aegis_cluster.node.directory.removal import note_removed
     from aegis_cluster.node.local_cluster.node_files import load_nodes
 
-    # `plan.start` says how the metadata log goes on, if that log has lost its majority.
     given_up = [plan.table.nodes[node] for node in plan.start.given_up] if plan.start else []
     with suppress(ConfigError):  # there are no nodes here
         if given_up:

@@ -1,9 +1,4 @@
-"""Describes the plan for recovering from a lost quorum, as text and as JSON.
-
-The plan has a step for each partition, whose `choice` names the surviving replica to continue from.
-`plan.start` is set if the cluster's metadata (`plan.table`) needs recovery too, and `plan.left`
-lists the partitions that stay unrecovered.
-"""
+"""Describes the plan for recovering from a lost quorum, as text and as JSON."""
 
 from __future__ import annotations
 

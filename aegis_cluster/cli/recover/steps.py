@@ -1,8 +1,5 @@
 """Recovers from a lost quorum, as a client of the surviving nodes: inspect, decide, wait.
 
-Each worker process (shard) reports an inventory of its replicas. The plan chooses a replica for
-each partition, and has a `start` if the metadata table must be recovered too.
-
 The rule it protects: the decision is one request, and the nodes do the rest by themselves. So the
 command may die at any moment, and be run again.
 """

@@ -1,9 +1,5 @@
 """`aegis cdc remove | remove-mirror`, `view remove | reset`, `stream remove`, `event
 remove-projection` and `schedule remove`.
-
-Each command plans a `Removal`: the artifacts to delete, and the obstacles that prevent it. A feed
-is the topic of a CDC connector, and a mirror applies a feed to another database. An
-`ExternalOutputs` lists the databases and directories in which a stream processor stores something.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Makes a long-running command of a function that returns its `Program`.
 
-A `Program` is the work that the command runs in each process, and `engine` creates its client.
-
 A single process runs in the command itself, unless it needs a parent: to enforce time limits, to
 survive a program that `--reload` cannot load, or to reap orphans. A child is the same command
 with the option `--child-of`.

@@ -1,8 +1,4 @@
-"""Runs a long-running command's program in this process: a child, or the command's own.
-
-A program consists of parts, units of background work such as queue workers. The `Reporter` writes
-the process's heartbeat and status to the `Scoreboard`, memory shared with the parent.
-"""
+"""Runs a long-running command's program in this process: a child, or the command's own."""
 
 from __future__ import annotations
 
@@ -75,7 +71,7 @@ class ProgramHost:
         self._program = program
 
     async def run(self, engine: StreamingEngine) -> None:
-        """Run the program with an open client (engine)."""
+        """Run the program with an open engine."""
         self.reporter.keep_beating()
         async with background_tasks(self.reporter.keep_reporting_health()):
             await self._program.run(engine, self)

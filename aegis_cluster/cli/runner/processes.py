@@ -233,7 +233,7 @@ class Child:
         extending = Tasks()
         is_killed = False
         try:
-            while await self._look():
+            while await self._poll_scoreboard():
                 if self.predecessors:
                     self._give_orders()
                 if due := watchdog.take_due_locks():
@@ -250,7 +250,7 @@ class Child:
         finally:
             await extending.close()
 
-    async def _look(self) -> bool:
+    async def _poll_scoreboard(self) -> bool:
         """Read the scoreboard after a moment. Returns whether the process was still there."""
         board = self.process.board
         before = self._now()
@@ -258,6 +258,6 @@ class Child:
         self._looked_at = self._now()
         passed_s = self._looked_at - before
         is_alive = self.process.code is None
-        self._watchdog.look(passed_s, board.beats, board.read_status(), board.jobs())
+        self._watchdog.check(passed_s, board.beats, board.read_status(), board.jobs())
         self.ready_s += passed_s * self.status.is_ready
         return is_alive

@@ -1,9 +1,4 @@
-"""The interface between the runner and a long-running command.
-
-The runner starts and supervises the command's processes. In each, the program runs its parts: units
-of background work, such as queue workers or connectors. The `Reporter` sends the process's status
-to its parent.
-"""
+"""The interface between the runner and a long-running command."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Reports a worker process's state to its parent, and decides when it asks to be replaced.
-
-The scoreboard is their shared memory, with a heartbeat, the running jobs, and the parent's orders.
-A part is a unit of background work, and a `Runner` runs the jobs of one queue.
-"""
+"""Reports a worker process's state to its parent, and decides when it asks to be replaced."""
 
 from __future__ import annotations
 

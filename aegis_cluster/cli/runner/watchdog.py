@@ -1,9 +1,5 @@
 """Decides when the parent extends the locks of a worker process's jobs, and when it kills it.
 
-The input is the scoreboard: shared memory with the child's heartbeat, status and jobs. A lock is a
-job's visibility timeout, renewed `RENEWALS_PER_TIMEOUT` times within its duration. A job is stuck
-if it goes on after an interruption, and `BLOCKED_S` is the grace period of a blocked event loop.
-
 The watchdog counts only the time for which it has watched. So a machine that was suspended kills
 nothing.
 """
@@ -38,7 +34,7 @@ class Watchdog:
         self._begun: dict[RunningJob, float] = {}
         self._extended: dict[str, float] = {}
 
-    def look(
+    def check(
         self, passed_s: float, beats: int, status: ChildStatus, jobs: list[RunningJob]
     ) -> None:
         """Record the scoreboard's contents, `passed_s` seconds after the last call."""

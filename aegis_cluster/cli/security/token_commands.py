@@ -69,7 +69,6 @@ async def add(engine: StreamingEngine, name: str, life_ms: int, remark: str) -> 
       aegis user token add prometheus --expires 90d > token.txt
     """
     now_ms = _now_ms()
-    # `kept` is the record that the cluster stores, which has only a hash of the token.
     text, kept = new_token(name, now_ms, life_ms and now_ms + life_ms, remark)
     await add_token(engine.cluster, kept, engine.deadline(None))
 

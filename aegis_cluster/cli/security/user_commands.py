@@ -1,7 +1,4 @@
-"""`aegis user add | show | remove | list`.
-
-A preset is the set of ACLs for a role, and a grant is the cluster's record of having given it.
-"""
+"""`aegis user add | show | remove | list`."""
 
 from __future__ import annotations
 
@@ -108,7 +105,6 @@ async def show(engine: StreamingEngine, name: str) -> Output:
       aegis user show billing
     """
     accounts = await read_accounts(engine.cluster, engine.deadline(None))
-    # `accounts.unknown` has a sentence for each kind of data that could not be read.
     if name not in accounts.by_name and name != ANONYMOUS:
         raise _no_user(name, accounts.unknown)
     account = accounts.of(name)
@@ -117,7 +113,6 @@ async def show(engine: StreamingEngine, name: str) -> Output:
         str(grant) for grant in sorted(in_force(grants, {*account.rules})) if grant.is_preset
     ]
     tokens = list(map(plain_token, account.tokens))
-    # `ANY` has the ACLs for all users, and `DEFAULT` the default quotas.
     rules = account.rules + accounts.of(ANY).rules
     quotas = account.quotas + accounts.of(DEFAULT).quotas
 

@@ -208,7 +208,6 @@ def publish(
     try:
         with open_source(file, encoding) as source, ProgressBars("bytes") as bars:
             kind = format_of_objects(source) if are_messages else kind
-            # `decided` returns the format of the input, which it detects for "auto".
             if (columns or types) and decided(source, kind) not in ("csv", "tsv"):
                 option = "--columns" if columns else "--type"
                 raise click.UsageError(f"{option} is for CSV, which this is not (see --format)")

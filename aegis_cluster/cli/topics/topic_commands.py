@@ -19,7 +19,7 @@ from aegis_cluster.cli.topics.topic_report import (
     show_topics,
 )
 from aegis_cluster.errors import NotReady
-from aegis_cluster.wire.topic_options import OPTIONS, TopicOption, Unit, settings_in_words
+from aegis_cluster.topic_options import OPTIONS, TopicOption, Unit, settings_in_words
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

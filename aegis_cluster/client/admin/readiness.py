@@ -1,10 +1,8 @@
 """Decides whether a node is ready, so that a rolling restart may stop the next one.
 
-A node is ready if all its shards (broker processes) answer, the others are connected to it, and the
+A node is ready if all its shards answer, the others are connected to it, and the
 leader of each of its logs counts it as a voter that is in sync. A replica that only moves to it
 does not count, since the one that it replaces still votes.
-
-In a shard's status, "keepers" are the nodes that are to hold the metadata log.
 """
 
 from __future__ import annotations
@@ -49,7 +47,6 @@ def readiness_problems(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Rea
         )
         yield ReadinessProblem(f"{info.name} {state}", blame=FaultOrigin.UNCLEAR)
         return
-    # `identity` is the shard's report on itself; `boot_id` changes with each start.
     if shards[0].identity.get("boot_id") != info.boot_id:
         yield ReadinessProblem(f"{info.name} has not registered since its start")
     yield from _of_links(snapshot, info)
@@ -70,7 +67,6 @@ def _of_links(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[ReadinessPro
     for other, shards in snapshot.nodes.items():
         if other == info:
             continue
-        # `reached_by` lists the nodes that are connected to one that does not answer us.
         if not all(shards) and (any(shards) or snapshot.reached_by.get(other.node)):
             yield ReadinessProblem(
                 f"{other.name} runs, but does not answer", blame=FaultOrigin.UNCLEAR
@@ -91,7 +87,6 @@ def _logs(snapshot: StatusSnapshot) -> Iterator[tuple[str, PartitionStatus]]:
     )
     for topic, rows in snapshot.topics.items():
         yield from ((f"{topic}/{number}", row) for number, row in enumerate(rows))
-    # `hidden` has the partitions whose names ACLs hide from this user.
     yield from ((f"log {row.log}", row) for row in snapshot.hidden)
 
 

@@ -35,7 +35,6 @@ async def replicate_all(
     deadline = cluster.deadline(timeout_s)
     while True:
         await _widen_topics(cluster, replicas, timeout_s)
-        # Ask every shard (broker process) for its replicas. A row's `report` is its leader's.
         snapshot = await take_status_snapshot(cluster, cluster.deadline(SHARD_TIMEOUT_S))
         if any(len(row.replicas) < replicas for row in snapshot.hidden):
             raise Forbidden(

@@ -1,8 +1,8 @@
 """Administration of a whole cluster: its status, leader transfers, and finalizing an upgrade.
 
-The idea: every shard (broker process) reports its own replicas, and the status combines these
+The idea: every shard reports its own replicas, and the status combines these
 reports. A node that does not answer is shown as not alive, with the nodes that reach it. The
-cluster view, a summary that the nodes share, only adds load figures, stuck shards and leases: every
+cluster view only adds load figures, stuck shards and leases: every
 node returns its copy, and the newest valid one is used. Without a view, the status lacks these
 figures and has the reason.
 
@@ -203,7 +203,9 @@ async def take_status_snapshot(
     wanted = [endpoint for node in nodes for endpoint in at[node] if not is_down(node, endpoint)]
 
     async def ask(endpoints: list[str], until: float) -> dict[str, Status]:
-        answers = await asyncio.gather(*(_look_twice(cluster, e, until, named) for e in endpoints))
+        answers = await asyncio.gather(
+            *(_status_with_retry(cluster, e, until, named) for e in endpoints)
+        )
         return {e: answer for e, answer in zip(endpoints, answers, strict=True) if answer}
 
     def snapshot_of(answers: dict[str, Status]) -> StatusSnapshot:
@@ -218,7 +220,7 @@ async def take_status_snapshot(
     return snapshot
 
 
-async def _look_twice(
+async def _status_with_retry(
     cluster: ClusterClient, endpoint: str, deadline: float, logs: Sequence[LogId] | None
 ) -> Status | None:
     """The status of a shard, in which writes that are under way put no replica out of sync."""

@@ -1,4 +1,4 @@
-"""The state of every partition, from the reports of all shards (the nodes' broker processes).
+"""The state of every partition, from the reports of all shards.
 
 The rule it protects: nothing is guessed. An idle leader notices late that it has lost a follower or
 its majority, so only replicas that answer count, and without a leader the offsets are unknown. But
@@ -216,7 +216,6 @@ class StatusSnapshot:
     def _votes_as_another(self, node: NodeId, leader_report: ReplicaReport) -> bool:
         """Whether the leader still counts an earlier disk of this node."""
         shard = next(filter(None, self._shards.get(node, ())), None)
-        # An incarnation is the random id of a node's data directory.
         incarnation = shard and shard.identity.get("incarnation")
         voters = zip(leader_report.voters, leader_report.incarnations, strict=False)
         return bool(incarnation) and any(

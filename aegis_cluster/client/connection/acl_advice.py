@@ -1,9 +1,4 @@
-"""Extends a `Forbidden` error with the command that grants all the ACLs that a job needs.
-
-A preset is the set of ACLs for one kind of job, such as "consumer", and a `Grant` gives it to a
-user. A `Permission` is one operation on one resource. `GIVES` is the text that begins an error's
-advice.
-"""
+"""Extends a `Forbidden` error with the command that grants all the ACLs that a job needs."""
 
 from __future__ import annotations
 

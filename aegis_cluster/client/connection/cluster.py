@@ -3,9 +3,6 @@
 The rule it protects: every public call has one absolute deadline, which covers connecting, retries
 and waiting, except for a quota (`delays`). A request is only repeated if that is harmless, or if
 the cluster can recognise the repeated request.
-
-A link is a connection to a shard, one broker process of a node. Finalizing an upgrade enables the
-new release's formats (`versions.FormatFeature`) and rules out a rollback.
 """
 
 from __future__ import annotations
@@ -327,7 +324,7 @@ class ClusterClient:
                 for link in self.links.values():  # some were opened before the id was known
                     link.expect(self.metadata.cluster_id)
             except PeerViolation as error:
-                raise Unavailable(f"A node's reply makes no sense. {error}") from error
+                raise Unavailable(f"A node's reply is malformed. {error}") from error
         self._heard_at = self.now()
         if self._nodes_timer is None and isinstance(self.metadata.routes, TcpRoutes):
             self._follow_nodes()

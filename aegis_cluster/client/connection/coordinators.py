@@ -1,6 +1,6 @@
 """Calls to the coordinators of groups, transactions and subscriptions.
 
-A coordinator is the leader of a partition of an internal topic (a request's `home`), and is found
+A coordinator is found
 like any leader. Every request to a coordinator may be repeated.
 """
 
@@ -88,8 +88,6 @@ async def ask_coordinator(
     async def find() -> TopicInfo:
         return await internal_topic(cluster, deadline, request.home)
 
-    # `control` is the broker's endpoint for all requests but produce and fetch. `knows_repeats`
-    # says whether the coordinator deduplicates the request.
     return await ask_leader(
         cluster,
         find,

@@ -5,9 +5,6 @@ the wrong replica. A request is sent again after a lost reply, so it must be saf
 
 The rule it protects: the caller learns whether the request may have been executed. `RequestTimeout`
 means that it was not; `OutcomeUnknown` means that this is not known.
-
-A leader runs on a shard, one broker process of a node. `StreamHeld` says that a transaction has
-locked an event stream, so it is retried at the same leader.
 """
 
 from __future__ import annotations
@@ -88,12 +85,10 @@ async def ask_leader(
         if isinstance(failures.last, StreamHeld):
             return
         is_named = isinstance(failures.last, NotLeader) and failures.last.details.get("leader")
-        # `catch_up` fetches only changed metadata; `refresh` also asks for the leaders.
-        look = cluster.catch_up if is_named else cluster.refresh
+        update = cluster.catch_up if is_named else cluster.refresh
         try:
-            await look([info.name], min(deadline, cluster.now() + CONNECT_S))
+            await update([info.name], min(deadline, cluster.now() + CONNECT_S))
         except AegisError as error:  # for a moment, no node may know the leader
-            # Unsure: an attempt got no reply, so it may have taken effect.
             if isinstance(error, WrongCluster) and not failures.is_unsure:
                 raise  # at every address
 
@@ -148,7 +143,6 @@ def same_topic(
 
     async def find() -> TopicInfo:
         topic = await cluster.topic(info.name, deadline)
-        # A topic's `identity` changes if it is deleted and created again.
         if topic.identity != info.identity:
             raise cluster.topic_gone_error(info.name)
         return topic

@@ -1,4 +1,4 @@
-"""A link: a connection to one shard (broker process), with a greeting and then requests.
+"""A link: a connection to one shard, with a greeting and then requests.
 
 The rules it protects: errors distinguish a request that was never sent (`Unavailable`) from one
 that may have been received (`OutcomeUnknown`). And a request that was queued for one connection is
@@ -312,15 +312,15 @@ class Link:
         deadline = self._loop.time() + wait_s + answer_s
         number = self.send(api, fields, deadline=deadline, done=partial(_resolve, future))
         timers: list[asyncio.TimerHandle] = []
-        look = partial(self._look, future, wait_s + answer_s, answer_s, timers)
-        timers.append(self._loop.call_at(deadline, look, self.received_bytes))
+        check = partial(self._check_timeout, future, wait_s + answer_s, answer_s, timers)
+        timers.append(self._loop.call_at(deadline, check, self.received_bytes))
         try:
             return await future
         finally:
             timers[0].cancel()  # this also releases the reply
             self._pending.pop(number, None)
 
-    def _look(
+    def _check_timeout(
         self,
         future: asyncio.Future[Reply],
         timeout_s: float,
@@ -333,8 +333,8 @@ class Link:
         if received - before <= HEARTBEAT_BYTES_PER_S * timeout_s:
             _resolve(future, self._too_late())
         else:
-            look = partial(self._look, future, timeout_s, again_s, timers)
-            timers[0] = self._loop.call_later(again_s, look, received)
+            check = partial(self._check_timeout, future, timeout_s, again_s, timers)
+            timers[0] = self._loop.call_later(again_s, check, received)
 
     def _too_late(self) -> OutcomeUnknown:
         return OutcomeUnknown(f"No answer came from {self.endpoint} in time.")
@@ -568,7 +568,7 @@ def reply_to(request: Request[R], reply: Reply) -> R:
     try:
         return read(request.reply(), reply.fields)
     except PeerViolation as error:
-        raise OutcomeUnknown(f"A node's reply makes no sense. {error}") from error
+        raise OutcomeUnknown(f"A node's reply is malformed. {error}") from error
 
 
 def _resolve(future: asyncio.Future[Reply], outcome: Reply | AegisError) -> None:

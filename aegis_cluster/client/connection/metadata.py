@@ -1,7 +1,7 @@
 """The metadata of a client: nodes, topics, and the probable leader of each partition.
 
 All of it may be outdated, except the log ids. A wrong leader costs one more request, because the
-shard (the broker process) refuses the request and names the leader.
+shard refuses the request and names the leader.
 
 The rule it protects: no known topic is older than `current_at`. So the changes since that index
 bring all of them up to date, and a client never needs the whole table twice.

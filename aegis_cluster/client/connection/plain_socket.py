@@ -3,9 +3,6 @@
 The idea: the loop watches the connection itself, so a request and its reply take three system
 calls, and no other thread wakes up. If the program does not read, the kernel's buffers fill up, and
 the node has to wait.
-
-The base class `PlainLink` does the framing and the pings. A connection rests, with fewer pings,
-while its owner is idle. `has_news` says that `events` has to be called.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 The idea: ZeroMQ's file descriptor is edge-triggered. So after every read *and every send* the code
 checks whether the socket has more input, and no wake-up is lost. The number of messages in one turn
 is limited, so that one busy link does not block the others.
-
-The *pulse* checks with pings that the peer is alive.
 """
 
 from __future__ import annotations

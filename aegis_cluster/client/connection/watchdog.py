@@ -1,4 +1,4 @@
-"""Gives up on a shard (a broker process) that keeps its connections open, and answers nothing.
+"""Gives up on a shard that keeps its connections open, and answers nothing.
 
 The idea: other threads answer a connection's pings, also while the shard's loop is stuck on its
 disk. So if a request has waited for a moment, the client greets the shard again (repeats the
@@ -22,7 +22,7 @@ from aegis_cluster.client.connection.link import HEARTBEAT_BYTES_PER_S
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.link import Link
 
-LOOK_S: Final = 0.25
+CHECK_INTERVAL_S: Final = 0.25
 """Time is counted in looks (timer ticks), so a blocked event loop is not blamed on the shard."""
 POLL_LOOKS: Final = 5
 """A poll may wait for a second if there is nothing new, so its shard is greeted only then."""
@@ -61,14 +61,14 @@ class Watchdog:
         """Look at a link until no request waits on it."""
         self._waits[link] = _Wait(link.replies)
         if self._timer is None:
-            self._timer = self._loop.call_later(LOOK_S, self._look)
+            self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_waits)
 
     def close(self) -> None:
         self._waits.clear()
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look(self) -> None:
+    def _check_waits(self) -> None:
         stuck = []
         for link, wait in list(self._waits.items()):
             if not link.has_requests:
@@ -79,7 +79,9 @@ class Watchdog:
             elif self._is_overdue(link, wait):
                 self._waits[link] = _Wait(link.replies)
                 stuck.append(link)
-        self._timer = self._loop.call_later(LOOK_S, self._look) if self._waits else None
+        self._timer = (
+            self._loop.call_later(CHECK_INTERVAL_S, self._check_waits) if self._waits else None
+        )
         for link in stuck:
             self._give_up(link)
 
@@ -87,7 +89,7 @@ class Watchdog:
         """Count a look without an answer, and greet the shard when that is due."""
         wait.looks += 1
         if wait.probed is not None:
-            return wait.looks * LOOK_S >= link.timeout_s
+            return wait.looks * CHECK_INTERVAL_S >= link.timeout_s
         is_due = wait.looks >= POLL_LOOKS or not link.only_polls
         if is_due and (control := self._control_of(link)) is not None:
             wait.looks = 0

@@ -152,7 +152,6 @@ class Accumulator:
         buffer = self.buffer
         capacity = sys.maxsize
         if not is_posted:
-            # `backlog` is set while posted records wait outside of batches.
             if self.sender.backlog is not None:
                 self.posts.take_all()  # posted records must not be overtaken
             size = row_bytes(rows[start])

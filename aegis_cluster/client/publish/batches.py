@@ -2,8 +2,6 @@
 
 The rule it protects: every record enters a batch by `OpenBatch.admit`, which alone decides whether
 it fits, and accounts for it. A new rule about which records may share a batch belongs there.
-
-A row is an encoded record: (timestamp, key, value, headers).
 """
 
 from __future__ import annotations
@@ -70,7 +68,6 @@ class OpenBatch:
     def __init__(
         self, buffer: Buffer, options: ProducerOptions, info: TopicInfo, partition: int
     ) -> None:
-        # `lost` counts failed records whose error no caller has seen.
         self.outcome = BatchOutcome(buffer.loop, buffer.lost)
         self.since = buffer.loop.time()
         self.deadline = math.inf

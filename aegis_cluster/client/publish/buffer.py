@@ -26,7 +26,6 @@ class Buffer:
         """The batches whose outcome is not known."""
         self.failure: BaseException | None = None
         """The first error of a record since the caller has reset this."""
-        # Counts failed records whose error no caller has seen.
         self.lost: UnconfirmedCounter = UnconfirmedCounter()
         self._waiters: list[asyncio.Future[None]] = []
 

@@ -172,7 +172,6 @@ async def send(
     dated_ms = None if timestamp_ms == TIMESTAMP_AT_DELIVERY else timestamp_ms
     check_row(0, dated_ms or 0, headers)
     info = await checked_topic(accumulator, cluster, topic, row, deadline)
-    # A topic's `identity` changes if it is deleted and created again.
     log_id = info.identity
     schedule = Schedule(
         log_id,

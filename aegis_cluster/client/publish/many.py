@@ -127,7 +127,6 @@ class PublishManyCall:
         self.outcomes = Outcomes()
         self._accumulator = accumulator
         self._info = info
-        # The time for which quotas have throttled this client, which extends the deadline.
         self._delays = accumulator.sender.cluster.delays
         self._undelayed = deadline - self._delays.total_s
         self._at_ms = now_ms()
@@ -169,8 +168,6 @@ class PublishManyCall:
         rows: list[Any] = [None] * len(chunk)
         if tracing.tracer is None:
             keys = repeat(None) if names is None else names
-            # The fast path: a row is (timestamp, key, value, headers), or None for an unusual
-            # input.
             rows = list(map(codec.usual_row, repeat(self._at_ms), chunk, keys, repeat(None)))
         if all(rows):
             await self._add_rows(range(start, start + len(rows)), rows, self._partition)

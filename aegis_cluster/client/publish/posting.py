@@ -87,7 +87,6 @@ class PostMixin:
         except TypeError:  # what has no hash is no name
             queue = None
         is_usual = timestamp is None and (tracing.tracer is None or _is_untraced(value, headers))
-        # `add_usual` and `usual_row` are the codec's fast paths, and decline other messages.
         if queue is None or not (is_usual and queue.add_usual(value, key, headers, None)):
             row = codec.usual_row(now_ms(), value, key, headers) if is_usual else None
             row = row or _checked_row(value, key, headers, timestamp)
@@ -112,7 +111,6 @@ class PostMixin:
         if queue is None or queue.settings is None:
             return None
         posts = queue.posts
-        # From now on, queued rows may carry a `Pending`, the awaitable result of `send`.
         posts.has_pendings = True
         pending = QueuedPending(topic, posts)
         is_usual = timestamp is None and tracing.tracer is None
@@ -147,7 +145,6 @@ class LoopPostMixin(PostMixin):
         accumulator = self._accumulator_now()
         deadline = self._deadline(timeout)
         sender = accumulator.sender
-        # `stalled_s` is the total time for which the event loop was blocked.
         if sender.stalled_s >= self._stalled_s + CATCH_UP_S:
             self._stalled_s = sender.stalled_s
             until = min(deadline, sender.loop.time() + CATCH_UP_S)

@@ -101,7 +101,6 @@ class Posts:
     @property
     def unused_bytes(self) -> int:
         """The size of the reserved part of the buffer without messages."""
-        # `left` is the number of reserved bytes that a queue has not used.
         return sum(queue.left for queue in self._all())
 
     def _all(self) -> Iterable[PostQueue]:

@@ -401,7 +401,10 @@ class Producer(LoopPostMixin, LegacyMethods):
         if self._closed:
             raise Misuse("This producer is closed; make another one with engine.producer().")
         if self._transactional is not None:
-            raise Misuse("A producer with a transactional_id sends in producer.transaction() only.")
+            raise Misuse(
+                "Cannot send outside a transaction, since this producer has a transactional_id."
+                " Send within producer.transaction()."
+            )
         if self._accumulator is None:
             self._accumulator = Accumulator(self._cluster, self._options)
             self._losses = LossLog(self._accumulator, is_awaited=self._is_awaited)

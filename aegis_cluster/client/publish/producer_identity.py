@@ -72,7 +72,6 @@ class ProducerIdentity:
         # One request at a time: the coordinator would think that a second one is from another
         # producer.
         late = RequestTimeout(f"The coordinator of {self.name!r} did not answer in time.")
-        # `locked_by_deadline` takes the lock, or raises `late` at the deadline.
         async with locked_by_deadline(self._asking, deadline, late):
             await self._take(deadline)
 

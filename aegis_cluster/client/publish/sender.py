@@ -587,7 +587,6 @@ class Sender:
 
 def _check_offset(target: PartitionBuffer, batch: PendingBatch, offset: int) -> None:
     """Report a partition that gives out offsets which it has acknowledged before."""
-    # `floor` is the acknowledged end offset at the time when the batch got its sequence.
     if 0 <= offset < min(batch.floor, target.queue.committed_end):
         log.error(
             "%s has gone back in time: it has stored new records at offset %s, after it had"

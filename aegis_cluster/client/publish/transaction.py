@@ -6,9 +6,6 @@ own epoch (KIP-890), so a late message of an earlier transaction cannot become p
 
 The rule it protects: messages that a transaction has handled are delivered again unless it is
 committed. A commit ends as committed, aborted or unknown; `outcome` settles an unknown one.
-
-An identity is a producer id and epoch, and the `follower` in a coordinator's reply is the identity
-for the next transaction. The usual partitions are those that the last two transactions both used.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 The fetcher returns records of one partition at a time. They wait here in blocks, not decoded, until
 the program asks for the next message. So a seek, a pause or a redelivery takes effect between two
 messages, and a record that does not decode stops the reader exactly there.
-
-A run is a fast path on which the program iterates over a block directly. A checkpoint's `Point` is
-an offset with a fingerprint of the batch before it, by which a restored log is detected.
 """
 
 from __future__ import annotations
@@ -88,7 +85,7 @@ class ReadBuffer:
         self.waits = 0
         """How often the application has waited for records."""
         self.is_waiting = False
-        self.asked_by: object = None
+        self.last_caller: object = None
         """The task or thread that asked for messages last."""
         self.delivery: DeliveryTracker[ReceivedMessage | MessageBatch | Place] = DeliveryTracker(
             self._halt_run

@@ -95,7 +95,6 @@ def as_json(payload: Any) -> Any:
 
 
 def _headers(message: ReceivedMessage) -> list[tuple[str, Any]]:
-    # `StoredHeaders` keep repeated names and null values, which Kafka clients may write.
     if isinstance(message.headers, StoredHeaders):
         return [(name, header_from(content)) for name, content in message.headers.pairs]
     return list(message.headers.items())

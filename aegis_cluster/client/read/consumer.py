@@ -410,7 +410,6 @@ class TopicConsumer:
         await self.start()
         cluster = self.session.cluster
         deadline = self.session.deadline(timeout, self.timeout)
-        # `coming` has the new partitions while `on_assigned` runs.
         mine = [partition.partition for partition in self.buffer.coming or self.assignment]
         if not stored.points:
             stored = self.checkpoint.only(mine)
@@ -457,7 +456,7 @@ class TopicConsumer:
 
     async def commit(self, timeout: Timeout) -> None:
         if self.membership is None:
-            raise Misuse("Only a subscriber of a group has positions to commit.")
+            raise Misuse("Cannot commit: this subscriber has no group. Subscribe with group=.")
         if self.transactional.is_on:
             raise Misuse("With EXACTLY_ONCE, positions are committed by tx.send_offsets only.")
         is_in_callback = self._callback is not None and _CALLBACK.get(None) is self._callback
@@ -481,13 +480,13 @@ class TopicConsumer:
         membership.has_lost_messages = False
         try:
             if self.transactional.is_on:
-                self.buffer.asked_by = caller()
+                self.buffer.last_caller = caller()
                 if self.transactional.is_overdue(self._now()):
                     self._warn_of_missing_transactions()
                 if self.transactional.must_rewind:
                     await self.transactional.go_back(membership, self._now() + self.timeout)
             if self.acks_on_next_read:
-                self.buffer.asked_by = caller()
+                self.buffer.last_caller = caller()
                 membership.positions.all_handled()
             if self.buffer.claims:
                 await self.buffer.claim(membership, self.max_poll_records, self.timeout)
@@ -502,7 +501,7 @@ class TopicConsumer:
 
     def _note_batch_delivered(self, batch: MessageBatch) -> None:
         if self.membership is not None:
-            self.buffer.asked_by = caller()
+            self.buffer.last_caller = caller()
             partition = TopicPartition(batch.topic, batch.partition)
             self.membership.positions.batch_handed_out(partition, batch.offsets)
 
@@ -533,7 +532,7 @@ class TopicConsumer:
     def _is_reader_done(self) -> bool:
         """Whether no other task still handles messages: the caller has read them, or a task that
         has ended without an error."""
-        reader = self.buffer.asked_by
+        reader = self.buffer.last_caller
         if reader is caller():
             return True
         if not isinstance(reader, asyncio.Task) or not reader.done() or reader.cancelled():

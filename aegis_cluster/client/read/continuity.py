@@ -118,10 +118,8 @@ def classify_point(point: Point, log: FoundHistory) -> tuple[Continuity, Point |
         or not fingerprint.fits(log.terms, offset, seen)
     ):
         return Continuity.DIVERGED, _fork(point, log)
-    # The bit `COMMITTED` says that the reader saw the batch under read_committed.
     if seen & COMMITTED and log.is_aborted:  # the history has lost only the commit
         return Continuity.DIVERGED, _at(offset, log)
-    # `removed_end` is the offset after the last removed record; None if the node does not say.
     if offset < (log.log_start if log.removed_end is None else log.removed_end):
         return Continuity.HOLE, _at(log.log_start, log)
     if known := seen or log.fingerprint:
@@ -171,7 +169,7 @@ async def _history(
         try:
             found = read_result(FoundHistory, next(iter(results), None))
         except PeerViolation as error:
-            raise Unavailable(f"A node's reply makes no sense. {error}") from error
+            raise Unavailable(f"A node's reply is malformed. {error}") from error
         is_open = point.fingerprint & COMMITTED and point.offset > found.last_stable_offset
         if is_open and classify_point(point, found)[0] is Continuity.CONTINUES:
             raise Throttled(f"A transaction before offset {point.offset} has not ended yet.")

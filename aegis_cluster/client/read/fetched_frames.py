@@ -1,8 +1,4 @@
-"""Turns fetched frames into batches, without the markers and aborted records of transactions.
-
-A frame is a Raft log entry: one record batch, and optional metadata called its annotation. A
-fingerprint identifies a frame by time and hash, so that a reader detects a restored log.
-"""
+"""Turns fetched frames into batches, without the markers and aborted records of transactions."""
 
 from __future__ import annotations
 

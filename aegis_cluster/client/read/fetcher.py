@@ -9,9 +9,6 @@ The rules it protects: each partition delivers its offsets in order, without a g
 over any number of leader changes, because the next fetch starts after the last whole batch. Markers
 of transactions are never delivered. Aborted records are only delivered to readers that have asked
 for them; every reply of a leader lists the aborted ranges.
-
-Leaders return frames: Raft log entries with a batch and optional metadata (the annotation). A
-fingerprint identifies a frame, so that a reader detects a restored log.
 """
 
 from __future__ import annotations
@@ -117,7 +114,7 @@ class Fetcher:
         """How long a leader may wait for records before it answers a poll without any."""
         self._buffered = 0
         self._failure: AegisError | None = None
-        self.failure_of: TopicPartition | None = None
+        self.failed_partition: TopicPartition | None = None
         """The partition that has caused the failure; None: it concerns several."""
         self._closed = False
         self._warning = RepeatedWarning(log)
@@ -248,8 +245,8 @@ class Fetcher:
         self._sessions.forget(self._cursors[partition].log_id)
         self._idle.pop(partition, None)
         self._log_starts.pop(partition, None)
-        if partition == self.failure_of:
-            self._failure = self.failure_of = None
+        if partition == self.failed_partition:
+            self._failure = self.failed_partition = None
         if self._cursors[partition].newest is not None:
             dropped = sum(len(c.frames) for c in self._chunks if c.partition == partition)
             self._chunks = deque(chunk for chunk in self._chunks if chunk.partition != partition)
@@ -508,7 +505,7 @@ class Fetcher:
                 cursor.partition._asdict()
             )  # name the partition, because others are read
             self._fail(error)
-            self.failure_of = cursor.partition
+            self.failed_partition = cursor.partition
         else:
             self._pause(cursor, error)
 
@@ -532,7 +529,7 @@ class Fetcher:
 
     def _fail(self, error: AegisError) -> None:
         self._failure = error
-        self.failure_of = None
+        self.failed_partition = None
         self._news.set()
 
     # ---- finding leaders

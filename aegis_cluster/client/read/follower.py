@@ -44,7 +44,6 @@ class TopicFollower(ABC):
         """
         ends = await list_offsets(cluster, self.topic, deadline)
         info = cluster.metadata.topic(self.topic)
-        # A topic's `identity` changes if it is deleted and created again.
         if info.identity != self._identity:
             self._identity = info.identity
             self._positions = {}

@@ -27,6 +27,5 @@ async def is_caught_up(consumer: TopicConsumer, ends: Mapping[TopicPartition, in
         )
         wanted.difference_update(*(member.assigned for member in others))
     positions = buffer.positions()
-    # `delayed` partitions wait for the delay of a `nack`.
     wanted = wanted.difference(buffer.paused, buffer.delayed)
     return buffer.is_waiting and all(positions.get(p, -1) >= ends[p] for p in wanted)

@@ -2,9 +2,6 @@
 
 The rule it protects: a lag that is hidden, unreachable or not committed is unknown, with its
 reason. It is never 0, and a sum that lacks a part says so.
-
-A Kafka share group keeps its progress in a queue for each topic, and a consumer group in committed
-offsets.
 """
 
 from __future__ import annotations

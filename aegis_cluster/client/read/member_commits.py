@@ -2,9 +2,6 @@
 
 The rule it protects: a commit never has the position of a partition that the member has lost since,
 even if it has got that partition back.
-
-`HandledOffsets` is the progress in one partition, and is replaced when the partition is assigned
-anew.
 """
 
 from __future__ import annotations
@@ -192,7 +189,6 @@ class MemberCommits:
         if held is None:
             held = {partition: self._positions.current.get(partition) for partition in positions}
         while True:
-            # `logs` has the id of each partition's Raft log, which changes if a topic is recreated.
             for partition, handled in held.items():
                 if (
                     self._positions.current.get(partition) is not handled

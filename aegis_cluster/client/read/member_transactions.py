@@ -1,9 +1,6 @@
 """The positions of a group's member that transactions commit.
 
 The rule it protects: no transaction commits a message whose partition has moved to another member.
-
-Messages are *in hand* from their delivery until a transaction commits them. `HandledOffsets` tracks
-them for one partition.
 """
 
 from __future__ import annotations
@@ -60,7 +57,6 @@ class MemberTransactions:
                 f"{partition} has moved to another member of the group. Abort the transaction.",
                 partition=str(partition),
             )
-        # Idle: every delivered message is handled or was given back.
         leaving = {
             partition: handled.end
             for partition, handled in self._positions.in_use().items()
@@ -90,7 +86,6 @@ class MemberTransactions:
 
         Raises the errors of `commit`, and `ProducerFenced`.
         """
-        # `alone` lets one commit run at a time.
         async with self._commits.alone(deadline):
             beyond = await self._commits.beyond_the_end(positions, deadline)
             if beyond:

@@ -344,7 +344,6 @@ class Membership:
         # Commit a start such as LATEST. Otherwise a restart would skip the messages since then.
         self.positions.committed |= committed
         new_starts = {p: offset for p, offset in positions.items() if p not in committed}
-        # `sought` has the targets of seeks, which may be beyond the end of a partition.
         starts = {
             p: offset for p, offset in new_starts.items() if self.positions.sought.get(p) != offset
         }

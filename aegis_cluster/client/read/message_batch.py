@@ -104,7 +104,6 @@ class Block:
     ) -> None:
         self.partition = partition
         self.columns = columns
-        # Decodes payloads as the reader's `type`, if it has one.
         self.typed = typed
         self.given_back = given_back
         self.messages: Iterator[ReceivedMessage] | None = None
@@ -157,7 +156,6 @@ class Block:
         message is either counted as delivered, or not delivered."""
         self.at = len(self.columns) - sum(self._left)
 
-    # `source` is the subscriber that gets a message's `ack` and `nack`.
     def next_message(
         self, source: Redelivery, kind: type[ReceivedMessage] = ReceivedMessage
     ) -> ReceivedMessage | None:

@@ -92,7 +92,6 @@ async def _of_known_topics(
     deadline = max(deadline, cluster.delays.until, cluster.delays.polls_until)
     known = cluster.metadata.topics
     counts = {topic: len(known[topic].partitions) for topic in topics if topic in known}
-    # A topic's `identity` changes if it is deleted and created again.
     logs = {topic: known[topic].identity for topic in counts}
     missing = [TopicPartition(topic, n) for topic, count in counts.items() for n in range(count)]
     offsets: dict[TopicPartition, FoundOffsets] = {}

@@ -62,8 +62,7 @@ async def scan(
             try:
                 fetched = await take(fetcher, until)
             except OffsetOutOfRange:
-                # `failure_of` is the partition that has caused the error.
-                if (overtaken := fetcher.failure_of) is None:
+                if (overtaken := fetcher.failed_partition) is None:
                     raise
                 if not await _skip_removed(cluster, fetcher, overtaken, until):
                     raise

@@ -249,7 +249,6 @@ class Searcher:
                     await self._after_batch()
                 self._read += len(offsets)
                 if self._on_progress is not None:
-                    # The callback may be async, and its result is ignored.
                     await call(discard_result, self._on_progress, self._read, total)
 
     async def _after_batch(self) -> None:

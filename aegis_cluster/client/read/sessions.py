@@ -1,4 +1,4 @@
-"""A reader's fetch sessions with shards (broker processes): requests name only what changed.
+"""A reader's fetch sessions with shards: requests name only what changed.
 
 The idea: a reader wants each partition from an offset on, until it is answered with records or an
 error. The shard remembers that between requests (`broker.records.sessions`), and a new request

@@ -47,7 +47,6 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     """Reads the messages of some topics, each partition in order. Made by `engine.subscribe`, for
     one event loop."""
 
-    # Methods of earlier releases, which `LegacyMethods` forwards to these attributes.
     _EARLIER: ClassVar = {
         "begin": "consumer.buffer.begin",
         "commit_within": "consumer.transactional.commit_within",
@@ -103,7 +102,6 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     @property
     def _outputs(self) -> OutputTopics | None:
         """For the `with` block of the blocking form."""
-        # Records the topics that the handlers publish to, for the monitoring.
         return self.consumer.outputs
 
     @property
@@ -145,7 +143,6 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     # ---- messages
 
     def __aiter__(self) -> AsyncIterator[ReceivedMessage[ModelT]]:
-        # An iterator that also notices how the program's loop ends.
         return Steps(self.consumer, self, python_internals.calling_frame())
 
     async def __anext__(self) -> ReceivedMessage[ModelT]:
@@ -297,7 +294,9 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     def group_id(self) -> str:
         """The name of its group. Raises `Misuse` without one."""
         if self.consumer.config.group_id is None:
-            raise Misuse("Only a subscriber of a group has positions.")
+            raise Misuse(
+                "This subscriber has no group, and so no positions. Subscribe with group=."
+            )
         return self.consumer.config.group_id
 
     @property

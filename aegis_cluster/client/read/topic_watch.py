@@ -119,7 +119,6 @@ class TopicWatch:
         changed = self._follower.take(metadata.changes)
         hidden = (self._matched | self._denied) & metadata.hidden.keys()
         for name in [*self._matched, *topics] if changed is None else changed:
-            # Chaos topics carry the test load of fault injection.
             is_wanted = name in topics and not (is_internal_topic(name) or is_chaos_topic(name))
             if is_wanted and any(fnmatchcase(name, pattern) for pattern in self._patterns):
                 self._matched.add(name)
@@ -151,11 +150,11 @@ class TopicWatch:
         while True:
             await asyncio.sleep(DISCOVER_S if self._patterns else GROWTH_S)
             try:
-                await self._look_for_topics(fetcher)
+                await self._discover_topics(fetcher)
             except AegisError:
                 continue  # no node answers
 
-    async def _look_for_topics(self, fetcher: Fetcher | None) -> None:
+    async def _discover_topics(self, fetcher: Fetcher | None) -> None:
         cluster = self._session.cluster
         deadline = cluster.deadline(self._timeout)
         await cluster.catch_up(None if self._patterns else self.names, deadline)
@@ -169,7 +168,6 @@ class TopicWatch:
             fetcher.remove(name)
         for name, info in followed.items():
             log_id = fetcher.log_id_of(name)
-            # A topic's `identity`, its first log's id, changes if it is deleted and created again.
             is_same = log_id == info.identity
             if is_same and len(info.partitions) == fetcher.partitions_of(name):
                 continue

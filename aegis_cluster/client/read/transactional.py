@@ -57,7 +57,6 @@ class TransactionalPositions:
     @property
     def is_unused(self) -> bool:
         """Whether no transaction has named the subscriber yet."""
-        # `delivery` tracks the last read, unless the reader keeps track of its work itself.
         return self._committer is None and self._buffer.delivery.tracks_processing
 
     def is_overdue(self, now: float) -> bool:
@@ -150,8 +149,7 @@ class TransactionalPositions:
         messages. It was not committed, or its outcome is unknown."""
         if not self.is_on or self._committer not in (None, owner):
             return
-        # `asked_by` is the task or thread that has last asked for messages.
-        if self._committer is None and self._buffer.asked_by is not caller():
+        if self._committer is None and self._buffer.last_caller is not caller():
             # Another task reads, and its producer is not known yet.
             if (
                 self._buffer.membership is not None

@@ -1,7 +1,4 @@
-"""Decodes records for readers with `type=`.
-
-A `Model` wraps that type, such as a dataclass. A channel is a view of the engine for one topic.
-"""
+"""Decodes records for readers with `type=`."""
 
 from __future__ import annotations
 

@@ -2,10 +2,6 @@
 
 Every call may be repeated: polls and acknowledgements have numbers, a report has its first offset,
 and dead letters are settled by a transaction.
-
-A subscription is a work queue on a topic. Its rules are its stored settings, and its token is an id
-that changes at a reset. In a report, a consumer lists the offsets that hold messages. A parked
-message has failed, and is set aside until it is replayed.
 """
 
 from __future__ import annotations
@@ -111,7 +107,6 @@ class SubscriptionCalls:
     def connection(self) -> object:
         """Identifies the present connection to the coordinator; None while there is none."""
         link = self._link()
-        # `hello` is the handshake's reply, a new object for each connection.
         return link.hello if link is not None and link.is_ready else None
 
     @property

@@ -4,9 +4,6 @@ The idea: the coordinator chooses a consumer to write dead letters. This consume
 subscription's transactional id, which aborts an open transaction of an earlier consumer. It adds
 the acknowledgement of the messages to the transaction, writes the letters, and commits. So either a
 message stays in the subscription, or its letter is stored, but never both or neither.
-
-`PendingLetter` is a failed message whose letter is still due. If the letter can never be written,
-the message is parked: set aside in its subscription for an operator.
 """
 
 from __future__ import annotations
@@ -52,7 +49,6 @@ async def write_dead_letters(
     deadline = session.calls.cluster.now() + WRITE_S
     locks = [original.lock for original in dead_letters]
     try:
-        # The mode "look" reads the subscription without creating it.
         rules = (
             await session.calls.open("look", deadline)
         ).rules  # they may have changed meanwhile
@@ -62,7 +58,6 @@ async def write_dead_letters(
             _park(session, original, str(error))
         return
     except AegisError:
-        # Give the locked messages back to the coordinator.
         session.settle_soon(RELEASE, locks)
         return
     letters = _letters(session, dead_letters, info)
@@ -81,7 +76,6 @@ async def write_dead_letters(
     for lock in _lost(session, letters):
         session.report_lost([lock])
     for original, _, _ in letters:
-        # `NO_RESULT`: the last attempt has ended without an ack or a nack.
         if original.error == NO_RESULT:  # so no worker has logged it
             partition = session.loader.partition_of(original.lock.log)
             session.notices.abandoned(partition, original.lock.offset, info.name)
@@ -145,7 +139,6 @@ def _letter(session: SubscriptionSession, original: PendingLetter, info: TopicIn
         return _Letter(original, row, lock.offset % count)
     if (task := TaskRun.of(session.calls.topic, lock.log, record)) is not None:
         where.append((letter_headers.TASK, task.id.encode()))
-        # This queue keeps the states of the topic's tasks.
         if session.has_tasks:
             header = task.header.without_expiry().encode()
             where.append((letter_headers.TASK_OPTIONS, header.hex().encode()))

@@ -299,7 +299,6 @@ async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDes
         positions[partition] = progress.position
         if progress.partition in ends:
             bounds = ends[progress.partition]
-            # `ahead` counts the messages after `position` that are settled already.
             settled = progress.position + progress.ahead
             lag[partition] = progress.lag(bounds.high_watermark)
             if progress.lost_unread is None:  # from a node before release 0.3: at least so many

@@ -4,9 +4,8 @@ A fetched message *waits* here until the program asks for it. After that it is *
 
 The rules it protects:
 - Few messages are fetched ahead, and for a short time: as many as the program has settled within
-  the last moment (`moment_s`). So a slow program, or one that dies while it handles its first
-  message, leaves the rest to other consumers. Messages that the program does not ask for are given
-  back.
+  the last renewal interval. So a slow program, or one that dies while it handles its first message,
+  leaves the rest to other consumers. Messages that the program does not ask for are given back.
 - Every message has its whole `ack_timeout`, from the time at which the program gets it. In a batch,
   the time starts again for the later messages whenever an earlier one is settled, because they wait
   for their turn. A program that settles nothing for that time loses all of them.
@@ -109,7 +108,7 @@ class LockedMessages:
         self._settled_count = 0
 
     @property
-    def moment_s(self) -> float:
+    def renewal_interval_s(self) -> float:
         """The interval in seconds at which locks are extended."""
         return min(MOMENT_S, self.lock_s / MOMENTS_OF_A_LOCK)
 
@@ -131,14 +130,14 @@ class LockedMessages:
 
         asked: the number that the program waits for.
         """
-        ahead = int(self._ahead(now) * min(1.0, self.ahead_s / self.moment_s))
+        ahead = int(self._ahead(now) * min(1.0, self.ahead_s / self.renewal_interval_s))
         want = max(0, min(self.free, asked + ahead - self.waiting))
         # While the program does not wait, avoid many small requests.
         return want if asked or want > ahead // 4 else 0
 
     def _ahead(self, now: float) -> int:
         """The number of messages to fetch ahead: those that were settled within the last moment."""
-        while self._settled and self._settled[0][0] < now - self.moment_s:
+        while self._settled and self._settled[0][0] < now - self.renewal_interval_s:
             self._settled_count -= self._settled.popleft()[1]
         return self._settled_count
 
@@ -166,7 +165,7 @@ class LockedMessages:
     def late_at(self, since: float) -> float:
         """The latest time at which the program should get messages that were delivered at
         `since`."""
-        return since + MOMENTS_TO_WAIT * self.moment_s
+        return since + MOMENTS_TO_WAIT * self.renewal_interval_s
 
     def give_up(self) -> list[MessageLock]:
         """Remove and return all waiting messages, to give them back."""

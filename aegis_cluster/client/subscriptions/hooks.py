@@ -67,7 +67,6 @@ def call_in_hooks(handler: Callable[[Any], object], message: object) -> object:
     """Call a plain handler within all hooks."""
     with ExitStack() as stack:
         for hook in tuple(HOOKS):
-            # `call_sync` and `begin` call a function and detect a missing `await`.
             stack.enter_context(_plain_manager(hook, call_sync(keep_result, hook, message)))
         return keep_finished_result(begin(handler, message), handler)
     return None  # a hook has suppressed the exception

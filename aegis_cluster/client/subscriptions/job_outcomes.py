@@ -1,8 +1,4 @@
-"""Sends the outcomes of a worker's jobs to the coordinator: done, failed, postponed or released.
-
-A job is one attempt at a message, which stays locked until it is settled. After its last attempt,
-the message becomes a dead letter or is parked: set aside for an operator.
-"""
+"""Sends the outcomes of a worker's jobs to the coordinator: done, failed, postponed or released."""
 
 from __future__ import annotations
 
@@ -141,7 +137,6 @@ class JobOutcomes:
         log_failure(
             job, count, terms._replace(max_deliveries=count) if is_final else terms, why, error
         )
-        # Let a test's sandbox see the failure.
         self._engine.job_failed(str(job), error)
         delay_s = 0 if is_final else retry_delay_s(terms.retries, count, terms.max_deliveries)
         try:

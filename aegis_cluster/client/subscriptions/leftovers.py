@@ -103,7 +103,7 @@ class OrphanedWork:
 
     async def wait_for_calls(self, job: Job) -> None:
         """Wait until no call of `asyncio.to_thread` by this job runs."""
-        while any(work.is_of(job) for work in self._look(activities).values()):  # noqa: ASYNC110
+        while any(work.is_of(job) for work in self._inspect_once(activities).values()):  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
 
     async def wait_for_all(self, job: Job, error: BaseException | None, deadline: float) -> None:
@@ -115,7 +115,7 @@ class OrphanedWork:
         from aegis_cluster.host.process_tree import runs
 
         kill_awaited_programs(traceback.walk_tb(error.__traceback__ if error else None))
-        now: dict[object, Activity] = self._look(activities)
+        now: dict[object, Activity] = self._inspect_once(activities)
         for work in now.values():
             if work.is_of(job):
                 kill_awaited_programs(frames_of(work.thread.ident))
@@ -123,17 +123,17 @@ class OrphanedWork:
         programs = self._programs_of(job)
         while (left or any(map(runs, programs))) and self._loop.time() < deadline:
             await asyncio.sleep(LOOK_S)
-            left &= self._look(activities).keys()
+            left &= self._inspect_once(activities).keys()
         await self.wait_for_calls(job)
 
     def _programs_of(self, job: Job) -> list[psutil.Process]:
-        found = self._look(self._programs or descendants)
+        found = self._inspect_once(self._programs or descendants)
         if self._programs is not None and not job.is_cancelled:
             return list(found)
         age_s = self._loop.time() - job.begun
         return [process for process in found if system.age_s(process) <= age_s + LOOK_S]
 
-    def _look(self, inspect: Callable[[], Any]) -> Any:
+    def _inspect_once(self, inspect: Callable[[], Any]) -> Any:
         """Inspect the process once in a turn of the loop, in which many jobs may time out."""
         if inspect not in self._seen:
             self._seen[inspect] = inspect()

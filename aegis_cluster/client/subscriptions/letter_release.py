@@ -43,7 +43,6 @@ async def release_letters(
     topic = "".join(opened.former_dead_letters[-1:])
     while opened.rules.keep_unfinished and (topic := opened.rules.dead_letter or topic):
         await asyncio.sleep(CHECK_S)
-        # `HIDDEN_TOPIC` replaces a name that ACLs hide from this user.
         is_readable = topic != HIDDEN_TOPIC and topic not in cluster.metadata.unreadable
         is_due = searched_at is None or cluster.now() >= searched_at + _interval_s(calls, topic)
         if is_readable and is_due and is_chosen():

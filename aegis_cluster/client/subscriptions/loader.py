@@ -2,10 +2,6 @@
 
 Records that the program must not get are settled here: expired and cancelled tasks, records that
 cannot be decoded, and records that retention or compaction has removed.
-
-A run is a range of offsets that were delivered together, and a suspect one may have crashed its
-last consumer. `LockedMessages` keeps the loaded messages, and `ConsumerWarnings` reports problems
-to the program. The program gets the messages of a run that is `alone` one by one.
 """
 
 from __future__ import annotations
@@ -137,7 +133,6 @@ class MessageLoader:
             cancelled: set[int] = set()
             if self._find_cancelled is not None and not has_tasks:
                 cancelled = await self._find_cancelled(run.log, records)
-        # Errors that end the consumer, such as a deleted topic.
         except FATAL_ERRORS:
             raise
         except AegisError as error:
@@ -168,7 +163,6 @@ class MessageLoader:
             locks, messages = self._with_tasks(run, records, locks, messages)
         if self.screen is not None:
             locks, messages = self._screened(self.screen, messages)
-        # For an `unseen` run, the coordinator has yet to hear that the program gets it.
         announced = 0 if run.unseen else len(locks)
         since = max(since, self.extended_at)
         self._held.add(

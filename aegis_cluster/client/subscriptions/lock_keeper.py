@@ -5,8 +5,6 @@ loop.
 
 A blocked event loop is as silent as a failed network. So each coordinator soon gets a request over
 this thread's connection, by whose end it knows that the process has died.
-
-A request lists the locks as marks, which are ranges of offsets with an action.
 """
 
 from __future__ import annotations
@@ -78,7 +76,6 @@ async def keep_locks(
         )
         await asyncio.sleep(min(LOOK_S, extended_at + every_s - loop.time()))
         now = loop.time()
-        # The epoch changes with the coordinator, which then needs the locks at once.
         epoch = consumer.epoch
         locks = sorted(locks_at(now))[:SUBSCRIPTION_IN_FLIGHT_MAX]
         if not locks:

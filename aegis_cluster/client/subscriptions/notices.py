@@ -3,8 +3,6 @@
 The rules it protects: a message that is not settled never leaves unnoticed, and no limit holds work
 back in silence. An error is raised once for each time that its cause is met, so it does not outlive
 that cause.
-
-A parked message has failed, and is set aside in its subscription until an operator replays it.
 """
 
 from __future__ import annotations

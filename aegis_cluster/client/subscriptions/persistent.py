@@ -275,7 +275,6 @@ class PersistentSubscription(Generic[ModelT]):
         self.name = name
         self._session = engine
         self._config = config
-        # `RULE_OF` maps the options that the server stores to their names in its `rules`.
         self._named = list(named or RULE_OF) if config else []
         """The options that were given: by keywords, or all by an object."""
         self._decode = from_record if typed is None else typed.message
@@ -872,7 +871,6 @@ class PersistentSubscription(Generic[ModelT]):
         named = binding(wanted, changes or RULE_OF)
         _check_dead_letter(self.topic, wanted)
         deadline = self._session.deadline(timeout)
-        # The mode "look" reads the subscription without creating it.
         opened = await self.calls.open("look", deadline)
         await self._prepare(wanted, deadline)
         await self.calls.update(opened, wanted.rules, [RULE_OF[n] for n in named], deadline)

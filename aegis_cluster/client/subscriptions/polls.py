@@ -2,9 +2,6 @@
 
 Polls are numbered. The coordinator gives each number one reply, which it repeats after a retry, so
 a lost reply loses no messages.
-
-A reply has runs, the ranges of offsets that are now locked for the consumer. It also assigns the
-partitions that the `AheadReader` scans, to report their messages to the coordinator.
 """
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ class AheadReader:
         self._loss_check_at = 0.0
         self._empty_reads = 0
         self._is_loss_check_due = False
-        """Whether the last call of `_look_back` came too early."""
+        """Whether the last call of `_report_lost_messages` came too early."""
 
     def assign(self, partitions: tuple[int, ...], *, restart: bool) -> None:
         """Read these partitions.
@@ -121,7 +121,7 @@ class AheadReader:
                     info = await self._follow(info, now)
                 if self._reported:
                     await self._read_some()
-                    await self._look_back()
+                    await self._report_lost_messages()
                 else:
                     again_at = min(self._again_at.values(), default=None)
                     with suppress(TimeoutError):
@@ -150,7 +150,6 @@ class AheadReader:
             self._reported[partition] = next_offset
         if missing and self._has_tasks:
             await self._report_ends([number for number in missing if number in self._reported])
-            # Register the handler's name, by which a renamed queue can take over the tasks.
             await self._binding.declare_handler()
         return info
 
@@ -193,7 +192,7 @@ class AheadReader:
 
     async def _handle_loss(self, error: OffsetOutOfRange) -> None:
         """Skip messages that retention has removed, or stop there until another consumer has."""
-        partition = self._fetcher.failure_of
+        partition = self._fetcher.failed_partition
         log_start = error.details.get("log_start")
         if partition is None or not isinstance(log_start, int):
             raise error
@@ -213,7 +212,7 @@ class AheadReader:
         self._reported[number] = reported_to
         self._fetcher.seek(partition, reported_to)
 
-    async def _look_back(self) -> None:
+    async def _report_lost_messages(self) -> None:
         """Report lost messages that are delayed or parked, which nobody would read for long.
 
         A parked message has used up its attempts, and waits for an operator.
@@ -231,7 +230,6 @@ class AheadReader:
             request = DescribeSubscription(*self._calls.key, tuple(sorted(moved.items())))
             progress = (await self._calls.ask(request, self._deadline())).progress
             for part in progress:
-                # `lost_open` counts removed messages that were delivered and not settled.
                 if part.lost_open:
                     start = moved[part.partition]
                     what = f"{part.lost_open:,} of the delivered messages"
@@ -273,7 +271,7 @@ class AheadReader:
                 )
             if reported_to != stop:
                 await asyncio.sleep(REPORT_RETRY_S)
-                await self._look_back()
+                await self._report_lost_messages()
                 if not self._has_tasks:
                     with suppress(AegisError):  # plain messages must not depend on another log
                         until = self._loop.time() + FETCH_S

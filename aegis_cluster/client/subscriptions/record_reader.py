@@ -42,7 +42,7 @@ class CachedBatch:
     with a requested message are never needed.
 
     payload: the stored form of the batch, if it is not decoded yet.
-    appended_ms: the time of its frame (its log entry), if the batch does not have it.
+    appended_ms: the time of its frame, if the batch does not have it.
     """
 
     __slots__ = ("_batch", "_payload", "appended_ms", "last", "offsets", "size")
@@ -174,7 +174,6 @@ class RecordReader:
             info = cluster.metadata.topic(topic)
             partition = number_of(info, log)
         if partition is None:  # the logs of a later topic have higher numbers
-            # A topic's `identity` is the id of its first log.
             if log < info.identity:
                 raise cluster.topic_gone_error(topic)
             raise RequestTimeout(f"A new partition of {topic} is not known here yet.")

@@ -252,7 +252,6 @@ class DeadLetters:
         """Count the letters. Without a replay, reset or expiry since, only new ones are read."""
         spans = await self._spans()
         state = await self._calls.ask(DescribeSubscription(*self._calls.key), self._deadline_of())
-        # `taken_back` grows with each replay of dead letters.
         basis = state.token, state.taken_back, [(span.info.identity, span.start) for span in spans]
         if before is None or before.basis != basis or state.taken_back is None:
             before = LetterCount(0, 0, [span.first for span in spans], basis)
@@ -358,7 +357,6 @@ class DeadLetters:
                     yield page
 
     async def _spans(self) -> list[_Span]:
-        # The mode "look" reads the subscription without creating it.
         opened = await self._calls.open("look", self._deadline_of())
         self._periods = opened.periods
         topics = [*opened.former_dead_letters, opened.rules.dead_letter]

@@ -332,10 +332,9 @@ class Runner:
                 if self._stopping.is_set():
                     return
                 self.resume()
-                # `moment_s` is the interval of lock renewals, at most a second.
-                deadline = self._loop.time() + (consumer.moment_s if must_wait else 0)
+                deadline = self._loop.time() + (consumer.renewal_interval_s if must_wait else 0)
                 self._begin(await consumer.next(1, deadline), is_suspect=True)
-                await asyncio.sleep(0 if self._held or must_wait else consumer.moment_s)
+                await asyncio.sleep(0 if self._held or must_wait else consumer.renewal_interval_s)
                 await self._until_idle()
         finally:
             timer.cancel()
@@ -546,7 +545,6 @@ class Runner:
         """Whether the failure of a job would let a retry begin, or the next job of its key."""
         rules = self.opened.rules
         is_last = job.message.delivery_count == self._terms(job).max_deliveries
-        # `is_limited`: the queue has a concurrency limit or a rate limit.
         return rules.ordered or rules.is_limited or job.is_cancelled or not is_last
 
     def _stuck_locks(self) -> list[MessageLock]:

@@ -11,8 +11,7 @@ the coordinator is informed before. And only the end of the subscription or of i
 consumer: after any other failure its tasks go on, and `ConsumerWarnings` informs the program.
 
 A run is a range of offsets that were delivered together. Messages are *in hand* once the program
-has them, and `moment_s` is the interval at which their locks are renewed. With `has_tasks`, the
-messages are the jobs of a task queue, which are also called tasks.
+has them.
 """
 
 from __future__ import annotations
@@ -173,7 +172,7 @@ class SubscriptionSession:
         self.has_tasks = False
         self._tasks = Tasks(self._broke_down)
         self._polling: asyncio.Task[None] | None = None
-        self._looking: asyncio.Task[None] | None = None
+        self._lock_maintenance: asyncio.Task[None] | None = None
         self._sending: asyncio.Task[None] | None = None
         self._writing: asyncio.Task[None] | None = None
         self.owes_letters = False
@@ -183,7 +182,7 @@ class SubscriptionSession:
         task_process.consumer_opened(self)
         self.calls.cluster.queue_consumers += 1
         self._polling = self._tasks.start(self._keep_on(self._poll))
-        self._looking = self._tasks.start(self._look_after())
+        self._lock_maintenance = self._tasks.start(self._maintain_locks())
         self._sending = self._tasks.start(self.settling.run())
         self._tasks.start(self._keep_on(self._ahead_reader.run))
 
@@ -223,7 +222,7 @@ class SubscriptionSession:
         if self._held.waiting:
             # Wait only for a moment: the messages that are here must not wait for a slow
             # coordinator, because they are given back soon.
-            moment_end = self._loop.time() + self._held.moment_s
+            moment_end = self._loop.time() + self._held.renewal_interval_s
             deadline = moment_end if deadline is None else min(moment_end, deadline)
             if self._poller.is_pending:
                 self._poll_again()  # so that the coordinator answers at once, even without messages
@@ -269,8 +268,8 @@ class SubscriptionSession:
         return self._poller.epoch
 
     @property
-    def moment_s(self) -> float:
-        return self._held.moment_s
+    def renewal_interval_s(self) -> float:
+        return self._held.renewal_interval_s
 
     def pause(self) -> None:
         """Give back the messages that wait for the program, and fetch no others until `resume`."""
@@ -371,7 +370,7 @@ class SubscriptionSession:
         """Give back all messages and leave. Only messages that the program has got count as
         delivered."""
         deadline = max(deadline, self._loop.time() + LEAVE_S)
-        await _end(self._looking)
+        await _end(self._lock_maintenance)
         await self._finish_polling(deadline)
         self._must_release = False
         for decision, left in (
@@ -422,14 +421,14 @@ class SubscriptionSession:
 
     # ---- locks
 
-    async def _look_after(self) -> None:
+    async def _maintain_locks(self) -> None:
         """Extend the locks of messages that the program will handle next, and give back messages
         that it does not ask for."""
         while True:
             if self._held.is_empty and not self._runs:
                 self._has_messages.clear()
                 await self._has_messages.wait()
-            await asyncio.sleep(self._held.moment_s)
+            await asyncio.sleep(self._held.renewal_interval_s)
             now = self._loop.time()
             self._held.forget_lost(now)
             self.settle_soon(EXTEND, self._held.extend(now))

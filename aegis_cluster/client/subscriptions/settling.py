@@ -255,7 +255,6 @@ class SettlementSender:
                 raise
             return
         refused = _messages_in(reply.refused)
-        # `crowded` messages were refused because too many are parked.
         crowded = _messages_in(reply.crowded)
         for wanted in self._taken():
             self._on_settled(wanted, refused)

@@ -57,7 +57,6 @@ class TimeLimits:
 
     def interrupt_early(self, job: Job) -> None:
         """Interrupt a job now. It counts as stuck only after its time limit and `grace_s`."""
-        # `is_late` marks a job as interrupted; `due` is then the end of its grace.
         job.is_late = True
         job.due += self._grace_s
         interrupt(job)
@@ -93,7 +92,6 @@ class TimeLimits:
 
 def interrupt_thread(job: Job) -> None:
     """Interrupt a thread again, which may wait for a program by now, at the end of `with Popen`."""
-    # `call` is set for a handler that runs in a thread.
     if job.call is not None:
         interrupt(job)
 

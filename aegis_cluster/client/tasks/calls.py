@@ -78,7 +78,6 @@ class TaskClient:
     def __init__(self, cluster: ClusterClient, info: TopicInfo) -> None:
         self.cluster = cluster
         self.topic = info.name
-        # A topic's `identity` changes if it is deleted and created again.
         self.log = info.identity
         self.is_used = False
         """Whether the task table is known to exist."""

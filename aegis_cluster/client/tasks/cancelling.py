@@ -52,7 +52,6 @@ async def cancel(calls: TaskClient, key: str, what: str, deadline: float) -> str
     """
     while True:
         ended = await calls.ask(EndTask, key, State.CANCELLED.value, deadline=deadline)
-        # `view` is the task's current status.
         if ended.view.state == State.PLACED:
             key = forwarding_key(ended.view)
         elif ended.view.state != State.CANCELLED:
@@ -143,7 +142,6 @@ class BulkCancellation:
         """Cancel tasks by their positions, and those with names also by these: either may be the
         only key that the coordinator knows."""
         headers = [header_in(record.headers) for _, record in found]
-        # `terms` are the task's execution options.
         names = [key_named(header.terms.name) for header in headers if header and header.terms.name]
         by_position = await self._cancel([key_at(*cursor.position) for cursor, _ in found])
         await self._cancel(names)

@@ -40,7 +40,6 @@ class DelayedTask(NamedTuple):
 
     @property
     def name(self) -> str:
-        # A task header's `terms` are its name, expiry, time limit and retry delay.
         return self.header.terms.name
 
     @property

@@ -131,7 +131,6 @@ async def enqueue(
         return [await send_named(session, topic, row, header, naming, deadline)]
     added = (TASK_HEADER, header.encode())
     rows = [_with(to_row(message, time_ms, key, headers), added) for message, key in tasks]
-    # Have the coordinator create the topic's table of task states, if necessary.
     if (known := session.task_calls.get(topic)) is None or not known.is_used:
         await task_client_for_writing(session, topic, deadline)
     if len(rows) == 1:
@@ -139,7 +138,6 @@ async def enqueue(
     else:
         receipts = await _publish(producer, topic, rows, deadline)
     info = session.cluster.metadata.topic(topic)
-    # A task header's `terms` are its name, expiry, time limit and retry delay.
     expires_ms = header.terms.expires_ms
     await task_calls(session, topic, deadline)  # the topic may have been created again
     return [

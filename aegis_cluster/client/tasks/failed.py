@@ -1,8 +1,4 @@
-"""Retries or dismisses one failed task, wherever its message is kept.
-
-The message is either still in its queue or a dead letter. `sighting` is the result of looking the
-task up, and `calls.holder` is the queue that keeps the states of the topic's tasks.
-"""
+"""Retries or dismisses one failed task, wherever its message is kept."""
 
 from __future__ import annotations
 
@@ -38,7 +34,6 @@ async def resolve(
     calls: TaskClient, task_id: str, sighting: TaskLookup, deadline: float, *, dismisses: bool
 ) -> bool:
     """Run a failed task again, or give it up. Returns False if the task has not failed."""
-    # The task's state at its coordinator.
     view = sighting.view
     position = position_in(view.key)
     # A dead letter may be kept for longer than the error of its task.

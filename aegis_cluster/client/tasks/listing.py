@@ -262,7 +262,6 @@ class Listing:
             after = end
 
     def _may_match(self, task: delayed.DelayedTask) -> bool:
-        # A task header's `terms` are its name, expiry, time limit and retry delay.
         expires_ms = task.header.terms.expires_ms
         is_late = expires_ms is not None and expires_ms <= self._now_ms()
         return is_late or self._state != State.EXPIRED

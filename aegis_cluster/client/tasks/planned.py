@@ -90,12 +90,10 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     ) -> Self:
         """Plan a task. Raises the errors of `engine.enqueue` that need no cluster."""
         name = uuid.uuid4().hex[:24] if id is None else id
-        # Validate the task's name, deduplication key and delay.
         naming = TaskNaming.of(name, unique, delay, at)
         assert naming is not None
         config = parse_options(TaskConfig, None, options)
         header = config.header(0)
-        # A task header's `terms` are its name, expiry, time limit and retry delay.
         is_duration = header.terms.expires_ms != config.header(1).terms.expires_ms
         timestamp_ms, encoded_key, value, encoded = to_row(
             message, TIMESTAMP_AT_DELIVERY, key, headers
@@ -157,7 +155,6 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         headers = [*self.headers[:-1], (TASK_HEADER, header.encode())]
         timestamp_ms = TIMESTAMP_AT_DELIVERY if self.timestamp_ms is None else self.timestamp_ms
         when = DeliveryTime(max(0, self.delay_ms - max(0, now_ms() - self.planned_ms)), self.at_ms)
-        # With `keeps_alias`, the ID of a duplicate refers to the earlier task.
         naming = TaskNaming(when, self.name, self.unique, keeps_alias=True)
         return (timestamp_ms, self.key, self.value, headers), header, naming
 

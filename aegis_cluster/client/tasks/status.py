@@ -213,7 +213,6 @@ async def with_expiry(
 ) -> TaskLookup:
     """Let a task expire that waits beyond its time, or for a message that is gone. Otherwise only
     its worker would notice, or nobody."""
-    # A task header's `terms` are its name, expiry, time limit and retry delay.
     expires_ms = sighting.header.terms.expires_ms
     view = sighting.view
     is_late = expires_ms is not None and expires_ms <= session.virtual_time_ms(now_ms())

@@ -1,9 +1,4 @@
-"""The handle of a task in a queue.
-
-A `TaskView` is its state at the coordinator. The state `PLACED` redirects from a task's name to
-another key, usually its position in the topic. A view's `rows` are the stored records about the
-task, such as its outcome and, if it was enqueued under a name, its `submission`.
-"""
+"""The handle of a task in a queue."""
 
 from __future__ import annotations
 
@@ -203,7 +198,6 @@ class Task:
                 if calls is None or lookup.view.state in FINAL_STATES:
                     return lookup
                 key = lookup.view.key
-                # A task header's `terms` are its name, expiry, time limit and retry delay.
                 expires_ms = lookup.header.terms.expires_ms
             left_s = (
                 math.inf

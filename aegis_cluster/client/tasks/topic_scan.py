@@ -56,7 +56,6 @@ Found = tuple[TopicCursor, "Record"]
 
 def id_of(topic: str, log: LogId, record: Record) -> str:
     header = header_in(record.headers)
-    # A task header's `terms` are its name, expiry, time limit and retry delay.
     if header is not None and header.terms.name:
         return id_named(topic, header.terms.name)
     return id_at(topic, log, record.offset, record.timestamp_ms)
@@ -167,7 +166,6 @@ class TopicScan:
         """Return the candidates as far as a node of release 0.5 knows them."""
         reach = await self._reach_in(log)
         if self._state in (State.RUNNING, State.RETRYING):
-            # `open` has the offsets that were delivered and are not settled.
             return Candidates(tuple((at, at + 1) for at in (reach.open if reach else ())), 0)
         if reach is not None and self._state == State.WAITING:
             return Candidates(((reach.first, below),), 0)

@@ -1,8 +1,4 @@
-"""System calls for files: syncs, positioned reads and writes, locks, and the descriptor limit.
-
-`optional` has the modules that only some systems provide. Its `node_only_call` looks up a name that
-only cluster nodes need, and raises `ConfigError` if the system lacks that name.
-"""
+"""System calls for files: syncs, positioned reads and writes, locks, and the descriptor limit."""
 
 from __future__ import annotations
 
@@ -68,12 +64,12 @@ def _whole_file() -> object:
 
 def open_directory(path: str | Path) -> int:
     """Return a descriptor with which a directory can be synced or locked."""
-    return os.open(path, os.O_RDONLY | optional.node_only_call(os, "O_DIRECTORY"))
+    return os.open(path, os.O_RDONLY | optional.required_for_nodes(os, "O_DIRECTORY"))
 
 
 def read_at(descriptor: int, size: int, position: int) -> bytes:
     """Read up to `size` bytes. Several threads may use the descriptor."""
-    data: bytes = optional.node_only_call(os, "pread")(descriptor, size, position)
+    data: bytes = optional.required_for_nodes(os, "pread")(descriptor, size, position)
     return data
 
 
@@ -82,7 +78,7 @@ def write_at(descriptor: int, buffers: Sequence[Buffer], position: int) -> int:
     if len(buffers) > 1 and hasattr(os, "pwritev"):
         return os.pwritev(descriptor, buffers, position)
     data = buffers[0] if len(buffers) == 1 else b"".join(buffers)
-    written: int = optional.node_only_call(os, "pwrite")(descriptor, data, position)
+    written: int = optional.required_for_nodes(os, "pwrite")(descriptor, data, position)
     return written
 
 
@@ -133,8 +129,8 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
 
 
 def unlock(descriptor: int) -> None:
-    optional.node_only_call(optional.fcntl, "flock")(
-        descriptor, optional.node_only_call(optional.fcntl, "LOCK_UN")
+    optional.required_for_nodes(optional.fcntl, "flock")(
+        descriptor, optional.required_for_nodes(optional.fcntl, "LOCK_UN")
     )
 
 

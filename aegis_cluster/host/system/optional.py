@@ -70,7 +70,7 @@ def _only_clients() -> ConfigError:
     )
 
 
-def node_only_call(module: object, name: str) -> Any:
+def required_for_nodes(module: object, name: str) -> Any:
     """A call that only nodes need, and that has no substitute. Raises `ConfigError`."""
     call = getattr(module, name, None)
     if call is None:

@@ -131,8 +131,7 @@ def leave_parent() -> None:
 
 def exit_code(child: int) -> int | None:
     """The exit code of a process that this one has started; None while it runs."""
-    # `node_only_call` is `getattr`, with a `ConfigError` on a system that can only run clients.
-    pid, status = os.waitpid(child, optional.node_only_call(os, "WNOHANG"))
+    pid, status = os.waitpid(child, optional.required_for_nodes(os, "WNOHANG"))
     return os.waitstatus_to_exitcode(status) if pid else None
 
 
@@ -186,7 +185,7 @@ def raise_in_thread(thread: int, kind: type[BaseException]) -> None:
 
 def group_of(pid: int) -> int:
     """The id of a process's group. Raises `ProcessLookupError`."""
-    group: int = optional.node_only_call(os, "getpgid")(pid)
+    group: int = optional.required_for_nodes(os, "getpgid")(pid)
     return group
 
 
@@ -197,7 +196,7 @@ def session_of(pid: int) -> int | None:
 
 def signal_group(group: int, name: str) -> None:
     """Send the signal of this name to all processes of a group."""
-    optional.node_only_call(os, "killpg")(group, optional.node_only_call(signal, name))
+    optional.required_for_nodes(os, "killpg")(group, optional.required_for_nodes(signal, name))
 
 
 def kill_rest_of_group(group: int) -> None:

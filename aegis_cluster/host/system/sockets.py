@@ -36,8 +36,7 @@ _TCP_CONNECTION_INFO: Final = struct.Struct("=88xQ16x")
 
 def new_poll() -> Any:
     """A `select.poll`, for a few descriptors."""
-    # `node_only_call` returns a function that clients never need, or raises if the system lacks it.
-    return optional.node_only_call(select, "poll")()
+    return optional.required_for_nodes(select, "poll")()
 
 
 def new_large_poll() -> tuple[Any, int]:
@@ -128,7 +127,7 @@ def send_parts(handle: socket.socket, parts: Sequence[Buffer]) -> int:
 
 def write_parts(descriptor: int, parts: Sequence[Buffer]) -> int:
     """Send parts as `send_parts` does, on a socket that belongs to another object."""
-    written: int = optional.node_only_call(os, "writev")(descriptor, parts)
+    written: int = optional.required_for_nodes(os, "writev")(descriptor, parts)
     return written
 
 

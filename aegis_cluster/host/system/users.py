@@ -64,5 +64,5 @@ def give_entry(folder: str, name: str, like: os.stat_result | None = None) -> No
 
 def give_to(user: str, path: Path) -> None:
     """Make a user the owner of a file. Only root can."""
-    entry = optional.node_only_call(optional.pwd, "getpwnam")(user)
+    entry = optional.required_for_nodes(optional.pwd, "getpwnam")(user)
     os.chown(path, entry.pw_uid, entry.pw_gid)

@@ -57,7 +57,7 @@ STATUSES: Final[dict[type[Exception], int]] = {
 }
 _AS_WRITTEN: Final = msgspec.json.Decoder(float_hook=msgspec.Raw)
 KEY_CHARS_MAX: Final = 255
-REPEATS: Final = ("Idempotency-Key", "Producer-Id", "Producer-Seq")
+IDEMPOTENCY_HEADERS: Final = ("Idempotency-Key", "Producer-Id", "Producer-Seq")
 
 
 class WorkSlicer:
@@ -74,7 +74,7 @@ class WorkSlicer:
 
 
 class HttpCall(NamedTuple):
-    """A request that has passed access control, with the client (engine) of its user."""
+    """A request that has passed access control, with the engine of its user."""
 
     request: Request
     engine: StreamingEngine
@@ -89,8 +89,6 @@ class HttpCall(NamedTuple):
     def own_cluster(self) -> ClusterClient:
         """The client with the gateway's own permissions. What it reads is not for the user's
         eyes."""
-        # `entrance` is the listener, and `gate` is its access control, which has the gateway's
-        # session.
         cluster: ClusterClient = self.request.app.state.entrance.gate.session.cluster
         return cluster
 
@@ -127,14 +125,14 @@ class HttpCall(NamedTuple):
 
     def producer(self) -> tuple[str, str, int]:
         """`Idempotency-Key`, `Producer-Id` and `Producer-Seq`. Raises `Refusal`, `Misuse`."""
-        key, name, number = map(self.key, REPEATS)
+        key, name, number = map(self.key, IDEMPOTENCY_HEADERS)
         if bool(name) != bool(number) or (key and name):
             raise errors.Misuse(
                 "Give `Idempotency-Key`, or else both `Producer-Id` and `Producer-Seq`."
             )
         return key, name, whole(number or "0", "Producer-Seq")
 
-    async def repeated_body(self) -> bytes:
+    async def canonical_body(self) -> bytes:
         """Return the body in a canonical form, so that a retry matches with reordered fields too.
 
         Release 0.3 took the bytes as they came. Its topics, whose creation tokens lack the prefix
@@ -218,7 +216,6 @@ def answer(value: Any, status: int = 200, headers: Mapping[str, str] | None = No
     return Response(exact_json.write(value), status, headers, JSON_TYPE)
 
 
-# A `Problem` is the JSON body of an error response.
 def problem_of(error: errors.AegisError | Refusal, *, is_write: bool = False) -> Problem:
     if isinstance(error, Refusal):
         return Problem(error.status, str(error))

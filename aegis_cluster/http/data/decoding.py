@@ -1,8 +1,4 @@
-"""Decodes messages for an HTTP request, with only those registry schemas that its user may read.
-
-`Payloads` is the decoder. The gateway reads the registry through its own session (that of its
-access `gate`), and `request_access` gives the request's user and permissions.
-"""
+"""Decodes messages for an HTTP request, with only those registry schemas that its user may read."""
 
 from __future__ import annotations
 
@@ -23,7 +19,6 @@ class UsersPayloads(Payloads):
 
     def __init__(self, call: HttpCall) -> None:
         gate = call.request.app.state.entrance.gate
-        # The engine is the user's client of the cluster, and supplies the default timeout.
         super().__init__(gate.session, partial(call.engine.deadline, None))
         self._visibility = Visibility(request_access(call.request))
 

@@ -1,4 +1,4 @@
-"""A cache of cluster clients (engines): one for each recent user of the HTTP gateway."""
+"""A cache of engines: one for each recent user of the HTTP gateway."""
 
 from __future__ import annotations
 

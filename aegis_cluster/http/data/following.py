@@ -2,9 +2,6 @@
 
 The rules it protects: a reader that resumes misses and repeats nothing, or gets the status 410. It
 has its first id before its first message. It gets nothing more once its login or right has gone.
-
-A checkpoint has an offset for each partition, with a fingerprint of the last batch read, which
-reveals a log that was restored or rolled back.
 """
 
 from __future__ import annotations
@@ -83,7 +80,6 @@ async def checked(
     call: HttpCall, info: TopicInfo, checkpoint: Checkpoint, also: Iterable[int] = ()
 ) -> Checkpoint:
     """The checkpoint with all its fingerprints; see `check`. Raises `OffsetOutOfRange`."""
-    # The user's client of the cluster.
     engine = call.engine
     status = await check(engine.cluster, info, checkpoint, engine.deadline(None), also=also)
     return status.require(_ADVICE)
@@ -196,7 +192,6 @@ class FollowResponse(Response):
                 yield bytes(chunk)
                 chunk = bytearray()
                 heartbeat_at = now() + KEEPALIVE_S
-            # Lets other requests run.
             await self._call.turns.wait()
 
 

@@ -180,9 +180,8 @@ async def _given_stamp(call: HttpCall) -> RequestSequence | None:
     key, name, number = call.producer()
     user = request_access(call.request).caller.user
     if key:  # with the body, so that other messages under the same key are not taken for a repeat
-        # `repeated_body` is a canonical form, which ignores the order of fields.
         return RequestSequence(
-            repr((user, key, hashlib.sha256(await call.repeated_body()).digest())), 0
+            repr((user, key, hashlib.sha256(await call.canonical_body()).digest())), 0
         )
     return RequestSequence(repr((user, name)), number) if name else None
 
@@ -225,7 +224,6 @@ async def _produce(
 ) -> Produced:
     find = same_topic(cluster, info, deadline)
 
-    # A shard is the broker process of a node that has the partition.
     async def ask(leader: ShardAddress, log: LogId, until: float) -> Produced:
         request = Produce([Batch(log, info.name, partition)])
         reply = await cluster.ask(leader.endpoint, request, until, parts=[batch])

@@ -19,7 +19,13 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.http import parameters
 from aegis_cluster.http.access import AccessLevel, DeclaredRoute, RoutePermission, request_access
 from aegis_cluster.http.data import following, shapes, streams, topics
-from aegis_cluster.http.data.calls import REPEATS, HttpCall, WorkSlicer, answer, problem_of
+from aegis_cluster.http.data.calls import (
+    IDEMPOTENCY_HEADERS,
+    HttpCall,
+    WorkSlicer,
+    answer,
+    problem_of,
+)
 from aegis_cluster.http.data.openapi import RouteDescription, description_of
 from aegis_cluster.http.data.publishing import HttpPublisher
 from aegis_cluster.http.guards import refused_data
@@ -60,7 +66,7 @@ def _table(publishing: HttpPublisher, queries: Queries) -> list[RouteDescription
         RouteDescription(
             "publish", "POST /topics/{topic}/messages", _WRITE, publishing.publish,
             "Publish a message, or a list of them.", shapes.Published,
-            REPEATS, shapes.NewMessages, stores=True,
+            IDEMPOTENCY_HEADERS, shapes.NewMessages, stores=True,
         ),
         RouteDescription(
             "follow_messages", "GET /topics/{topic}/messages", _READ, topics.follow,
@@ -79,7 +85,7 @@ def _table(publishing: HttpPublisher, queries: Queries) -> list[RouteDescription
         RouteDescription(
             "append", f"POST {_STREAM}", _WRITE, streams.append,
             "Append an event, or a list of them, all or none.", shapes.Appended,
-            ("If-Match", "If-None-Match", *REPEATS), shapes.NewEvents, stores=True,
+            ("If-Match", "If-None-Match", *IDEMPOTENCY_HEADERS), shapes.NewEvents, stores=True,
         ),
         RouteDescription(
             "follow_events", "GET /topics/{topic}/events", _READ, streams.follow,
@@ -103,7 +109,6 @@ class DataRoutes:
     def __init__(
         self, engines: Engines, more: Sequence[RouteDescription] = (), memory_share: float = 1.0
     ) -> None:
-        # The cluster clients, one for each recent user.
         self._engines = engines
         self._turns = WorkSlicer()
         self._readers = following.ReaderLimit()
@@ -122,7 +127,6 @@ class DataRoutes:
         return answer(description_of(self.table) | {"servers": [{"url": prefix or "/"}]})
 
     async def _handle(self, row: RouteDescription, request: Request) -> Response:
-        # `glossary` has the JSON schema and the description of each parameter.
         lists = [name for name in row.parameters if row.glossary[name][0]["type"] == "array"]
         parameters.check(request, row.parameters, lists, stores=row.stores)
         entrance: GatewayListener = request.app.state.entrance
@@ -139,7 +143,6 @@ class DataRoutes:
             if isinstance(result, Response):
                 return result
             if request.method == "HEAD":
-                # `form` is the class of the streaming response.
                 return Response(media_type=row.form.media_type)
             return row.form(call, result, opened.pop_all())
 

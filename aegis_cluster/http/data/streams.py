@@ -77,7 +77,6 @@ async def append(call: HttpCall) -> Response:
         creating = Permission(Operation.CREATE, Kind.TOPIC, store.topic)
         access.require(creating, Permission(Operation.CREATE, Kind.CLUSTER))
         await store.info()
-        # Writes the creation to the audit log.
         access._replace(need=creating).done("an event store")
     try:
         done = await store.append(stream, events, expected_version=expected, timeout=WRITE_S)
@@ -98,7 +97,7 @@ async def _seed(call: HttpCall, stream: str) -> uuid.UUID:
     identity = repr(
         (request_access(call.request).caller.user, stream, key or (producer, number))
     ).encode()
-    return uuid.UUID(bytes=hashlib.sha256(identity + await call.repeated_body()).digest()[:16])
+    return uuid.UUID(bytes=hashlib.sha256(identity + await call.canonical_body()).digest()[:16])
 
 
 def _event(fields: Any, default_id: uuid.UUID) -> Event:
@@ -167,7 +166,6 @@ def _stored(event: Event) -> shapes.StoredEvent:
     fields: dict[str, Any] = event_to_json(event) | {"timestamp": event.timestamp}
     stream = event.aggregate_id or ""
     as_json = shapes.StoredEvent(stream=stream, id=event.event_id, type=event.event_type, **fields)
-    # `data_as` is set for data that is not JSON: bytes, or data that cannot be decrypted.
     if as_json.data_as is not None:
         as_json.data = msgspec.UNSET
     if isinstance(event.data, bytes):

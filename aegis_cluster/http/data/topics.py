@@ -80,7 +80,6 @@ async def _messages(
         fetcher.add_at(info, start)
         while True:
             known = await cluster.topic(name, call.engine.deadline(None))
-            # A topic's identity changes when it is deleted and created again.
             if known.identity != info.identity:
                 raise cluster.topic_gone_error(name)
             if len(points) < len(wanted := chosen or range(len(known.partitions))):

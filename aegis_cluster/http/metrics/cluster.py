@@ -2,9 +2,6 @@
 
 Dashboards and alerts for Kafka know these names. Labels are only names of topics and groups, and
 numbers of nodes and partitions.
-
-A shard is a worker process of a node, "later" means delayed messages, and the cut of a backup is
-the instant that it holds.
 """
 
 from __future__ import annotations
@@ -68,7 +65,6 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
         age.add(backup["age_seconds"])
         yield age
     failed = Metric("aegis_failed_backups", "Backups that have failed since the last good one.")
-    # `identity` is the general report of the shard with the newest metadata.
     failed.add(cluster.snapshot.identity.get("failed_backups", 0))
     yield failed
     yield from _topic_metrics(cluster.snapshot)

@@ -1,6 +1,6 @@
 """Collects the metrics of the whole cluster.
 
-What it costs is limited: one status request for each shard (a worker process of a node), and then
+What it costs is limited: one status request for each shard, and then
 what `monitoring.groups` asks. `Cached` sees to it that collecting takes only a small part of the
 time, however often somebody asks.
 """

@@ -31,7 +31,6 @@ ROLES: Final = ("starting", "running", "stopped", "silent")
 
 class _Snapshot(msgspec.Struct):
     rows: int
-    # The tables that the snapshot has not begun to read.
     waiting: int
 
 
@@ -44,7 +43,6 @@ class ConnectorFigures(msgspec.Struct):
     role: str = "silent"
     is_current: bool = False
     changes: int = 0
-    # The database's time of the newest captured change.
     last_ms: int = 0
     error: str | None = None
     warning: str | None = None

@@ -2,9 +2,6 @@
 
 An error's text may quote a message, and differs each time, so only its type is a label. A sample
 also has the label of each resource that its consumer's name mentions, which decides who gets it.
-
-A `ConsumerIdentity` identifies a consumer by kind, topic and name. A tick is a due run of a
-schedule, and a parked task has failed and is kept for a replay.
 """
 
 from __future__ import annotations

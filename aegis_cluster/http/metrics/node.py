@@ -1,4 +1,4 @@
-"""The metrics of one node, from the reports of its worker processes (shards)."""
+"""The metrics of one node, from the reports of its shards."""
 
 from __future__ import annotations
 
@@ -43,7 +43,6 @@ def node_metrics(
         up.add(int(shard is not None), shard=number)
         if shard is None:
             continue
-        # Besides its ids, a shard's `identity` has its counters.
         identity = shard.identity
         reports = shard.replicas
         syncs.add(identity.get("syncs", 0), shard=number)

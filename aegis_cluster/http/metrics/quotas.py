@@ -25,7 +25,6 @@ async def quota_metrics(cluster: ClusterClient) -> list[Metric]:
     delays = Metric(
         "aegis_quota_delay_seconds_total", "Time in which a quota has delayed answers", "counter"
     )
-    # A budget is a quota's rate together with the clients that share it.
     for budget, size, delayed_ms in usages:
         user, client_id = budget.entity
         labels = {"user": user or "", "client_id": client_id or "", "direction": budget.direction}

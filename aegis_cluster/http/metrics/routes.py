@@ -2,9 +2,6 @@
 
 `/metrics` has those of the whole cluster, so Prometheus needs it from one node only.
 `/metrics/node` has those of the node itself.
-
-A node's metrics come from its worker processes (shards), and from the cluster view, which has the
-load of each node. `request_access` gives a request's user, who gets only the permitted samples.
 """
 
 from __future__ import annotations
@@ -65,7 +62,6 @@ class MetricRoutes:
         self._connectors = Connectors()
 
     def routes(self) -> list[DeclaredRoute]:
-        # `TO_MONITORS` needs `describe` on the cluster, except at the address for metrics.
         return [
             self.of_cluster(),
             DeclaredRoute("/metrics/node", {"GET": (AccessLevel.TO_MONITORS, self._of_node)}),
@@ -88,7 +84,6 @@ class MetricRoutes:
 
     async def _ask_cluster(self) -> RenderedMetrics:
         figures = await self._collector.collect()
-        # A feed is the topic of a CDC connector.
         feeds, quotas, found = await asyncio.gather(
             self._connectors.metrics(self._session.cluster),
             quota_metrics(self._session.cluster),

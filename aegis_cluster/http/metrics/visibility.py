@@ -2,8 +2,6 @@
 
 The rule it protects: a sample needs a permission for each name in its labels. A label that is not
 known here may be a name, so only administrators get its samples.
-
-A `RequestAccess` is a request with its user.
 """
 
 from __future__ import annotations
@@ -22,7 +20,6 @@ if TYPE_CHECKING:
     from aegis_cluster.http.access import RequestAccess
     from aegis_cluster.http.metrics.text import Metric
 
-# A feed is the topic of a CDC connector.
 NAMES: Final = {
     "topic": Kind.TOPIC,
     "feed": Kind.TOPIC,
@@ -57,7 +54,6 @@ class RenderedMetrics:
 
         @cache
         def is_shown(need: Permission) -> bool:
-            # `is_monitor`: the request has come to the separate address for metrics.
             if acls.mode is Mode.OFF or (need == SEE_NODES and visit.is_monitor):
                 return True
             if acls.mode is Mode.ENFORCE:

@@ -136,11 +136,11 @@ class SchemaRoutes:
     async def _current(self) -> Registry:
         return await self._store.current(self._deadline())
 
-    async def _examined(self, look: Callable[[RunSchemaJobs], T]) -> T:
+    async def _examined(self, decide: Callable[[RunSchemaJobs], T]) -> T:
         """The result of a function that asks about the texts of schemas."""
 
         async def attempt(ask: RunSchemaJobs) -> T:
-            return look(ask)
+            return decide(ask)
 
         return await self._examiner.run(attempt)
 
@@ -205,7 +205,6 @@ class SchemaRoutes:
     async def _schema(self, request: Request) -> dict[str, Any]:
         schema_id = _schema_id(request)
         registry = self._store.known
-        # An id's users are the versions of subjects that have this schema.
         if registry.users_of(schema_id, _hint(request)):
             with suppress(AegisError):  # readers of messages need no other node
                 registry = await self._store.current(self._session.cluster.deadline_in(KNOWN_S))
@@ -292,8 +291,7 @@ class SchemaRoutes:
         posted = await _posted(request)
         registry = await self._current()
         deleted = flag(request, "deleted")
-        # `guarding` adds a check that the user may read the schemas that are referred to.
-        find = _visibility(request).guarding(partial(decisions.find, deleted=deleted))
+        find = _visibility(request).checking_references(partial(decisions.find, deleted=deleted))
         version = await self._examined(lambda ask: find(registry, ask, subject, posted))
         return await self._described_version(version, registry, request)
 
@@ -304,7 +302,7 @@ class SchemaRoutes:
             # Choosing an id needs a permission on the cluster, since all subjects share the ids.
             request_access(request).require(IMPORT)
             posted = replace(posted, may_share_id=await self._may_share(posted.id, subject))
-        register = _visibility(request).guarding(decisions.register)
+        register = _visibility(request).checking_references(decisions.register)
         version = await self._examiner.run(
             lambda ask: self._change(request, register, ask, subject, posted)
         )
@@ -346,7 +344,9 @@ class SchemaRoutes:
             if versions or wanted not in decisions.LATEST:  # any schema can be a subject's first
                 versions = [decisions.version_of(registry, subject, wanted)]
         visibility = _visibility(request)
-        compare = visibility.guarding(partial(decisions.compatibility, versions=versions))
+        compare = visibility.checking_references(
+            partial(decisions.compatibility, versions=versions)
+        )
         problems = await self._examined(lambda ask: compare(registry, ask, subject, posted))
         if problems and not visibility.may_hear_reasons(registry, subject):
             problems = [WITHHELD]

@@ -2,9 +2,6 @@
 
 The rule it protects: nothing reveals a subject that the user may not see: no list, id, reference
 or reason. A schema is only shown with all its references, because a part would be another schema.
-
-A `RequestAccess` is a request with its user. `SubmittedSchema` is the schema in a request, and
-`RunSchemaJobs` is the callback that parses and compares schemas.
 """
 
 from __future__ import annotations
@@ -54,7 +51,6 @@ class Visibility:
 
     def reads_whole(self, registry: Registry, schema_id: int, subject: str) -> bool:
         """Whether messages may be decoded by this schema, which shows all that it refers to."""
-        # An id's users are the versions of subjects that have this schema.
         return any(
             all(map(self.reads, (version.subject, *_used_by(registry, [version.schema]))))
             for version in registry.users_of(schema_id, subject)
@@ -73,7 +69,7 @@ class Visibility:
         `Forbidden`."""
         self._require_unnamed(reference.subject for reference in schema.references)
 
-    def guarding(self, examine: Examine[T]) -> Examine[T]:
+    def checking_references(self, examine: Examine[T]) -> Examine[T]:
         """A function of `decisions` about a client's schema, which raises `Forbidden` unless the
         user may read all that this refers to."""
 
@@ -82,7 +78,6 @@ class Visibility:
         ) -> T:
             for name in dict.fromkeys(ref.subject for ref in posted.schema.references):
                 self._visit.require(_reading(name))
-            # `pinned` replaces references to the latest version by its number.
             self._require_unnamed(_used_by(registry, [registry.pinned(posted.schema)]))
             try:
                 return examine(registry, ask, subject, posted)

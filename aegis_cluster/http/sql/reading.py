@@ -1,10 +1,6 @@
 """Answers the read requests of a SQL worker process, with the client of the query's user.
 
 The rule it protects: a worker learns nothing that its user may not read, whatever it asks.
-
-A feed is a CDC topic, whose catalog has its table schemas. A batch's annotation is the metadata of
-its log entry. `request_access` checks permissions (`Permission`), and `turns.wait()` lets other
-requests run.
 """
 
 from __future__ import annotations
@@ -66,8 +62,6 @@ class QueryReader:
                 found = await reader.read(self._deadline())
                 return found and found.catalog
             case protocol.AskFeedNotes(name):
-                # The feed's state that its records do not show, such as whether its first ones are
-                # lost.
                 return await feed_notes(self._cluster, self._topics[name].name, self._deadline())
             case protocol.AskChunk():
                 return await self._chunk(asked)

@@ -85,7 +85,6 @@ class Queries:
         return Response(result.body, headers=saved, media_type=FILE_TYPES[kind])
 
     async def _run(self, call: HttpCall, job: QueryJob) -> Done:
-        # A visit is a request with its authenticated user.
         user = request_access(call.request).caller.user
         async with self._turn_of(user), aclosing(QueryReader(call)) as reading:
             return await result_of(job, reading)

@@ -1,8 +1,4 @@
-"""The process that runs one SQL query in DuckDB.
-
-It asks the HTTP gateway for all data, over standard input and output. A feed is a CDC topic, whose
-catalog has its table schemas.
-"""
+"""The process that runs one SQL query in DuckDB."""
 
 from __future__ import annotations
 
@@ -82,7 +78,6 @@ class Gateway:
         catalog: Catalog | None = self._ask(protocol.AskCatalog(feed), Catalog | None)
         return catalog
 
-    # The feed's state that its records do not show, such as whether its first ones are lost.
     def feed_notes(self, feed: str) -> FeedNotes:
         notes: FeedNotes = self._ask(protocol.AskFeedNotes(feed), FeedNotes)
         return notes

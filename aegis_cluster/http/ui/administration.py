@@ -1,11 +1,8 @@
 """The dashboard's routes that create, alter and delete topics, and reset groups.
 
-They act with their user's client (engine), so the nodes apply the ACLs and write the audit log.
+They act with their user's engine, so the nodes apply the ACLs and write the audit log.
 
 The rule it protects: a reset stores exactly the offsets that its preview has shown, or nothing.
-
-`ClusterMonitor` is the shared cache of the cluster's status, and `call.parse_body` parses a
-request's body.
 """
 
 from __future__ import annotations

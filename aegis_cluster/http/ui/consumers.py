@@ -33,7 +33,6 @@ async def visible_with(watch: ClusterMonitor, call: HttpCall, name: str) -> Cons
         observed.unknown == NOT_ASKED and observed.consumer_id.name == name
         for observed in found.observed
     ):
-        # The watch's engine is the gateway's own client of the cluster.
         return (await lookup.take(watch.engine, name)).seen_by(request_access(call.request).permits)
     return found
 

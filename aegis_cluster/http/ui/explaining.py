@@ -38,7 +38,6 @@ SHARD_S: Final = 1.0
 
 async def explain(watch: ClusterMonitor, call: HttpCall) -> dict[str, Any]:
     kind, name = (path_parameter(call.request, part) for part in ("what", "name"))
-    # The user's client of the cluster.
     engine = call.engine
     get_status = partial(_status, call.engine.cluster)
     match kind:

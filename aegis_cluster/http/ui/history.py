@@ -92,7 +92,6 @@ class History:
         for name in topics:
             for row in snapshot.topics[name]:
                 before = ends[row.log] = self._ends.get(row.log, 0 if row.log > newest else None)
-                # `report` is the leader's status of the partition.
                 if row.report:
                     end = ends[row.log] = max(row.report.high_watermark, before or 0)
                     if before is not None and end > before:
@@ -129,7 +128,6 @@ class History:
         for name, group in groups.by_name.items():
             for topic, lag in (group.lag.by_topic() or {"": group.lag}).items():
                 if (total := lag.total) != 0:
-                    # A group that has not answered has no type.
                     is_down = not group.type or lag.is_offline
                     lags[name, topic] = None if is_down else total or 0
                 if lag.unknown:

@@ -91,7 +91,7 @@ async def _with_login(app: ASGIApp, scope: Scope, receive: Receive, send: Send) 
 async def dashboard(
     engine: StreamingEngine, listener: socket.socket, for_metrics: socket.socket | None = None
 ) -> AsyncIterator[str]:
-    """Serve the dashboard of an open client (engine) during the block. Yields the link to it.
+    """Serve the dashboard of an open engine during the block. Yields the link to it.
 
     for_metrics: serves only `/metrics`, and without the secret.
     """

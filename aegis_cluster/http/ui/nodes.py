@@ -1,10 +1,4 @@
-"""The dashboard's routes about the whole cluster: nodes, replica moves and backups.
-
-`ClusterMonitor` is the shared cache of the cluster's status, and its `node_liveness` is the last
-liveness check of the nodes' worker processes (shards). Running backups are known by their leases,
-which are listed in the cluster view, a summary that the nodes share. `request_access` gives a
-request's user and permissions.
-"""
+"""The dashboard's routes about the whole cluster: nodes, replica moves and backups."""
 
 from __future__ import annotations
 
@@ -29,9 +23,9 @@ from aegis_cluster.http.ui.parameters import visibility
 from aegis_cluster.http.ui.watch import ANSWER_S, SNAPSHOT_S
 from aegis_cluster.security.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Operation
 from aegis_cluster.security.acl.rules import decide_for_any
+from aegis_cluster.topic_options import OPTIONS
 from aegis_cluster.wire.messages.moves import AskMoves, Moves
 from aegis_cluster.wire.messages.records import AskView
-from aegis_cluster.wire.topic_options import OPTIONS
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
@@ -68,7 +62,6 @@ async def cluster(watch: ClusterMonitor, call: HttpCall) -> shapes.Cluster:
     liveness = await watch.node_liveness.get()
     names = list(filterfalse(is_internal_topic, snapshot.topics))
     seen = {name: snapshot.topics[name] for name in filter(visibility(call), names)}
-    # `hidden` has the partitions whose names the monitor's client may not see.
     rows = [*(row for name in names for row in snapshot.topics[name]), *snapshot.hidden]
     internal = [row for name in snapshot.topics.keys() - names for row in snapshot.topics[name]]
     leaders = Counter(row.leader for row in rows)

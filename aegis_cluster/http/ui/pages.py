@@ -45,7 +45,6 @@ class _ForBrowsers(DeclaredRoute):
         return super().matches(scope) if is_browser else (Match.NONE, {})
 
 
-# `needs` says whether the pages need a login.
 def page_routes(needs: AccessLevel) -> list[DeclaredRoute]:
     return [
         _ForBrowsers("/", {"GET": (AccessLevel.TO_ALL, _to_dashboard)}),
@@ -67,7 +66,6 @@ async def _to_dashboard(request: Request) -> Response:
 
 def _root(request: Request) -> str:
     """The path of the dashboard in a browser."""
-    # `entrance` is the listener, which may be behind a proxy with a path prefix.
     return f"{request.app.state.entrance.proxy.public.prefix}/ui/"
 
 

@@ -20,7 +20,6 @@ PAGE: Final = 50
 
 def visibility(call: HttpCall, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]:
     """A function that returns whether the user may see the resource with a name."""
-    # A visit is a request with its authenticated user.
     visit = request_access(call.request)
     known = dict[str, bool]()
 

@@ -86,7 +86,6 @@ async def _with_letters(
 
 async def _queues(watch: ClusterMonitor) -> list[queue_shapes.QueueRow]:
     """Describe all queues. Those that do not answer in time have only the figures of the list."""
-    # The gateway's own client of the cluster; `call.engine` is that of the user.
     engine = watch.engine
     listings = await engine.list_subscriptions()
     deadline = engine.deadline(SNAPSHOT_S)
@@ -261,7 +260,6 @@ async def _content_of(letter: DeadLetter) -> ReceivedMessage:
 
 async def _reads_letters(call: HttpCall, handle: PersistentSubscription) -> bool:
     """Whether the user may read all dead letters that the queue has."""
-    # "look" opens an existing queue without changing its settings (rules).
     opened = await handle.calls.open("look", call.engine.deadline(None))
     permits = request_access(call.request).permits
     return all(

@@ -33,7 +33,6 @@ async def rates(watch: ClusterMonitor, call: HttpCall) -> shapes.Rates:
     for sample in (sample for sample in watch.history.samples if sample.time_ms >= since_ms):
         points.append(plot.point(sample))
         if len(sample.rates) + len(sample.lags or ()) > 100:
-            # Lets other requests run.
             await call.turns.wait()
     return shapes.Rates(points)
 

@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from aegis_cluster.client.tasks.listing import STATES
 from aegis_cluster.http.access import AccessLevel, RoutePermission
-from aegis_cluster.http.data.calls import REPEATS, answer
+from aegis_cluster.http.data.calls import IDEMPOTENCY_HEADERS, answer
 from aegis_cluster.http.data.openapi import PARAMETERS, RouteDescription
 from aegis_cluster.http.data.publishing import HttpPublisher
 from aegis_cluster.http.data.shapes import ITEMS_MAX, Receipt
@@ -174,8 +174,7 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
         row(
             "send", "POST /topics/{topic}/messages", _WRITE, partial(sending.send, HttpPublisher()),
             "Publish a message, or a stored one again with changes.", Receipt,
-            # `REPEATS` are the headers that make a request idempotent.
-            REPEATS, shapes.Draft, stores=True,
+            IDEMPOTENCY_HEADERS, shapes.Draft, stores=True,
         ),
         row(
             "groups", "GET /groups", _ANY, groups.listed,
@@ -219,7 +218,6 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
             queue_shapes.Affected, (), queue_shapes.Purge,
         ),
         row(
-            # A parked message has failed, and stays in its queue for a replay.
             "dead", f"GET {_QUEUE}/dead", _SEE_QUEUE, queues.dead,
             "Parked messages and dead letters. It also needs `read` on their topics.",
             queue_shapes.Letters, (*_PAGE, "sort"),
@@ -300,7 +298,6 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
             shapes.Consumers, (*_PAGE, "topic"),
         ),
         row(
-            # A feed is the topic of a CDC connector.
             "feeds", "GET /feeds", _ANY, topics.feeds,
             "The change feeds, and what their connectors do.", shapes.Feeds,
         ),

@@ -47,7 +47,6 @@ async def _by_topic(watch: ClusterMonitor) -> list[tuple[str, list[ScheduleDescr
     async def of(topic: str) -> tuple[str, list[ScheduleDescription] | None]:
         with suppress(AegisError, TimeoutError):
             async with asyncio.timeout(SNAPSHOT_S):
-                # The watch's engine is the gateway's own client of the cluster.
                 return topic, await ScheduleStore(watch.engine, topic).describe()
         return topic, None
 

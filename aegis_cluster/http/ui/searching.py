@@ -106,7 +106,6 @@ class _UserSearcher(Searcher):
         self._codec = codec
 
     async def _after_batch(self) -> None:
-        # Lets other requests run.
         await self._codec.take_turns()
 
     async def _ranges(self) -> Ranges:

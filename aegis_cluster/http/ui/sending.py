@@ -2,9 +2,6 @@
 
 The rule it protects: what is not changed stays as it is stored, and what is typed is encoded in the
 schema of the stored message or of the topic, so the readers of the topic can read it.
-
-A `Draft` is the request's body, whose `like` names the stored message. `request_access` checks the
-user's permissions. The shared status cache (`ClusterMonitor`) is not used.
 """
 
 from __future__ import annotations
@@ -102,7 +99,6 @@ class _Edit:
         self._original = original
         self._schema = schema
         self._is_moved = before.topic not in (None, topic)
-        # A dead letter's headers name the topic that it has come from.
         self._is_original_topic = topic in (before.topic, before.headers.get(letter_headers.TOPIC))
 
     def headers(self) -> dict[str, str | Binary]:

@@ -1,8 +1,6 @@
 """The JSON of the dashboard's routes. A figure that is not known is null.
 
 A field `unknown` says what is missing, and why. A lag beside it is a lower bound.
-
-A shard is a worker process of a node, and a feed is the topic of a CDC connector.
 """
 
 from datetime import datetime
@@ -14,7 +12,7 @@ from aegis_cluster.client.message_json import Binary
 from aegis_cluster.http.data.shapes import Problem
 from aegis_cluster.limits import GROUP_COMMIT_POSITIONS_MAX
 from aegis_cluster.monitoring import model
-from aegis_cluster.wire.topic_options import OPTIONS, Unit
+from aegis_cluster.topic_options import OPTIONS, Unit
 
 _Number = Annotated[int, Meta(ge=0, lt=2**62)]
 

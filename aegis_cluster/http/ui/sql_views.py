@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 # The shared status cache (`ClusterMonitor`) is not used.
 async def listed(_watch: ClusterMonitor, call: HttpCall) -> shapes.SqlViews:
-    # The engine is the user's client of the cluster, and `filter_text` returns the search text.
     names = [name for name in await view_names(call.engine) if filter_text(call) in name.casefold()]
     return shapes.SqlViews(
         len(names), await map_concurrently(partial(_listed, call), page(call, names))
@@ -42,7 +41,6 @@ async def describe(_watch: ClusterMonitor, call: HttpCall) -> shapes.SqlView:
 
 async def _row(call: HttpCall, name: str) -> shapes.SqlViewRow:
     freshness = await MaterializedView(call.engine, name).freshness()
-    # The last source transaction that the view shows, for each CDC topic (feed).
     commits = [
         shapes.ShownCommit(feed, str(commit.position.lsn), commit.timestamp)
         for feed, commit in freshness.commits.items()

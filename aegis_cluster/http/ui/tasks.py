@@ -1,7 +1,7 @@
 """The dashboard's routes that list, cancel, retry and dismiss the tasks of a queue.
 
-They act with the user's client (engine), and not through the shared status cache
-(`ClusterMonitor`). `call.parse_body` parses a request's body.
+They act with the user's engine, and not through the shared status cache
+(`ClusterMonitor`).
 """
 
 from __future__ import annotations
@@ -76,7 +76,6 @@ async def retry(watch: ClusterMonitor, call: HttpCall) -> Response:
 async def dismiss(watch: ClusterMonitor, call: HttpCall) -> Response:
     (asked,) = await call.parse_body(queue_shapes.Cancel)
     _check_id(call, asked.id)
-    # To dismiss a failed task is to give it up without a retry.
     return await affected(call.engine.task(asked.id).dismiss())
 
 

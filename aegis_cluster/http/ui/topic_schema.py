@@ -47,7 +47,6 @@ class TopicSchema:
         await codec.load()
         if codec.has_schemas:
             search = Search(topic, last=NEWEST)
-            # The engine is the user's client of the cluster, and `own_cluster` is the gateway's.
             deadline = partial(call.engine.deadline, None)
             found = Searcher(call.own_cluster, search, codec, deadline).run()
             newest = [message async for message in found if message.payload is not None]

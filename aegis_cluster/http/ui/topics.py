@@ -1,4 +1,4 @@
-"""The dashboard's routes that list and describe topics, and CDC topics (feeds).
+"""The dashboard's routes that list and describe topics, and feeds.
 
 Figures come from `ClusterMonitor`, the cache that all users share, and are filtered by the
 permissions of the request's user (`request_access`, `visibility`) and by its search text
@@ -25,7 +25,7 @@ from aegis_cluster.http.ui.parameters import filter_text, page, visibility
 from aegis_cluster.http.ui.watch import ANSWER_S
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 from aegis_cluster.security.acl.model import Kind, Operation
-from aegis_cluster.wire.topic_options import settings_in_words
+from aegis_cluster.topic_options import settings_in_words
 from aegis_cluster.wire.view_topics import view_in
 
 if TYPE_CHECKING:
@@ -61,10 +61,8 @@ async def listed(watch: ClusterMonitor, call: HttpCall) -> shapes.Topics:
 def _row(watch: ClusterMonitor, snapshot: StatusSnapshot, name: str) -> shapes.TopicRow:
     settings = snapshot.infos[name].settings
     partitions = snapshot.topics[name]
-    # `report` is the leader's status of the partition.
     led = [row.report for row in partitions if row.report]
     leaderless = len(partitions) - len(led)
-    # A materialized view keeps its rows in an internal topic of its stream processor.
     view = view_in(name) if snapshot.infos[name].role is PROCESSOR else None
     return shapes.TopicRow(
         name,
@@ -100,7 +98,6 @@ async def describe(watch: ClusterMonitor, call: HttpCall) -> shapes.TopicDetails
     row = _row(watch, snapshot, name)
     lags = {n: g.lag.by_topic().get(name) for n, g in groups.by_name.items() if sees(n)}
     is_silent = any(groups.by_name[reader].type is None for reader in lags)
-    # Listed topics are those of applications, not internal ones.
     takes_messages = info.role.is_listed and not (row.holds_events or row.kind == "cdc")
 
     def may(operation: Operation) -> bool:
@@ -139,7 +136,6 @@ async def feeds(watch: ClusterMonitor, call: HttpCall) -> shapes.Feeds:
     visit = request_access(call.request)
 
     def may_read(feed: str) -> bool:
-        # A connector's status is in the feed's control topic.
         return visit.permits(Operation.READ, Kind.TOPIC, known_topic_of(watch.engine, feed))
 
     def is_hidden(feed: str) -> bool:

@@ -43,7 +43,7 @@ HURRIED_SHARE: Final = 0.25
 HURRY_S: Final = 10.0
 """For this long after a change, collecting may take `HURRIED_SHARE` of the time, not `SHARE`."""
 ANSWER_S: Final = 1.0
-"""A shard (a node's worker process) that takes longer to say that it lives counts as down."""
+"""A shard that takes longer to say that it lives counts as down."""
 SNAPSHOT_S: Final = 3.0
 GLANCE_S: Final = 0.3
 """The wait for fresh figures, after which the earlier ones are used."""
@@ -53,7 +53,6 @@ class ClusterMonitor:
     """The figures of a cluster."""
 
     def __init__(self, session: Session) -> None:
-        # A client of the cluster, on the gateway's session.
         self.engine = StreamingEngine(config=session.settings)
         self.engine.session = session
         self.history = History()
@@ -105,7 +104,6 @@ class ClusterMonitor:
             (node, *shard) for node, shards in pulse.nodes.items() for shard in enumerate(shards)
         )
         self._silent = {control(node, number) for node, number, status in shards if status is None}
-        # Compares the newest index of the metadata log at any shard with that of our copy.
         newest = pulse.identity.get("metadata_index", 0)
         if not 0 < newest <= cluster.metadata.current_at:
             await asyncio.wait([self._tasks.once("metadata", self._catch_up)], timeout=GLANCE_S)

@@ -10,7 +10,7 @@
   to `queues`, whose `reader` holds their locks, and to `mailboxes`. `results` and `chords` store
   values, and `large_values` what is too large for one.
 
-An engine is the Aegis client, and a mailbox is a temporary queue in its consumer's memory.
+A mailbox is a temporary queue in its consumer's memory.
 
 Nothing connects at import. A sender imports only what it needs, since Airflow sends from new
 processes: tests/integrations/celery/test_imports.py lists the modules.

@@ -69,7 +69,6 @@ def topic_of(prefix: str, queue: str) -> str:
     return f"{prefix}.{topic_part(queue)}"
 
 
-# `place` is what follows the scheme: the nodes' addresses, or an embedded node's data directory.
 def _bootstrap(place: str) -> str | None:
     if not place:
         return None

@@ -1,9 +1,4 @@
-"""Celery's result backend.
-
-Results are stored by key in the cluster. Celery's calls block, so a `Portal` runs them on the event
-loop of the process's engine (the Aegis client). A *final* value ends the wait for a result, and a
-*sealed* one cannot be replaced.
-"""
+"""Celery's result backend."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""AMQP's exchanges, bindings and queues, for all channels of a process.
-
-A durable queue is a topic (`TopicQueue`). A temporary one is a `Mailbox` in its consumer's memory;
-the pseudo queue `MAILBOXES` stands for those of all processes. An `Envelope` is a kombu message,
-and a *notice* is a transient event or reply.
-"""
+"""AMQP's exchanges, bindings and queues, for all channels of a process."""
 
 from __future__ import annotations
 
@@ -34,7 +29,7 @@ log = logging.getLogger(__name__)
 
 
 class Broker:
-    """Belongs to the event loop of the Aegis client (engine)."""
+    """Belongs to the event loop of the engine."""
 
     def __init__(self, engine: StreamingEngine, prefix: str) -> None:
         self._engine = engine

@@ -1,10 +1,4 @@
-"""kombu's channel: AMQP's methods, as blocking calls of the broker.
-
-A `Portal` runs the calls on the event loop of the process's engine (the Aegis client). Messages
-come from a `QueueConsumer`, which holds locks on those of a durable queue, or from a `Mailbox`, a
-temporary queue in memory. A *notice* is a transient event or reply. `FirstTask` sends a new
-process's first task without the cost of importing the engine.
-"""
+"""kombu's channel: AMQP's methods, as blocking calls of the broker."""
 
 from __future__ import annotations
 

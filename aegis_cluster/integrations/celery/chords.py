@@ -5,9 +5,6 @@ A member takes a slot, stores its value there, and is then counted. Each step ma
 The rule it protects: one member starts the callback, the one that is counted last. A member that
 runs again keeps its number. If it is the last one, it starts the callback unless the chord is
 finished, so no death of a worker leaves a chord hanging.
-
-A chord is a group of Celery tasks with a callback. Its state is in the cluster's key-value store,
-where `count` gives each distinct member the next number, and a sealed value cannot be replaced.
 """
 
 from __future__ import annotations
@@ -50,7 +47,6 @@ class Chord:
         await self._values.store(self._name("size"), b"%d" % size, ttl=self._ttl_s)
 
     async def grow(self, member: str) -> None:
-        # `plain` is the store itself, without the splitting of large values into chunks.
         await self._values.plain.count(self._name("added"), member, ttl=self._ttl_s)
 
     async def keep_header(self, header: bytes) -> None:

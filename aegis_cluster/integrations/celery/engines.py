@@ -1,7 +1,4 @@
-"""The engines of this process, with what the transport and the backend keep on each.
-
-An engine is the Aegis client. Its `Portal` lets blocking code run coroutines on its event loop.
-"""
+"""The engines of this process, with what the transport and the backend keep on each."""
 
 from __future__ import annotations
 

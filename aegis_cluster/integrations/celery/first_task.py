@@ -124,7 +124,6 @@ async def _publish(cluster: ClusterClient, topic: str, envelope: Envelope, deadl
     batch = encode_batch([row], producer_id=producer_id, producer_epoch=0, base_sequence=0)
     partition = producer_id % len(info.partitions)
 
-    # A shard is the broker process of a node that has the partition.
     async def produce(leader: ShardAddress, log: LogId, until: float) -> None:
         request = Produce([Batch(log, topic, partition)])
         reply = await cluster.ask(leader.endpoint, request, until, parts=[batch])

@@ -2,9 +2,6 @@
 
 A short *reference* then takes the data's place. It is stored last and deleted first, so whoever has
 it finds whole data or none.
-
-`Values` is the key-value store that belongs to a topic. A *final* value ends a `wait`, and a
-*sealed* one cannot be replaced.
 """
 
 from __future__ import annotations
@@ -110,7 +107,6 @@ class LargeValues:
     async def can_split(self) -> bool:
         """Whether all programs are known to read references."""
         cluster = self._session.cluster
-        # True once the cluster has completed its upgrade to the release that has introduced chunks.
         if not versions.supports_feature(versions.CELERY_CHUNKS, cluster.metadata.release):
             await cluster.refresh([], self._session.deadline(None))
         return versions.supports_feature(versions.CELERY_CHUNKS, cluster.metadata.release)

@@ -62,7 +62,6 @@ class Mailbox:
         except IndexError:
             return None
 
-    # An envelope is a kombu message: its body, headers and properties.
     def envelope_of(self, message: ReceivedMessage) -> Envelope:
         return Envelope.of(message)
 

@@ -92,7 +92,6 @@ class TopicQueue:
 
     # ---- sending
 
-    # An envelope is a kombu message: its body, headers and properties.
     async def put(self, envelope: Envelope, priority: Priority, timeout: float | None) -> None:
         await self.create(timeout)
         body, headers = envelope.stored()

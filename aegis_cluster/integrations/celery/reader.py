@@ -3,10 +3,6 @@
 The rule it protects: a message stays locked until Celery settles it, however long its task waits
 or runs, and also while the worker shuts down. So the work is done on the client's event loop, which
 no task blocks.
-
-To settle is to acknowledge or requeue. A *rank* is a priority, lowest first, by which a channel
-chooses among its queues. To *open* a message is to do what needs further requests: load a large
-body, check for a revocation, or delay it until its `eta`.
 """
 
 from __future__ import annotations
@@ -237,8 +233,6 @@ class QueueConsumer:
 
     async def _keep_locks(self) -> None:
         while (consumer := session_of(self.subscription)) is not None:
-            # `rules` are the queue's settings. Locks are renewed several times within their
-            # timeout.
             lock_s = consumer.opened.rules.ack_timeout_ms / 1000
             await asyncio.sleep(min(lock_s / RENEWALS_PER_TIMEOUT, EVERY_S_MAX))
             await self._reporting(self.subscription.extend(list(self._held.values())))

@@ -1,8 +1,4 @@
-"""The states and results of Celery's tasks, as values of one topic.
-
-The values are in the topic's key-value store, not in its messages. A *final* value ends the wait
-for a result, and a *sealed* one cannot be replaced.
-"""
+"""The states and results of Celery's tasks, as values of one topic."""
 
 from __future__ import annotations
 
@@ -30,7 +26,7 @@ def name_of(key: str) -> str:
 
 
 class Results:
-    """Belongs to the event loop of the Aegis client (engine). A `ttl_s` of None stands for ever."""
+    """Belongs to the event loop of the engine. A `ttl_s` of None stands for ever."""
 
     def __init__(self, engine: StreamingEngine, prefix: str, name: str = "_results") -> None:
         from aegis_cluster.integrations.celery.large_values import LargeValues

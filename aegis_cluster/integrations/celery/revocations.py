@@ -33,7 +33,6 @@ class Revocations:
 
     def __init__(self, engine: StreamingEngine, prefix: str) -> None:
         self._engine = engine
-        # A key-value store in the cluster, reached through the Aegis client (engine).
         self._times = Results(engine, prefix, "_revoked")
 
     async def record(self, command: Envelope) -> None:

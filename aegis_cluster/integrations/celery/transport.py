@@ -1,7 +1,7 @@
 """kombu's transport: a connection, whose channels use the engine of their process.
 
-The engine is the Aegis client, and its `Portal` lets blocking code run coroutines on its event
-loop. It is opened late, since `FirstTask` can send a new process's first task without it.
+The engine is opened
+late, since `FirstTask` can send a new process's first task without it.
 A `Broker` provides AMQP's exchanges, bindings and queues on top of the engine.
 """
 

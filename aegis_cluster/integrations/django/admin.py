@@ -72,7 +72,6 @@ class TaskAdmin(admin.ModelAdmin):
         found = []
         problem = ""
         try:
-            # The engine is the Aegis client.
             found = backend.engine.list_tasks(
                 topic, state=state, limit=PAGE, before=asked.get("before"), timeout=TIMEOUT_S
             )

@@ -110,7 +110,6 @@ class TaskBackend(BaseTaskBackend):
             given = os.path.abspath(given)
         return None if given is None else str(given)
 
-    # An engine is the Aegis client.
     @property
     def engine(self) -> LazyEngine:
         """The blocking engine of this process, which the application may use, too."""
@@ -370,7 +369,6 @@ class TaskBackend(BaseTaskBackend):
         queue = topic.removeprefix(f"{self.prefix}.")
         if portal.run(ensure_topic(engine, topic, timeout)) and queue != DEAD:
             options = self.queue_options(queue)
-            # `RULE_OF` names the options that the cluster stores with a queue.
             stored = {name: options[name] for name in options.keys() & {*RULE_OF, "on_mismatch"}}
             subscription = engine.persistent_subscription(topic, QUEUE, **stored)
             portal.run(ensure_queue(subscription, timeout))

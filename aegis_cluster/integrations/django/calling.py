@@ -1,7 +1,4 @@
-"""Calls the function of a task, in the thread of a job.
-
-A job is a worker's handling of one message; the context variable `CURRENT_JOB` has the current one.
-"""
+"""Calls the function of a task, in the thread of a job."""
 
 from __future__ import annotations
 

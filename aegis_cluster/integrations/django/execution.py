@@ -84,7 +84,6 @@ class Executor:
                 Worker(topic, QUEUE, self.run, type=TaskRecord, **backend.queue_options(queue))
                 for queue, topic in zip(queues, topics, strict=True)
             ),
-            # Skips dead letters that retention has deleted.
             Worker(dead, QUEUE, self.report_dead_letter, lost="skip"),
             *(
                 schedule
@@ -118,8 +117,6 @@ class Executor:
         except (Interrupted, Postpone):  # the attempt may be given back without being counted
             raise
         except BaseException as error:
-            # A job is late if the worker has interrupted it, at its time limit or for a
-            # cancellation.
             if not is_late() and class_of(error) not in UNREPORTED:
                 if job.is_last_attempt or isinstance(error, final_errors):
                     self._give_up(job, record, error)
@@ -129,7 +126,6 @@ class Executor:
             self._succeed(job, record, value)
 
     def _store_result_ttl(self, topic: str) -> None:
-        # The engine is the Aegis client.
         queue = self._backend.engine.persistent_subscription(topic, QUEUE)
         try:
             queue.update(result_ttl=self._backend.result_ttl)

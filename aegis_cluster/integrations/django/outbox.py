@@ -3,9 +3,6 @@
 A task is a row until the cluster has stored it. The process that commits a row sends it, and
 workers send the rows that such a process has left behind. So the database needs no change capture.
 The cluster knows a task by its ID, and stores it once however often it is sent.
-
-A `PlannedTask` is a serializable call of `engine.enqueue`. `portal_and_engine` returns the async
-engine behind a blocking one, and the portal that runs coroutines on its loop.
 """
 
 from __future__ import annotations
@@ -106,7 +103,6 @@ class Outbox:
         backend: str,
         provide_topic: Callable[[str, float | None], None],
     ) -> None:
-        # The blocking Aegis client.
         self._engine = engine
         self._database = database
         self._type = f"django.{backend}"

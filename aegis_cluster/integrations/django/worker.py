@@ -39,8 +39,6 @@ def _jobs_of_backend(cluster_id: str) -> Sequence[object]:
 
     backend = task_backends[_GIVEN.get("backend", "default")]
     jobs = Executor(backend).jobs(_GIVEN.get("queues", []))
-    # An engine is an Aegis client; `portal_and_engine(…)[1]` is the async one behind the backend's
-    # blocking one.
     if portal_and_engine(backend.engine)[1].cluster.metadata.cluster_id != cluster_id:
         raise ConfigError(f"TASKS names another cluster; give --bootstrap {backend.bootstrap}.")
     return jobs

@@ -30,9 +30,9 @@ from aegis_cluster.kafka.admin.config_values import (
     checked,
     items_of,
 )
+from aegis_cluster.topic_options import STORED_OPTIONS, TopicOption
 from aegis_cluster.wire import kafka_configs
 from aegis_cluster.wire.descriptions import TopicSettings, settings_with
-from aegis_cluster.wire.topic_options import STORED_OPTIONS, TopicOption
 from aegis_cluster.wire.topic_rules import check_settings
 
 DEFAULTS: Final = TopicSettings(retention_ms=StreamingConfig().default_retention_ms)

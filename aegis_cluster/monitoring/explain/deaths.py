@@ -8,7 +8,6 @@ from typing import Any, Final
 from aegis_cluster.monitoring.explain.findings import seconds
 
 ATTENTION_MS: Final = 3_600_000
-# The setting `shards` is the number of the node's broker processes.
 MORE_MEMORY: Final = "Give the node more memory, or lower `memory` or `shards`."
 
 

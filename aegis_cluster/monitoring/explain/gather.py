@@ -1,6 +1,6 @@
 """Asks the cluster for the descriptions that explanations are made from.
 
-Nothing here waits for the broken part. Each shard (a worker process of a node) reports on its own
+Nothing here waits for the broken part. Each shard reports on its own
 partitions (`aegis cluster status`), and a coordinator has a few seconds to answer.
 
 Progress is measured between two observations (looks). In a status, "group" is a Raft log's id.
@@ -59,8 +59,8 @@ from aegis_cluster.monitoring.explain.topics import (
     explain_topic,
 )
 from aegis_cluster.monitoring.explain.transactions import explain_transaction
+from aegis_cluster.topic_options import settings_in_words
 from aegis_cluster.wire.partitioner import partition_for
-from aegis_cluster.wire.topic_options import settings_in_words
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import OffsetBounds
@@ -147,14 +147,14 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
     return partitions
 
 
-async def partition(look: Look, name: str) -> Explanation:
+async def partition(take_snapshot: Look, name: str) -> Explanation:
     """Explain a partition.
 
     name: a topic, for all of its partitions, or topic/partition.
 
     Raises `Misuse` and `Unavailable`.
     """
-    partitions = partitions_of(await look())
+    partitions = partitions_of(await take_snapshot())
     topic, _, number = name.rpartition("/")
     wanted = [key for key in partitions if key.topic == name]
     if topic and number.isdecimal():
@@ -168,12 +168,11 @@ async def partition(look: Look, name: str) -> Explanation:
     return explanation("partition", name, findings)
 
 
-async def topic(engine: StreamingEngine, look: Look, name: str) -> Explanation:
+async def topic(engine: StreamingEngine, take_snapshot: Look, name: str) -> Explanation:
     """Explain a topic, with its settings and readers. Raises `TopicNotFound` and `Unavailable`."""
-    # The engine is the cluster's client.
     settings = (await engine.describe_topic(name, timeout=ANSWER_S)).settings
     usual = settings_in_words(TopicConfig(kind=settings.kind).settings()).items()
-    partitions = partitions_of(await look())
+    partitions = partitions_of(await take_snapshot())
     readers: tuple[ObservedReader, ...] | None
     try:
         queues = await _subscriptions_of(engine, partitions, name)
@@ -230,21 +229,25 @@ async def _subscriptions_of(
     return readers
 
 
-async def group(engine: StreamingEngine, look: Look, name: str, watch: float) -> Explanation:
+async def group(
+    engine: StreamingEngine, take_snapshot: Look, name: str, watch: float
+) -> Explanation:
     """Explain a consumer group.
 
     watch: seconds between the two looks.
 
     Raises `Unavailable` and `GroupNotFound`.
     """
-    before = partitions_of(await look())
+    before = partitions_of(await take_snapshot())
     try:
         first = await engine.group(name).describe(timeout=ANSWER_S)
         if first.type == "share":
-            return explanation("group", name, await _share_group(engine, look, first, watch))
+            return explanation(
+                "group", name, await _share_group(engine, take_snapshot, first, watch)
+            )
         begun = time.monotonic()
         await asyncio.sleep(watch)
-        after = partitions_of(await look())
+        after = partitions_of(await take_snapshot())
         second = await engine.group(name).describe(timeout=ANSWER_S)
     except AegisError as error:
         coordinator = _coordinator(before, GROUPS_TOPIC, name, error)
@@ -258,15 +261,15 @@ async def group(engine: StreamingEngine, look: Look, name: str, watch: float) ->
 
 
 async def _share_group(
-    engine: StreamingEngine, look: Look, group: GroupDescription, watch: float
+    engine: StreamingEngine, take_snapshot: Look, group: GroupDescription, watch: float
 ) -> list[Finding]:
     """Explain its queues; to a user who may describe only the group, show the lag."""
-    bounds = _bounds(partitions_of(await look()))
+    bounds = _bounds(partitions_of(await take_snapshot()))
     names = group.share_topics
     lag = await ask_lag(engine.cluster, group, bounds, engine.deadline(ANSWER_S))
     try:
         parts = await map_concurrently(
-            lambda t: subscription(engine, look, f"{t}/{group.name}", watch), names
+            lambda t: subscription(engine, take_snapshot, f"{t}/{group.name}", watch), names
         )
     except (Forbidden, SubscriptionNotFound, TopicNotFound) as error:
         reader = ObservedReader("group", group.name, len(group.members), lag.total, lag.unknown)
@@ -328,7 +331,9 @@ def _coordinator(
     return partitions.get(TopicPartition(topic, partition_for(key.encode(), count)))
 
 
-async def subscription(engine: StreamingEngine, look: Look, name: str, watch: float) -> Explanation:
+async def subscription(
+    engine: StreamingEngine, take_snapshot: Look, name: str, watch: float
+) -> Explanation:
     """Explain a persistent subscription.
 
     name: topic/name, or a name that only one topic has.
@@ -336,7 +341,7 @@ async def subscription(engine: StreamingEngine, look: Look, name: str, watch: fl
 
     Raises `SubscriptionNotFound`, `Misuse` and `Unavailable`.
     """
-    known = partitions_of(await look())
+    known = partitions_of(await take_snapshot())
     topic, short = await _subscription(engine, name)
     handle = engine.persistent_subscription(topic, short)
     try:
@@ -349,7 +354,6 @@ async def subscription(engine: StreamingEngine, look: Look, name: str, watch: fl
         return explanation("subscription", name, [finding])
     partitions = tuple(known[partition] for partition in sorted(known) if partition.topic == topic)
     moved = sum(max(0, end - first.positions.get(at, end)) for at, end in second.positions.items())
-    # The messages that were acknowledged or given up between the two looks.
     settled = max(moved, sum(first.lag.values()) - sum(second.lag.values()))
     observed = ObservedSubscription(second, partitions, settled)
     return explanation("subscription", name, explain_subscription(observed))
@@ -372,10 +376,10 @@ async def _subscription(engine: StreamingEngine, name: str) -> tuple[str, str]:
     return topics[0], name
 
 
-async def transaction(engine: StreamingEngine, look: Look, name: str) -> Explanation:
+async def transaction(engine: StreamingEngine, take_snapshot: Look, name: str) -> Explanation:
     """Explain the transaction of a transactional id. Raises `NoOpenTransaction` if the id is
     unknown, and `Unavailable`."""
-    partitions = partitions_of(await look())
+    partitions = partitions_of(await take_snapshot())
     try:
         described = await engine.describe_transaction(name, timeout=ANSWER_S)
     except AegisError as error:

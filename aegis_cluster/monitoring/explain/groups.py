@@ -104,7 +104,6 @@ def _described(member: MemberDescription) -> str:
 
 
 def _is_silent(member: MemberDescription) -> bool:
-    # `silent_until_ms` is the time left until the member's session expires.
     return member.silent_until_ms < member.session_timeout_ms * SILENT_SHARE
 
 
@@ -135,8 +134,8 @@ def unknown_lag(group: str, why: str | None) -> Iterator[Finding]:
 
 
 def _waiting(reads: Collection[ObservedProgress]) -> str:
-    is_bound = any(read.lag and read.position is None for read in reads)
-    return "up to " * is_bound + pluralize(sum(read.lag for read in reads), "message", "wait")
+    is_lower_bound = any(read.lag and read.position is None for read in reads)
+    return "up to " * is_lower_bound + pluralize(sum(read.lag for read in reads), "message", "wait")
 
 
 def _well(observed: ObservedGroup) -> Finding:

@@ -65,7 +65,6 @@ class ObservedPartition:
     lost: str | None = None
     limits: tuple[str, ...] = ()
     no_majority: str | None = None
-    # The offset after the last record, if only markers or aborted records follow.
     records_end: int | None = None
 
     @property
@@ -210,7 +209,6 @@ def _with_leader(observed: ObservedPartition) -> Iterator[Finding]:
 
 def _start(nodes: str) -> str:
     """`aegis cluster up` knows only the nodes that it has set up."""
-    # A shard is a broker process of a node.
     return (
         f"Look for {nodes} in `aegis cluster status`. Restart a node that has a stuck shard, and"
         " start one that is down: by Kubernetes or systemd, or in a local cluster by `aegis cluster"

@@ -1,8 +1,4 @@
-"""Explains why a persistent subscription (a work queue) delivers nothing.
-
-A message is settled once it is acknowledged or given up. One that is given up is parked until a
-replay, or written to the dead-letter topic (`to_bury` counts those still to be written).
-"""
+"""Explains why a persistent subscription (a work queue) delivers nothing."""
 
 from __future__ import annotations
 

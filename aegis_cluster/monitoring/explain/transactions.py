@@ -31,7 +31,6 @@ def explain_transaction(
         return [_idle(state)]
     if state.state == "open":
         return [_open(state), *without_leader(map(partitions.get, state.partitions))]
-    # `waiting` has the partitions that have not applied the commit or abort yet.
     return [_ending(state), *without_leader(map(partitions.get, state.waiting))]
 
 

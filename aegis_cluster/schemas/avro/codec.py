@@ -74,7 +74,6 @@ class AvroCodec:
         return value
 
     def json(self, data: bytes, *, unwrap_unions: bool = False) -> bytes:
-        # `exact_json` reads and writes JSON without rounding numbers.
         return exact_json.write(self.read(data, unwrap_unions=unwrap_unions))
 
     def write(self, text: bytes, like: bytes | None) -> bytes:
@@ -198,7 +197,6 @@ class _ReaderFactory:
             case "record":
                 return self._records.get(kind) or self._record(kind)
             case "union":
-                # A union has a choice if several of its branches are not null.
                 is_plain = not has_choice(kind)
                 is_named = _has_objects(kind)
                 reads = [

@@ -48,7 +48,6 @@ def logical_of(kind: Type) -> Logical | None:
             return Logical("uuid", lambda data: str(UUID(bytes=data)), lambda t: UUID(t).bytes)
         case "fixed", "duration" if kind.size == _DURATION.size:
             return Logical("duration", _duration_text, _duration_bytes)
-        # `digits_of` gives the precision and scale of a decimal type.
         case "bytes" | "fixed", _ if digits := digits_of(kind.logical):
             stored = partial(_decimal_bytes, *digits, kind.size)
             return Logical(kind.logical, partial(_decimal_text, digits[1]), stored)

@@ -5,9 +5,6 @@ are kept as one object each, so a type may contain itself.
 
 Two rules are stricter than Avro's own checker, because readers are: a logical type does not change,
 and a reader takes one branch of its union without looking whether that can read the data.
-
-A *fault* is a violation of the specification that does not keep data from being read. The
-comparison yields the reasons for an incompatibility; `compared.inner` compares two nested types.
 """
 
 from __future__ import annotations

@@ -30,7 +30,6 @@ def branch_name(kind: Type) -> str:
 
 
 def has_choice(union: Type) -> bool:
-    # `parts` are a union's branches, or the item type of an array or map.
     return sum(part.kind != "null" for part in union.parts) > 1
 
 
@@ -137,7 +136,6 @@ class AvroWriter:
 
 
 def _scalar(kind: Type, value: Any) -> bytes:
-    # A logical type's `stored` converts a JSON value to the underlying Avro type.
     logical = logical_of(kind)
     is_count = type(value) is int and kind.kind in _BITS
     try:

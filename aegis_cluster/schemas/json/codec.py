@@ -1,7 +1,4 @@
-"""JSON under a JSON Schema: its text stays as it is, and the schema declares its types.
-
-`DeclaredTypes` is a tree of type names with the shape of the value; `merged` combines two of them.
-"""
+"""JSON under a JSON Schema: its text stays as it is, and the schema declares its types."""
 
 from __future__ import annotations
 
@@ -23,7 +20,6 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import DeclaredTypes
     from aegis_cluster.schemas.jobs import SchemaSource
 
-# `TYPES` has the text codec and JSON Schema format of each type that JSON lacks.
 _BY_FORMAT: Final = {row.format: row.name for row in TYPES.values() if row.format}
 _BY_TYPE: Final = {"boolean": "boolean", "integer": "integer", "number": "float"}
 
@@ -34,10 +30,8 @@ class JsonCodec:
     def __init__(self, source: SchemaSource) -> None:
         self._source = source
 
-    # `unwrap_unions` concerns only Avro's unions.
     def read(self, data: bytes, *, unwrap_unions: bool = False) -> Any:
         try:
-            # `exact_json` reads and writes JSON without rounding numbers.
             return exact_json.read(data)
         except ValueError:  # Python's producers write NaN
             return json.loads(data, parse_float=exact_json.number)

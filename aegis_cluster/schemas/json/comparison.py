@@ -22,7 +22,14 @@ from functools import cache
 from typing import Any, Final, TypeAlias
 
 from aegis_cluster.schemas.comparison import SchemaComparison, at, first_distinct
-from aegis_cluster.schemas.json.nodes import ANY, KINDS, NOTHING, NUMBERS, Node, in_place
+from aegis_cluster.schemas.json.nodes import (
+    ANY,
+    KINDS,
+    NOTHING,
+    NUMBERS,
+    Node,
+    same_value_subschemas,
+)
 from aegis_cluster.schemas.json.patterns import are_disjoint, matches
 
 Parts: TypeAlias = tuple[Node, ...]
@@ -112,7 +119,6 @@ class _Proof:
             names = sorted({kind.removeprefix("whole ") for kind in missing})
             yield f"{at(path)}the reader does not accept the type {', '.join(names)}."
             return
-        # "opaque" lists what the parser has not understood, which has to be equal on both sides.
         if not {*reader.get("opaque", ())} <= set().union(*_all(writer, "opaque")):
             yield f"{at(path)}the reader has something that cannot be compared, and has changed."
         yield from _scalars(reader, writer, kinds, path)
@@ -417,8 +423,9 @@ def _reached(nodes: Iterable[Node], further: Callable[[Node], Iterable[Node]]) -
 def _closing(node: Node, is_writer: bool) -> Node:
     """The `unevaluated…` keywords of a node as plain ones. A reader is taken to evaluate what it
     always does, and a writer all that it may."""
-    # `in_place` yields the subschemas that apply to the same value, as those of `anyOf` do.
-    parts = _reached([node], in_place if is_writer else lambda part: part.get("allOf", ()))
+    parts = _reached(
+        [node], same_value_subschemas if is_writer else lambda part: part.get("allOf", ())
+    )
 
     def is_left(key: str, *taking_all: str) -> bool:
         keys = (*taking_all, "opaque") if is_writer else taking_all[:1]

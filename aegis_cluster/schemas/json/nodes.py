@@ -97,7 +97,7 @@ def text_of(value: Any) -> str:
     return write_json(plain(value), is_sorted=True)
 
 
-def in_place(node: Node) -> Iterator[Node]:
+def same_value_subschemas(node: Node) -> Iterator[Node]:
     """The subschemas that apply to the same value as the node, if they apply."""
     for key in ("allOf", "anyOf", "oneOf"):
         yield from node.get(key, ())
@@ -133,7 +133,7 @@ class Linker:
         while self._ahead:
             self._fill(*self._ahead.pop())
         try:
-            graph = {node: list(in_place(node)) for node in self._nodes.values()}
+            graph = {node: list(same_value_subschemas(node)) for node in self._nodes.values()}
             TopologicalSorter(graph).prepare()
         except CycleError:
             self.faults.append("A reference leads back to itself.")

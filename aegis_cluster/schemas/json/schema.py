@@ -2,9 +2,6 @@
 
 A schema without a known `$schema` is draft 7 for some readers and draft 2020-12 for others, so it
 has to be compatible in both.
-
-A `Linker` resolves a schema's references under one draft. Its `faults` say why the schema is
-invalid in that draft.
 """
 
 from __future__ import annotations
@@ -86,5 +83,5 @@ def _parsed(text: str) -> Any:
     except ValueError as error:
         raise InvalidSchema(f"The schema is not JSON: {error}") from None
     if not isinstance(value, dict | bool):
-        raise InvalidSchema("A JSON Schema is an object, true or false.")
+        raise InvalidSchema("This is not a JSON Schema. Give an object, true or false.")
     return value

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 CHECK_S: Final = 5.0
 """A pattern can take exponential time."""
 _DIGITS: Final = 1_000
-# `TYPES` has the text codec and JSON Schema format of each type that JSON lacks.
 _FORMATS: Final = {row.format: row.from_text for row in TYPES.values() if row.format} | {
     "duration": times.span_of
 }

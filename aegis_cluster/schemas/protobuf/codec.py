@@ -60,7 +60,6 @@ class ProtobufCodec:
         except IndexError:
             raise ValueError("It does not say which message of its schema it is.") from None
 
-    # `unwrap_unions` concerns only Avro's unions.
     def read(self, data: bytes, *, unwrap_unions: bool = False) -> Any:
         kind, start = self._class_of(data)
         return as_json_values(kind.FromString(data[start:]))
@@ -68,7 +67,6 @@ class ProtobufCodec:
     def json(self, data: bytes, *, unwrap_unions: bool = False) -> bytes:
         return json.encode(self.read(data))
 
-    # `like` is the stored data of which this JSON is an edit.
     def write(self, text: bytes, like: bytes | None) -> bytes:
         like = like or _FIRST_MESSAGE
         kind, start = self._class_of(like)

@@ -63,7 +63,6 @@ def problems_reading(
             return
         for name in names:
             if name in readers and isinstance(readers[name].proto, DescriptorProto):
-                # `inner` compares two nested types, each pair only once.
                 yield from compared.inner(Message(name, readers), Message(name, writers), path)
             else:
                 yield f"{name[1:]}: the message was removed."

@@ -49,7 +49,7 @@ def status(**fields):
 )
 def test_when_a_child_is_killed(beats, jobs, fields, killed_s, timed_out):
     def is_killed(second):
-        watchdog.look(1, second * beats, status(**fields), jobs)
+        watchdog.check(1, second * beats, status(**fields), jobs)
         return watchdog.reason_to_kill()
 
     watchdog = Watchdog()
@@ -60,14 +60,14 @@ def test_when_a_child_is_killed(beats, jobs, fields, killed_s, timed_out):
 def test_a_suspended_machine_kills_nothing():
     watchdog = Watchdog()
     for passed_s in (1, 9_999):
-        watchdog.look(passed_s, 0, status(), [JOB])
+        watchdog.check(passed_s, 0, status(), [JOB])
     assert not watchdog.reason_to_kill()
 
 
 def test_locks_are_extended_only_while_the_child_is_silent():
     watchdog, extended = Watchdog(), []
     for second in range(1, 15):
-        watchdog.look(1, 4 if 4 < second < 11 else second, status(), [JOB])
+        watchdog.check(1, 4 if 4 < second < 11 else second, status(), [JOB])
         extended += [second for _ in watchdog.take_due_locks()]
     assert extended == [6, 8, 10]
 
@@ -97,7 +97,7 @@ def test_the_parent_counts_a_new_time_limit_from_when_it_is_set():
     def is_killed(second):
         if second == 15:
             child.set_time_limit(slot, 50_000)
-        watchdog.look(1, second, status(), parent.jobs())
+        watchdog.check(1, second, status(), parent.jobs())
         return watchdog.reason_to_kill()
 
     assert next(filter(is_killed, range(1, 200))) == 15 + 50 + 6

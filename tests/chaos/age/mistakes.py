@@ -74,7 +74,7 @@ async def _nothing(*_):
 
 def a_queue_acknowledges_jobs_that_are_gone(patch):
     patch.setattr(SubscriptionSession, "lose", lambda self, gone: self.settle_soon(ACK, gone))
-    patch.setattr(AheadReader, "_look_back", _nothing)
+    patch.setattr(AheadReader, "_report_lost_messages", _nothing)
 
 
 def a_job_is_put_off_beyond_its_retention_and_forgotten(patch):
@@ -83,7 +83,7 @@ def a_job_is_put_off_beyond_its_retention_and_forgotten(patch):
 
 
 def nobody_looks_for_jobs_that_are_put_off_and_gone(patch):
-    patch.setattr(AheadReader, "_look_back", _nothing)
+    patch.setattr(AheadReader, "_report_lost_messages", _nothing)
 
 
 def a_worker_gives_up_in_an_outage(patch):

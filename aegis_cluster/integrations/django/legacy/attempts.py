@@ -139,7 +139,6 @@ class LegacyAttempts:
             await store.save(replace(_with_error(record, self._late()), status="READY"))
 
     def _fail(self, record: TaskRecord, error: BaseException, *, is_final: bool) -> None:
-        # A job is late if the worker has interrupted it.
         if is_late():
             error = self._late(error)
         stored = self._load(record)
