@@ -34,7 +34,7 @@ TOPIC_KIND: Final = "topic"
 
 
 class Unit(Enum):
-    """What the value of an option is."""
+    """The kind of value that an option takes."""
 
     COUNT = integer(1, INTEGER_MAX)
     DURATION = ANY_DURATION

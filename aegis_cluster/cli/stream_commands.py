@@ -1,4 +1,4 @@
-"""`aegis stream run | describe | plan | skip | replay | reset | delete | remove`: for processors."""
+"""`aegis stream run | describe | plan | skip | replay | reset | delete | remove`."""
 
 from __future__ import annotations
 
