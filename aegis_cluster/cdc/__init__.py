@@ -21,6 +21,11 @@ A change passes through these modules in this order:
 `engine` offers all of this to programs, `configuration` reads a connector from a file, and
 `commands` lets other processes read a connector's status and send it commands.
 
+A *mark* is a source's opaque resume state, which the feed stores with its changes. A *consistent
+point* is a transaction boundary outside any snapshot. A feed's *catalog* has the definitions of its
+tables: a table's *parts* store its rows (itself, its partitions, or its inheritance children, the
+*heirs*), and its *obstacle* is the reason why it is not captured.
+
 In: a `StreamingEngine` and a source. Out: `ChangeEvent`s. It depends on the client library alone.
 
 A change is in its feed exactly once, even after crashes: its position in the source is stored in

@@ -97,7 +97,6 @@ def as_in_feed(catalog: Catalog, settings: TableSettings) -> Catalog:
 
 def _as_in_feed(table: CatalogTable, source: ChangeSource, settings: TableSettings) -> CatalogTable:
     if settings.is_copy(source):
-        # An `obstacle` is the reason why a table is not captured.
         return replace(table, columns=(), obstacle="looks like the copy of a masked table")
     if (config := settings.of(source)) is None:
         return table

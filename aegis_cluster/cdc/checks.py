@@ -72,7 +72,7 @@ def check_source(
         for check in source.check(reported.append):
             checks.append(check)  # noqa: PERF402 - those before an error count
         for tables in reported:
-            TableSettings(settings).look(tables)
+            TableSettings(settings).update_tables(tables)
     except ConfigError as error:
         checks.append(CaptureCheck("tables", "problem", "settings", str(error)))
     except (SourceError, SourceUnavailable) as error:

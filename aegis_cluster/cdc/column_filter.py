@@ -4,8 +4,8 @@ The settings are those of a subscription (`CDCConfig`). A change of a table with
 decoded, filtered and encoded again. Changes of other tables pass unchanged. Positions stay the
 same, so the change feed's order and completeness do not depend on this.
 
-A change `is_broadcast` if it concerns a whole table, as a truncate does. Its `before_and_after` are
-the rows before and after. Shadow copies that migration tools make of masked tables are left out.
+A change `is_broadcast` if it concerns a whole table, as a truncate does. Shadow copies that
+migration tools make of masked tables are left out.
 """
 
 from __future__ import annotations
@@ -44,15 +44,14 @@ class ColumnFilter:
         self._feed = feed
         self._is_idle = not tables
 
-    def tracked(self, batch: SourceBatch) -> SourceBatch:
+    def apply(self, batch: SourceBatch) -> SourceBatch:
         """Return the batch with its changes filtered and masked. Its position and resume state stay
         the same."""
         if self._is_idle or not batch.changes:
             return batch
         tracked: list[Change] = []
         for change in batch.changes:
-            # `concern` says whether the table's changes may need filtering.
-            kept = self._kept(change) if self.settings.concern(change.source) else change
+            kept = self._kept(change) if self.settings.may_filter(change.source) else change
             if kept is not None:
                 tracked.append(kept)
             elif change.is_last and tracked:
@@ -71,7 +70,6 @@ class ColumnFilter:
             return unreadable(change.source, change.position, change.ts_ms, change.failure, masked)
         envelope = json.loads(change.record_value(self._feed, 0))
         event = event_from(envelope, change.record_key)
-        # `seen` is the change after filters and masks; None if it is filtered out.
         seen = settings.seen(event)
         if seen is None:
             return None

@@ -2,7 +2,7 @@
 
 The connector fences the feed against older connectors, reads the last position of each partition,
 and starts the source before all of them. Changes that a partition already has are skipped. Each
-frame (a log entry with a batch of records) carries the position of its last change, so records and
+frame carries the position of its last change, so records and
 position are stored together or not at all. A batch is confirmed to the source once all partitions
 have it.
 
@@ -10,9 +10,7 @@ Changes in memory are bounded: one batch is being sent while the next ones are r
 that lost its lease stops. If it has not noticed the loss, the feed refuses its changes.
 
 For verifications, batches pass through `checkpoints`, which finds the points at which the feed has
-caught up, and `holds`, which pauses the feed. The tracker, a `ColumnFilter`, filters and masks
-columns. A batch's `mark` or `tail` is the source's resume state, and a wish is a reader's request
-for a snapshot.
+caught up, and `holds`, which pauses the feed.
 """
 
 from __future__ import annotations
@@ -166,9 +164,9 @@ class Connector:
 
     def _take_tables(self, tables: Tables) -> None:
         """Note what the source reports, in its thread."""
-        self._tracker.settings.look(tables)
+        self._tracker.settings.update_tables(tables)
         if tables.catalog is not None:
-            self.signals.look(as_in_feed(tables.catalog, self._tracker.settings))
+            self.signals.choose_tables(as_in_feed(tables.catalog, self._tracker.settings))
 
     def _take_catalog(self, catalog: Catalog) -> None:
         if catalog != self.checkpoints.catalog:
@@ -183,7 +181,6 @@ class Connector:
 
     def as_report(self) -> Report:
         state = self.state
-        # `_place` is the database's name for people.
         report = Report(writes=(self._info.name,), source=getattr(self.source, "_place", ""))
         if state.role == "waiting":
             report.state = "standby"
@@ -269,7 +266,7 @@ class Connector:
             self.on_change()
 
     async def _run_once(self) -> None:
-        # An exclusive client (engine) shares its cluster with no other process.
+        # An exclusive engine shares its cluster with no other process.
         if self._engine.is_exclusive:
             await self._hold(None)
             return
@@ -322,7 +319,7 @@ class Connector:
                 # Settled: each partition knows from which offset the table definitions hold.
                 if not keeper.is_settled:
                     self.checkpoints.want()
-                batch = self.checkpoints.passing(self._tracker.tracked(await ahead.take()))
+                batch = self.checkpoints.passing(self._tracker.apply(await ahead.take()))
                 batch = self.signals.reduced(batch)
                 await self.signals.save()
                 await self._save_copies()

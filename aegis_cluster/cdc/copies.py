@@ -33,7 +33,8 @@ def is_named_as_copy(source: ChangeSource, original: ChangeSource) -> bool:
 
 
 class ShadowTables:
-    """Knows which tables are copies. The source's thread calls `look`; other threads only read."""
+    """Knows which tables are copies. The source's thread calls `detect`; other threads only
+    read."""
 
     def __init__(self) -> None:
         self.originals: Mapping[ChangeSource, ChangeSource] = {}
@@ -48,7 +49,7 @@ class ShadowTables:
     def __contains__(self, source: ChangeSource) -> bool:
         return _digest(source) in self._copies
 
-    def look(
+    def detect(
         self,
         tables: Mapping[ChangeSource, frozenset[str]],
         hidden: Mapping[ChangeSource, Collection[str]],

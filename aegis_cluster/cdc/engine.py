@@ -1,11 +1,4 @@
-"""Captures a database into its feed, and subscribes to the feed.
-
-The feed is the topic with the database's changes. Its followers are mirrors, which apply it to
-another database, and publishers to other topics. A `ColumnFilter` filters and masks columns.
-
-`engine` is the client of the cluster, a `StreamingEngine`. The client `is_exclusive` if no other
-process can use its cluster, so that the connector needs no status or commands.
-"""
+"""Captures a database into its feed, and subscribes to the feed."""
 
 from __future__ import annotations
 

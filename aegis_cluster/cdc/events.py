@@ -87,7 +87,7 @@ class ChangeEvent:
     is_last: bool = False
     """Whether this is the last change of its transaction, or the last row of a snapshot's chunk."""
     partition: int = 0
-    """The partition of the CDC topic (feed) that contains the change at `offset`."""
+    """The partition of the feed that contains the change at `offset`."""
     offset: int = 0
     message: _Acknowledging | None = field(default=None, repr=False, compare=False)
 

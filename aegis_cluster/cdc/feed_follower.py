@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 log = logging.getLogger(__name__)
-LOOK_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 """The timeout of one poll for records, in seconds."""
 RESTARTS: Final = Backoff(1.0, 1.0)
 

@@ -50,7 +50,6 @@ class FeedLog:
     @property
     def catalogs(self) -> list[CatalogNote | None]:
         """Each partition's note about its catalog."""
-        # `placed` is a partition's metadata, with the id of its replicated log.
         return [self._catalogs.get(placed.log_id) for placed in self.info.partitions]
 
     async def read(self, deadline: float) -> list[FeedPosition]:

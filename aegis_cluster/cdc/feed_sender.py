@@ -1,10 +1,9 @@
-"""Sends a source's batches of changes to the partitions of its feed, the topic of those changes.
+"""Sends a source's batches of changes to the partitions of its feed.
 
-Each frame (a log entry with a batch of records) carries the position of its last change. A
+Each frame carries the position of its last change. A
 partition gets no change that it already has.
 
-A frame may also store the source's resume state, a `mark` or `tail`. A share is one partition's
-part of a batch. A consistent point is a transaction boundary outside any snapshot.
+A share is one partition's part of a batch.
 """
 
 from __future__ import annotations
@@ -80,7 +79,6 @@ class FeedSender:
         if position is not None:
             numbers = range(len(self._positions))
             await asyncio.gather(*(self._move(number, position, batch.mark) for number in numbers))
-        # `COMPLETE` is a consistent point of all tables.
         if batch.consistency == COMPLETE and self._unmarked:
             ends = await feed_ends(self._engine, info.name)
             for number in sorted(self._unmarked):

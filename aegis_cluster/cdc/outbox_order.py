@@ -86,7 +86,6 @@ class OldRowsFirst:
         """Whether the feed was complete at a point without a mark, or never says so."""
         cluster = self._engine.cluster
         info = cluster.metadata.topic(self._feed)
-        # `TOPIC_KIND` is an ordinary topic, which has no metadata of a connector.
         if info.settings.kind == TOPIC_KIND:
             return True
         points = await FeedLog(cluster, info).read(self._engine.deadline(None))

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.names import bounded_name
-from aegis_cluster.cdc.feed_follower import LOOK_S, FeedFollower
+from aegis_cluster.cdc.feed_follower import POLL_INTERVAL_S, FeedFollower
 from aegis_cluster.cdc.source_order import SourceOrder
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.coordinators import describe_group
@@ -157,7 +157,7 @@ class FeedPublisher(FeedFollower):
             while merged > 1 and await self._has_members():
                 self._stands_by = True
                 self._progressed()
-                await asyncio.sleep(2 * LOOK_S)
+                await asyncio.sleep(2 * POLL_INTERVAL_S)
             self._stands_by = False
             subscriber = self._engine.subscribe(self._feed, reading)
             subscriber.consumer.member_prefix = self._planner.label.prefix
@@ -172,7 +172,7 @@ class FeedPublisher(FeedFollower):
 
         merged: the number of partitions to read in the source's order, or 0.
         """
-        poll: Poll = partial(subscriber.poll, POLL_RECORDS, timeout=LOOK_S)
+        poll: Poll = partial(subscriber.poll, POLL_RECORDS, timeout=POLL_INTERVAL_S)
         if merged > 1:
             poll = await self._in_source_order(subscriber, merged)
         prepared: Sequence[Any] | None = ()
@@ -224,7 +224,7 @@ class FeedPublisher(FeedFollower):
         while len(mine := subscriber.positions) < partitions:
             if (mine and 0 not in mine) or self._engine.cluster.now() >= until:
                 raise other
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         feed = SourceOrder(self._engine, self._feed, subscriber)
         revoked: list[TopicPartition] = []
         subscriber.on_revoked = revoked.extend

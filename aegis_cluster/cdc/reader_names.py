@@ -25,7 +25,6 @@ def name_warnings(
     """
     for name in names:
         found = catalog.named(name) if catalog else []
-        # An `obstacle` is the reason why a table is not captured.
         if found and found[0].obstacle:
             yield f"Table {found[0].full_name} {found[0].obstacle}."
         elif not any(is_table(source, [name]) for source in tables):

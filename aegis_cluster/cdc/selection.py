@@ -1,7 +1,4 @@
-"""Selects the changes that a subscription returns, and their columns.
-
-A subscription reads a feed, the CDC topic of one database.
-"""
+"""Selects the changes that a subscription returns, and their columns."""
 
 from __future__ import annotations
 

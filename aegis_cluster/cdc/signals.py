@@ -39,7 +39,8 @@ class _StoredSignals(msgspec.Struct):
 
 
 class SignalTables:
-    """The tables of one connector that give only signals. The source's thread calls `look`.
+    """The tables of one connector that give only signals. The source's thread calls
+    `choose_tables`.
 
     chosen: their full names, which the source shares.
     publish: gets each catalog as it is in the feed.
@@ -77,7 +78,7 @@ class SignalTables:
         """Call it before the source opens."""
         stored = await load(self._engine, SIGNALS, self._feed, _StoredSignals)
         self._lacking = self._stored = stored.tables if stored else frozenset()
-        self.look()
+        self.choose_tables()
 
     async def save(self) -> None:
         """Call it before a batch is sent."""
@@ -87,7 +88,7 @@ class SignalTables:
                 await store(self._engine, SIGNALS, self._feed, payload)
                 self._stored = lacking
 
-    def look(self, catalog: Catalog | None = None) -> None:
+    def choose_tables(self, catalog: Catalog | None = None) -> None:
         """Choose the tables again, by a new catalog or the last one."""
         with self._lock:
             self._catalog = catalog = catalog or self._catalog
@@ -120,7 +121,7 @@ class SignalTables:
             with suppress(AegisError):  # the next round tries again
                 await self._read_again(snapshots)
             await asyncio.sleep(POLL_S)
-            self.look()
+            self.choose_tables()
 
     async def _read_again(self, snapshots: NotedSnapshots) -> None:
         owed = self.owed
@@ -131,7 +132,7 @@ class SignalTables:
                 self._unemptied -= {table}
                 self._lacking -= (owed & {table}) - self._chosen
         if owed:
-            self.look()
+            self.choose_tables()
 
     def reduced(self, batch: SourceBatch) -> SourceBatch:
         """Return a batch with a signal for the last change of each chosen table and transaction."""

@@ -154,7 +154,6 @@ class NotedSnapshots:
         """Return the table of this name if it has partitions or inheritance children."""
         catalog = self._checkpoints.catalog
         found = catalog.named(table) if catalog else []
-        # The `parts` are the tables that hold its rows.
         return found[0] if catalog and found and catalog.parts(found[0]) != found[:1] else None
 
     def _parts(self, table: str) -> list[str]:
@@ -162,7 +161,6 @@ class NotedSnapshots:
         parent = self._parent(table)
         if catalog is None or parent is None:
             return [table]
-        # An `obstacle` is the reason why a table is not captured.
         return [part.full_name for part in catalog.parts(parent) if not part.obstacle]
 
     def _meant(self, table: str) -> list[Any]:

@@ -3,7 +3,7 @@
 A source returns changes in batches, whose positions only rise. The rows of a snapshot are sent in
 *chunks* between the changes. Each chunk is read at a known position, and sent after the changes up
 to that position. So no row is missing, and none is older than a change before it. The batch of a
-chunk has a *mark*: opaque resume state, which the change feed stores in the same log entry (frame).
+chunk has a *mark*: opaque resume state, which the change feed stores in the same frame.
 The marks of all partitions show a source where to continue an interrupted snapshot.
 """
 

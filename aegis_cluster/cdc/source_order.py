@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.cdc.feed_follower import LOOK_S
+from aegis_cluster.cdc.feed_follower import POLL_INTERVAL_S
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.client.topics import TOPIC_KIND
 from aegis_cluster.errors import NotReady
@@ -89,7 +89,7 @@ class SourceOrder:
                 continue
             if taken and not self._behind():
                 break
-            fetched = await self._subscriber.poll(limit, timeout=LOOK_S)
+            fetched = await self._subscriber.poll(limit, timeout=POLL_INTERVAL_S)
             self._on_fetch(fetched)
             if any(message.partition >= len(self._queues) for message in fetched):
                 raise NotReady(f"Feed {self._info.name} has got further partitions.")
@@ -105,7 +105,6 @@ class SourceOrder:
         with suppress(KeyError, TypeError, ValueError, msgspec.DecodeError):
             source = message.payload["source"]
             position = int(source["lsn"]), int(source["sequence"])
-            # `TOPIC_KIND` is an ordinary topic, which has no metadata of a connector.
             if (ends := message.headers.get(BATCH_ENDS)) and self._info.settings.kind != TOPIC_KIND:
                 self._open[position] = msgspec.json.decode(ends, type=dict[int, Position])
         queue.append((position, message))

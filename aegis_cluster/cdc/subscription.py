@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 __all__ = ["CDCConfig", "ChangeSubscription", "ChangeTransaction"]
 
 POLL_RECORDS: Final = 500
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """The interval in seconds at which a waiting subscription checks whether the connector has
 failed."""
 
@@ -184,7 +184,6 @@ class ChangeSubscription:
             try:
                 change = await self._wanted(message)
             except BaseException:
-                # `hand_over` marks records as in progress, and `fail` keeps them unacknowledged.
                 self.delivery.hand_over((message,))
                 self.delivery.fail()
                 raise
@@ -219,7 +218,7 @@ class ChangeSubscription:
             if self._subscriber.is_closed:
                 return False
             failure = self._failure()
-            self._fetched.extend(await self._subscriber.poll(self._ahead, timeout=LOOK_S))
+            self._fetched.extend(await self._subscriber.poll(self._ahead, timeout=POLL_INTERVAL_S))
             self.delivery.clear()  # the program has none of them yet
             if failure is not None and not self._fetched:
                 self._on_raised()

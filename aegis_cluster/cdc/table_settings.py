@@ -33,7 +33,7 @@ class TableSettings:
     """Finds the settings of a table.
 
     tables: settings by name or pattern, with or without the schema; the first match counts. The
-        source's thread calls `look`; other threads only read.
+        source's thread calls `update_tables`; other threads only read.
     """
 
     def __init__(self, tables: Mapping[str, CDCConfig]) -> None:
@@ -76,7 +76,7 @@ class TableSettings:
 
     # ---- current tables
 
-    def look(self, tables: Tables) -> None:
+    def update_tables(self, tables: Tables) -> None:
         """Store the tables that the source reports. Raises `ConfigError` if settings name an
         unknown table or column, or do not follow a renamed one."""
         self.tables = tables.now
@@ -107,7 +107,7 @@ class TableSettings:
                 if covered or unlisted:
                     hidden[source] = covered | unlisted
         self._hidden = hidden
-        self.copies.look(now, hidden, (source for source in now if self.of(source) is None))
+        self.copies.detect(now, hidden, (source for source in now if self.of(source) is None))
         self._masked = frozenset(masked)
         self._left_out = frozenset(left_out)
         self._there = now
@@ -191,7 +191,7 @@ class TableSettings:
 
     # ---- changes older than the current tables
 
-    def concern(self, source: ChangeSource) -> bool:
+    def may_filter(self, source: ChangeSource) -> bool:
         """Whether a table's changes may have to be filtered."""
         is_gone = self._there is not None and source not in self._there
         is_suspect = source in self.copies or (is_gone and bool(self._hidden))

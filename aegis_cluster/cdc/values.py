@@ -148,7 +148,7 @@ def with_exact_json(tags: Mapping[str, str]) -> Mapping[str, str]:
     return {name: _EXACT_JSON if tag == "json" else tag for name, tag in tags.items()}
 
 
-def exact_document(text: str) -> Any:
+def parse_exact_json(text: str) -> Any:
     try:
         return _WITH_EXACT_NUMBERS(text) if _LONG_NUMBER.search(text) else _document(text)
     except RecursionError:
@@ -180,7 +180,7 @@ _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {
         if issubclass(row.kind, date | time)
     },
     "json": _document,
-    _EXACT_JSON: exact_document,
+    _EXACT_JSON: parse_exact_json,
     "text": lambda value: base64.b64decode(value).decode("utf-8", "surrogateescape"),
     "float": float,
 }

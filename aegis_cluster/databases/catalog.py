@@ -46,15 +46,15 @@ class DefinitionPart(NamedTuple):
 
     digest: of its definition, whatever the schema.
     is_implicit: it follows from who has created the object.
-    made_by: the transaction that has last changed it, if the catalog records that.
+    changed_by_xid: the transaction that has last changed it, if the catalog records that.
     """
 
     digest: str
     step: int
-    make: str | None
+    create_sql: str | None
     undo: str | None
     is_implicit: bool
-    made_by: str | None
+    changed_by_xid: str | None
 
 
 class CannotPreserve(Exception):
@@ -348,11 +348,13 @@ class Catalog:
         names = {name for name, _ in wanted}
         if not checks_rows:
             keys = {
-                k: p for k, p in wanted.items() if p.step == CreationOrder.FOREIGN_KEY and p.make
+                k: p
+                for k, p in wanted.items()
+                if p.step == CreationOrder.FOREIGN_KEY and p.create_sql
             }
             wanted = {
                 **wanted,
-                **{k: p._replace(make=f"{p.make} NOT VALID") for k, p in keys.items()},
+                **{k: p._replace(create_sql=f"{p.create_sql} NOT VALID") for k, p in keys.items()},
             }
         now = self._parts_of(names)
         for step in CreationOrder:
@@ -364,7 +366,7 @@ class Catalog:
                 now = self._parts_of(names)
                 missing = [k for k, p in wanted.items() if p.step == step and k not in now]
             for key in missing:
-                self._run(key, wanted[key].make)
+                self._run(key, wanted[key].create_sql)
             now = self._parts_of(names) if extra or missing else now
         for key, part in (*wanted.items(), *now.items()):
             is_unchecked = not checks_rows and part.step == CreationOrder.FOREIGN_KEY

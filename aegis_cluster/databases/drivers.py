@@ -1,7 +1,4 @@
-"""Connections and transactions with any driver of PEP 249, for SQL that a program has written.
-
-A `ConnectionWatchdog` ends a PostgreSQL connection that has died silently.
-"""
+"""Connections and transactions with any driver of PEP 249, for SQL that a program has written."""
 
 from __future__ import annotations
 

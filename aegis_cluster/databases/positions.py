@@ -5,8 +5,8 @@ left there. If it is ahead, another writer was faster, and those results are ski
 behind, the missing results are written again. CDC mirrors and event projections read them from
 their logs, and sinks keep their last writes in memory. A writer that cannot do that stops.
 
-The target is the database that is written to. A position is an offset or a count of writes, which
-the target stores in the same transaction as the rows.
+A position is an offset or a count of writes, which the target stores in the same transaction as the
+rows.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from aegis_cluster.limits import MIB
 
 T = TypeVar("T")
 
-LOOK_S = 5.0
+LOSS_CHECK_INTERVAL_S = 5.0
 """An idle writer compares the positions at this interval."""
 RECENT_BYTES = 16 * MIB
 

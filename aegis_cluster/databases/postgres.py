@@ -1,8 +1,4 @@
-"""Connections to PostgreSQL, whose driver is optional.
-
-A `ConnectionWatchdog` ends a connection that has died silently, by asking the server about slow
-statements.
-"""
+"""Connections to PostgreSQL, whose driver is optional."""
 
 from __future__ import annotations
 

@@ -9,6 +9,10 @@ Aggregates are plain classes that apply events.
                        expected_version=ExpectedVersion.NO_STREAM)
     account = Account.from_events(await store.load("account-123"))
 
+A frame's *annotation* has the streams and versions of its events, its *stamp* (a logical timestamp
+that orders appends across partitions), and *ranks* (the order of the streams in an append to
+several). To *seal* a partition at a stamp makes its leader give only higher ones from then on.
+
 The rule it protects: a stored event never changes, and an append that is repeated stores its events
 only once.
 """

@@ -99,7 +99,6 @@ class AppendGroup:
     def __init__(self) -> None:
         self.calls: list[AppendCall] = []
         self.parts: dict[int, PartitionBatch] = {}
-        # `has_chains`: consecutive appends to one stream were joined.
         self.has_ranks = self.has_chains = self.spans_partitions = False
         self.task: asyncio.Task[Any] | None = None
         self._ranks = 0

@@ -118,7 +118,6 @@ class AppendQueue:
         self, writes: Sequence[Write], messages: Sequence[Encoded], partitions: int, deadline: float
     ) -> list[Appended]:
         """Store all events and messages, or none. Raises the errors of `EventStore.append`."""
-        # `delays.total_s` is the time for which quotas have throttled this client.
         undelayed = deadline - self._cluster.delays.total_s
         call = AppendCall(writes, messages, partitions, undelayed, self._loop.create_future())
         for write in writes:
@@ -212,12 +211,10 @@ class AppendQueue:
             group = shared.get(key)
             if group is None or not group.fits(call):
                 group = shared[key] = self._new_group()
-                # `failing` are the partitions whose leader has not answered the last append.
-                if key not in self.link.failing:
+                if key not in self.link.unanswered_partitions:
                     self._in_flight[call.needs_transaction][group] = now + GATHER_S
             group.add(call)
             for following in islice(self._streams[call.writes[0].append.stream], 1, None):
-                # `chain` joins consecutive appends to one stream.
                 if following.future.done() or not group.chain(following):
                     break
 

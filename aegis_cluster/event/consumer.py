@@ -155,7 +155,6 @@ class EventConsumer:
         """Wait for the next event. The iteration ends when the consumer or the engine is closed."""
         while True:
             if events := await self._wanted([await anext(self.subscription)]):
-                # `delivery` tracks which messages the program has got, and may not have finished.
                 self.delivery.hand_over(_messages(events))
                 return events[0]
 

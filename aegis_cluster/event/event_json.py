@@ -46,7 +46,6 @@ class NewEvent(Struct, forbid_unknown_fields=True):
 
 def shown(data: Any) -> Any:
     """Data as JSON."""
-    # `ERASED` stands for personal data whose encryption key is destroyed or missing.
     return {"erased": True} if data is ERASED else jsonable(data)
 
 

@@ -16,7 +16,6 @@ from aegis_cluster.wire.copies import copy_value
 def frozen_events(events: Any) -> Any:
     """Copy an event or a collection of events now, and those of an iterator as they are yielded."""
     if isinstance(events, Event):
-        # `OwnedEvents` marks a list as copied already.
         return OwnedEvents([copy_event(events)])
     # A series is an iterable of values, unlike a string or a single record.
     if type(events) is OwnedEvents or not (type(events) is list or is_series(events)):
@@ -33,7 +32,6 @@ def frozen_by_stream(events: Any) -> Any:
 
 def frozen_outgoing(messages: Any) -> Any:
     """Fix the argument `publish`."""
-    # An `Outgoing` is a message that is published in the transaction of an append.
     if isinstance(messages, Outgoing):
         message = frozen_message(messages.message)
         return replace(messages, message=message, headers=copy_value(messages.headers))

@@ -5,10 +5,6 @@ deadline. Each append names the highest stamp that this client has seen, and get
 
 The rule it protects: an append succeeds, or is refused and certainly not stored, or ends as unknown
 if the deadline passes after it was sent.
-
-A *stamp* is a logical timestamp that orders appends across partitions. To *seal* a partition at a
-stamp makes its leader give only higher ones from then on. A *group* is several appends that are
-sent together, a *frame* is a log entry with one batch, and a *shard* is a broker process.
 """
 
 from __future__ import annotations
@@ -118,9 +114,8 @@ class EventStoreClient:
     def __init__(self, cluster: ClusterClient, topic: str) -> None:
         self._cluster = cluster
         self.topic = topic
-        self.failing: set[int] = set()
+        self.unanswered_partitions: set[int] = set()
         """The partitions whose leader has failed to answer the last append."""
-        # `SharedRequests` combines simultaneous requests to one shard.
         self._appends = SharedRequests(cluster, AppendEvents, Appended)
         self._reads = SharedRequests(cluster, ReadStreams, StreamsRead)
         self._stamps = SharedRequests(cluster, AskStamps, Stamped)
@@ -157,8 +152,7 @@ class EventStoreClient:
                 append.after = max(txn.reserved.values())
                 append.reserved = txn.reserved[partition]
         size = NAME_BYTES * len(part.streams) + 16 * len(part.records)
-        # `StreamHeld` means that an open transaction locks a stream. Only an append that is sent
-        # alone retries then.
+        # While an open transaction locks a stream, only an append that is sent alone retries.
         waits = group.calls[0].is_alone and len(group.parts) == 1
 
         async def ask(leader: ShardAddress, log: LogId, until: float) -> Appended | StreamHeld:
@@ -173,13 +167,13 @@ class EventStoreClient:
 
         def failed(error: AegisError) -> None:
             if not isinstance(error, StreamHeld):
-                self.failing.add(partition)
+                self.unanswered_partitions.add(partition)
             for call in group.calls:
                 call.may_be_stored |= txn is None and isinstance(error, OutcomeUnknown)
 
         count = group.calls[0].partitions
         answer = await self._ask_leader(partition, ask, deadline, count, failed)
-        self.failing.discard(partition)
+        self.unanswered_partitions.discard(partition)
         if isinstance(answer, StreamHeld):
             raise answer
         self._note(answer.stamp)
@@ -409,7 +403,6 @@ class EventStoreClient:
 
     def _noted(self, batches: list[RecordColumns]) -> list[RecordColumns]:
         for batch in batches[-1:]:
-            # An annotation is a frame's metadata: streams, versions and the stamp.
             self._note(read_annotation(batch.annotation, batch.appended_ms or 0).stamp)
         return batches
 

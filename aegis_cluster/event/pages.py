@@ -1,8 +1,4 @@
-"""Pages of streams and batches of partitions, from the frames in a leader's reply.
-
-A *frame* is a log entry with one batch. Its *annotation* is metadata with the streams and versions
-of the events. Its *fingerprint* is a checksum by which a reader notices a replaced log.
-"""
+"""Pages of streams and batches of partitions, from the frames in a leader's reply."""
 
 from __future__ import annotations
 

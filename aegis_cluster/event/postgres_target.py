@@ -9,9 +9,7 @@ The rules it protects: tables and position change in one transaction, which a pr
 And a rebuild writes nothing outside its schema, or events would be applied twice there.
 
 *Notes* are extra rows in the table of positions. The note "layout" describes the tables as the
-projection has created them, and "decoding" the upcasters and keys in use. `CannotPreserve` is
-raised if a rebuild would destroy something that others have added to the tables. `as_lost` turns
-the error of a failed statement into that exception.
+projection has created them, and "decoding" the upcasters and keys in use.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from aegis_cluster.event.projections.postgres_rebuild import (
     rolled_back,
 )
 from aegis_cluster.event.target import (
-    ENDS_TRANSACTION,
+    ENDS_TRANSACTION_MESSAGE,
     NOT_OPEN,
     NOTES,
     PROGRESS_TABLE,
@@ -79,12 +77,12 @@ def _guarded(base: type) -> type:
                 type(query) is str and ";" in query and _ROLLBACK.search(_NO_SQL.sub(" ", query))
             ):
                 # The message for a projection that tries to end the runner's transaction.
-                raise Misuse(ENDS_TRANSACTION)
+                raise Misuse(ENDS_TRANSACTION_MESSAGE)
             super().execute(query, vars)
 
         def executemany(self, query: Any, vars_list: Any) -> None:
             if self.connection.get_transaction_status() == _IDLE:
-                raise Misuse(ENDS_TRANSACTION)
+                raise Misuse(ENDS_TRANSACTION_MESSAGE)
             super().executemany(query, vars_list)
 
     return Cursor
@@ -118,7 +116,7 @@ class PostgresConnection:
 
     def rollback(self) -> None:
         self.execute("ROLLBACK")
-        raise Misuse(ENDS_TRANSACTION)
+        raise Misuse(ENDS_TRANSACTION_MESSAGE)
 
     def __enter__(self) -> Self:
         """Begin a part of the transaction, which is undone if the block raises an error."""
@@ -225,7 +223,7 @@ class PostgresTarget(BuiltinTarget):
         except import_driver().Error as error:
             state = sqlstate_of(error)
             if _GUARD in str(error) or state in ("25P01", "34000"):
-                raise Misuse(ENDS_TRANSACTION) from error
+                raise Misuse(ENDS_TRANSACTION_MESSAGE) from error
             if self._others and state == _DUPLICATE_TABLE:
                 raise _outside(error_line(error)) from error
             raise

@@ -104,7 +104,7 @@ log = logging.getLogger(__name__)
 
 
 class _Closed(Exception):
-    """The cluster's client (engine) was closed during a rebuild, whose tables are not complete."""
+    """The engine was closed during a rebuild, whose tables are not complete."""
 
 
 def _target_of(given: Any) -> Target:
@@ -113,7 +113,6 @@ def _target_of(given: Any) -> Target:
     if (address := Address.of(given)) is None:
         raise Misuse(f"target is a {type(given).__name__} that names no database; give {ALLOWED}.")
     if not address.is_postgres:
-        # `place` is the database's path or URL.
         return SQLiteTarget(address.place)
     target = PostgresTarget(address.place)
     target._address = address  # noqa: SLF001
@@ -227,7 +226,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
     async def __aenter__(self) -> Self:
         end_dry_run_at(self)
         try:
-            with self._store.engine.session.reporter.starting(self._subject, self._look):
+            with self._store.engine.session.reporter.starting(self._subject, self._current_report):
                 await self._calls.once(self._target.open)
                 if (
                     not await self._calls.retrying(self._writer.load_position)
@@ -376,7 +375,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             log.warning("Projection %r goes on. %s", self._projection.name, status.reason)
             await self._calls.retrying(self._writer.apply, [], begin, status.next)
 
-    def _look(self) -> Report:
+    def _current_report(self) -> Report:
         at = self._writer.checkpoint.offsets
         reads = self._reads
         is_partial = Filter.of(self._projection.streams, None).name is not None
@@ -392,7 +391,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         )
 
     async def _follow(self, progress: Progress | None, ends: dict[int, int], *, live: bool) -> None:
-        with self._store.engine.session.reporter.running(self._subject, self._look):
+        with self._store.engine.session.reporter.running(self._subject, self._current_report):
             await self._keep_following(progress, ends, live=live)
 
     async def _keep_following(
@@ -472,7 +471,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         """Apply the events of a subscription. Returns False if another runner has moved the
         projection, so that these events are not the next ones."""
         now = asyncio.get_running_loop().time
-        look_at = now() + positions.LOOK_S
+        look_at = now() + positions.LOSS_CHECK_INTERVAL_S
         while True:
             polled = await events._poll_whole(EVENTS_PER_COMMIT, PASS_S)  # noqa: SLF001
             end = events.checkpoint
@@ -481,7 +480,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
                 is_next = await self._apply_or_skip(polled, begin, end)
                 self._news.set()
                 self._news = asyncio.Event()
-                look_at = now() + positions.LOOK_S
+                look_at = now() + positions.LOSS_CHECK_INTERVAL_S
                 if not is_next:
                     return False
                 await self._report(progress, ends)
@@ -489,7 +488,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             elif self._calls.is_remote and now() >= look_at:
                 if not await self._calls.retrying(self._writer.is_at, begin):  # after a failover
                     return False
-                look_at = now() + positions.LOOK_S
+                look_at = now() + positions.LOSS_CHECK_INTERVAL_S
             if is_done:
                 if events._closed and self._staging and self._staging.is_active:  # noqa: SLF001
                     raise _Closed

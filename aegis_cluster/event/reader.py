@@ -4,9 +4,7 @@ It catches up on a prefix of stream names through the leaders' indexes, and then
 The global order is that of the frames' stamps. It agrees with the order of each log, so one offset
 for each partition is a position in it.
 
-A *frame* is a log entry with one batch. Its metadata (*annotation*) has its *stamp*, a logical
-timestamp, and *ranks*, the order of the streams in an append to several. A quiet partition is
-*sealed* at a stamp: its leader promises to give only higher ones, so the merge can go on.
+A quiet partition is sealed, so that the merge can go on.
 """
 
 from __future__ import annotations
@@ -67,7 +65,6 @@ class Bounds(NamedTuple):
     ends: Mapping[int, int] | None = None
     stamp: int = 0
     from_now: bool = False
-    # A `PartitionEnd` is the end of a partition when the subscription began.
     present: Mapping[int, PartitionEnd] = {}
 
 

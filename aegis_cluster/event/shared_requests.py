@@ -1,4 +1,4 @@
-"""Combines simultaneous requests to partitions of one shard (a broker process) into one."""
+"""Combines simultaneous requests to partitions of one shard into one."""
 
 from __future__ import annotations
 

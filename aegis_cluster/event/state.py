@@ -4,9 +4,6 @@ States are stored as JSON if possible, so that SQL and other programs can read t
 are stored in the format of stream processors' states, which also supports keys of any type, tuples,
 sets, times and exact numbers. A state is refused if readers would not get it back equal and with
 the same types.
-
-A `FormatFeature` names a stored format of a newer release, which is written only once the whole
-cluster has been upgraded.
 """
 
 from __future__ import annotations

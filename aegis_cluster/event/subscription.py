@@ -165,7 +165,6 @@ class EventSubscription(BackgroundActivity):
     def has_ended(self) -> bool:
         """Whether it is closed or, with `live=False`, has returned all events."""
         has_more = self._ahead or self._again or length_hint(self._ready)
-        # `unreached` are the events of a returned list that the program's loop has not come to.
         is_unfinished = self.delivery.is_interrupted or self.delivery.unreached()
         return self._closed or (self._is_at_end and not has_more and not is_unfinished)
 
@@ -492,7 +491,6 @@ class EventSubscription(BackgroundActivity):
                 yield EventChunk(self._filter.of_types(events), {partition: spans})
             if failure is not None:
                 raise failure
-            # `following` is the version at which the next page begins.
             if page.following is None or page.following > last:
                 break
             start = page.following

@@ -3,8 +3,7 @@
 The results and the position of a projection are committed together or not at all. So projections
 get a connection on which they cannot end the transaction.
 
-`CannotPreserve` is raised if a rebuild would destroy something that others have added to the
-tables. The *layout* describes the tables as the projection's last `create` has made them.
+The *layout* describes the tables as the projection's last `create` has made them.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ class Target(Protocol):
 
 
 NOT_OPEN: Final = "The projection is not open; use 'async with ProjectionRunner(…)'."
-ENDS_TRANSACTION: Final = (
+ENDS_TRANSACTION_MESSAGE: Final = (
     "A projection wanted to end the transaction, which holds what other events have made, too."
     " Leave out BEGIN, COMMIT and ROLLBACK: all is committed behind the last event, and undone"
     " where `apply` raises an error. 'with db:' undoes a part."
@@ -231,7 +230,6 @@ class SQLiteTarget(BuiltinTarget):
 
     def __init__(self, path: str | Path) -> None:
         self._address = Address(os.fsdecode(Path(path)), False)
-        # `place` is the path of the file.
         self._database = SQLite(self._address.place, timeout=BUSY_S, factory=_ProjectionConnection)
         self._is_open = False
 
@@ -261,7 +259,7 @@ class SQLiteTarget(BuiltinTarget):
             with self._database.transaction():
                 yield db
                 if db.is_spoilt:
-                    raise Misuse(ENDS_TRANSACTION)
+                    raise Misuse(ENDS_TRANSACTION_MESSAGE)
 
     def progress(self, name: str) -> tuple[int, str] | None:
         return self.read_row(name)
@@ -360,7 +358,7 @@ class SQLiteTarget(BuiltinTarget):
             yield
         except sqlite3.Error as error:
             if getattr(error, "sqlite_errorname", None) == "SQLITE_AUTH":
-                raise Misuse(ENDS_TRANSACTION) from error
+                raise Misuse(ENDS_TRANSACTION_MESSAGE) from error
             if f"no such table: {PROGRESS_TABLE}" in str(error):  # after a restore
                 self._database.close()
                 raise SourceUnavailable(f"{self._database.name} has lost its positions.") from error

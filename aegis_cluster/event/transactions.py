@@ -7,8 +7,6 @@ An append to several partitions first reserves its place in the global order, a 
 
 The rule it protects: the outcome is unknown only if the reply to the commit is lost. After any
 earlier failure the transaction is aborted, by us or by its timeout, and nothing is appended.
-
-An *identity* is a producer id with its epoch. A *group* is several appends that are sent together.
 """
 
 from __future__ import annotations
@@ -255,8 +253,6 @@ class EventTransactions:
             named = [error.details.pop(CONFLICTING_STREAMS, ()) for error in errors]
             errors[0].details[CONFLICTING_STREAMS] = set().union(*named)
             raise errors[0]
-        # `known`: these events were stored before. A part `is_condition` if it only checks
-        # versions.
         if any(answer.known and not group.parts[p].is_condition for p, answer in written.items()):
             raise _partly_known()
         return written
@@ -273,7 +269,6 @@ class EventTransactions:
                 f"It is not known whether the append is committed: {error} Append the events again"
                 " with the same ids to make sure."
             ) from error
-        # `follower` is the identity for the next transaction.
         writer.identity = ended.follower
         if not ended.committed:
             raise TransactionAborted(f"The append was aborted: {ended.reason}.")

@@ -1,10 +1,5 @@
 """Checks a query over a feed against the feed's catalog, which also has the columns that no change
 has had a value for.
-
-A feed is a CDC topic, and its catalog has the definitions of the database's tables. A table's
-`parts` store its rows: itself, its partitions, or its inheritance children (heirs). Its `obstacle`
-says why it is not captured. `DeclaredTypes` is the name of a type, or a nested structure of such
-names.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Replays a CDC topic (a feed) to get the current rows of one table, for `feed.table`.
+"""Replays a feed to get the current rows of one table, for `feed.table`.
 
 The rule it protects: the rows are those at a consistent point of each partition, so they show no
 part of a transaction or of a snapshot there.

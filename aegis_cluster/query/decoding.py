@@ -1,7 +1,7 @@
 """Makes JSON of a topic's payloads, and finds the types that they declare.
 
-Types (`DeclaredTypes`) come from a header, the schema registry, or the Debezium envelopes of a CDC
-topic (a feed). `NulledValues` counts the payloads that cannot be decoded.
+Types (`DeclaredTypes`) come from a header, the schema registry, or the Debezium envelopes of a
+feed. `NulledValues` counts the payloads that cannot be decoded.
 """
 
 from __future__ import annotations
@@ -60,7 +60,6 @@ class Decoding:
     ) -> tuple[BinaryColumn, list[DeclaredTypes]]:
         rows = part.rows
         values = part.rows.values
-        # `more` has each record's headers and, in an event store, its event fields.
         for _ in (each for each in part.more if each.get("is_encrypted")):
             losses.undecoded(ENCRYPTED)
         declared = [declared_types([(TYPES_HEADER, header)]) for header in rows.types]

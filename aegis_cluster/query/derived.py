@@ -1,7 +1,4 @@
-"""Gives a query the tables that are no topics: materialized views, and captured tables.
-
-A captured table's rows are replayed from its feed, a CDC topic. Remarks are warnings for the user.
-"""
+"""Gives a query the tables that are no topics: materialized views, and captured tables."""
 
 from __future__ import annotations
 

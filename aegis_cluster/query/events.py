@@ -1,8 +1,4 @@
-"""The columns that the events of a store have besides those of all records.
-
-The store is an event store. A batch's annotation lists the streams and versions of its events. An
-event with a subject header has encrypted data.
-"""
+"""The columns that the events of a store have besides those of all records."""
 
 from __future__ import annotations
 

@@ -2,7 +2,6 @@
 
 A field's shape is its inferred type, which is `MIXED_TYPE` (text) if no type holds all values.
 Declared types come from a schema or the user. A name's stem ignores case and the prefix `payload_`.
-`NulledValues` counts values that become null.
 """
 
 from __future__ import annotations
@@ -64,12 +63,12 @@ class Fields:
         self._outline: Any = None
         self._parsed = ""
         self.as_text: frozenset[Path] = frozenset()
-        self.lack_something = False
+        self.has_hidden_content = False
         """Whether some payload has more than these fields show: it is no object, for example."""
         self.version = 0
         """A number that rises whenever a column that the reader may use appears, or gets another
         type."""
-        self.forgotten = 0
+        self.reread_version = 0
         """The last version at which the values of such a column had to be seen again."""
         self._renew()
 
@@ -90,7 +89,7 @@ class Fields:
             self._parsed = repr(self.shown)
             self.parser = Parser(self.shown, used, misses_none=takes_all, others=others)
         types = [(name, arrow_type(self.shapes[name])) for name in used]
-        outline = types if takes_all else dict(types), takes_all and self.lack_something
+        outline = types if takes_all else dict(types), takes_all and self.has_hidden_content
         self.version += outline != self._outline
         self._outline = outline
 
@@ -112,7 +111,7 @@ class Fields:
             self._types = overridden(declared, self._wanted.types)
             changed = [name for name, kind in before.items() if kind != self._type_of(name)]
             if any(self.is_used(name) and self._seen[name] is not None for name in changed):
-                self.version = self.forgotten = self.version + 1
+                self.version = self.reread_version = self.version + 1
             self._seen |= dict.fromkeys(changed)
             self._renew()
 
@@ -137,7 +136,7 @@ class Fields:
                 if name in seen or self._has_capacity(name):
                     seen[name] = widened(seen.get(name), item, self._type_of(name))
                 else:
-                    self.lack_something = True
+                    self.has_hidden_content = True
         self._renew()
         return objects
 
@@ -150,7 +149,7 @@ class Fields:
             with suppress(ValueError, RecursionError):
                 if type(value := read(data)) is dict:
                     return value
-        self.lack_something = True
+        self.has_hidden_content = True
         if data != UNDECODED:
             losses.undecoded("A payload is no JSON object; see the column payload.")
         return {}

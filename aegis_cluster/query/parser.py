@@ -3,7 +3,7 @@
 The rule it protects: it gives the values that `shapes.to_arrow_value` gives, or none at all.
 
 A field's `InferredType` is a Python type, a declared `Scalar`, or a list, tuple or dict of shapes
-for an array, map or object. `CONVERSION_ERRORS` are the errors of a value that does not fit.
+for an array, map or object.
 """
 
 from __future__ import annotations

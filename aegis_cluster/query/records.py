@@ -1,8 +1,4 @@
-"""The records of a topic, up to the end that it has when a query begins.
-
-A feed is a CDC topic, and its catalog has the definitions of the captured tables. `Bounds` are the
-partitions, offsets and times to which the query's conditions limit the scan.
-"""
+"""The records of a topic, up to the end that it has when a query begins."""
 
 from __future__ import annotations
 

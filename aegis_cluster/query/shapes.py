@@ -5,11 +5,6 @@ A shape is None while only null was seen; `bool`, `int`, `LONG`, `float` or `str
 of all fields; or `MIXED_TYPE`, which is text: strings as they are, and other values as JSON.
 
 The rule it protects: a value is never forced into a shape. Either it fits, or the shape widens.
-
-`DeclaredTypes` types come from a schema or, if forced, from the user, and nest as shapes do.
-`UNCHANGED_PLACEHOLDER` stands for a TOAST value that a captured change lacks. `WHOLE` is the range
-of int64, and `EXACT` that of the integers which a float holds exactly. A `Number` is a float that
-keeps its JSON text.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Gives the batches of topics to threads that may block, from the event loop of a client.
 
-For a CDC topic (a feed), they also get its catalog of table definitions, and the connector's notes
+For a feed, they also get its catalog of table definitions, and the connector's notes
 on the offsets of snapshots and transaction boundaries.
 """
 

@@ -26,7 +26,7 @@ from aegis_cluster.errors import Forbidden, InvalidTopic, Misuse, QueryFailed, T
 from aegis_cluster.query import captured, derived
 from aegis_cluster.query.bounds import bounds_of, named_in
 from aegis_cluster.query.records import Records
-from aegis_cluster.query.statement import TOPICS, parsed
+from aegis_cluster.query.statement import TOPICS_TABLE, parsed
 from aegis_cluster.query.table import TopicTable, until_confirmed
 from aegis_cluster.query.trees import SETTINGS, error_message_of
 from aegis_cluster.query.wanted import WantedColumns, types_by_topic
@@ -159,8 +159,7 @@ def _topics(
     """The topics that the query names, and the error for each other name, unless it is a file."""
     tables: dict[str, Records] = {}
     others: dict[str, Exception] = {}
-    # `TOPICS` names the pseudo-table behind SHOW TABLES.
-    for name in (name for name in statement.tables if name != TOPICS):
+    for name in (name for name in statement.tables if name != TOPICS_TABLE):
         try:
             table = Records(source, name)
         except (TopicNotFound, InvalidTopic):
@@ -298,8 +297,8 @@ def _result(
         name: TopicTable(topics[name], wanted._replace(types=declared, tables=of_feeds[name]))
         for name, declared in types_by_topic(types, topics).items()
     }
-    if TOPICS in statement.tables:
-        connection.register(TOPICS, pa.table({"name": pa.array(source.names(), pa.string())}))
+    if TOPICS_TABLE in statement.tables:
+        connection.register(TOPICS_TABLE, pa.table({"name": pa.array(source.names(), pa.string())}))
     query = _PreparedQuery(connection, statement, parameters, list(tables.values()))
     try:
         result, of_tables = query.answer(take)

@@ -29,7 +29,7 @@ _PASSING: Final = re.compile(
     r"(operator_)?coalesce|nullif|trim|any_value|first|last|lag|lead|unnest"
 )
 _POSITIONS: Final = {"partition", "offset", "time"}
-TOPICS: Final = "all topics"
+TOPICS_TABLE: Final = "all topics"
 """The table for SHOW TABLES. No topic has such a name."""
 
 
@@ -80,7 +80,7 @@ def parsed(connection: Any, text: str) -> Statement:
     if any(node.get("type") == "SHOW_REF" and node.get("query") is None for node in nodes):
         if not _SHOW_TABLES.search(text):
             raise Misuse("Each topic is a table, and SHOW TABLES names them.")
-        return parsed(connection, explain + _SHOW_TABLES.sub(f'FROM "{TOPICS}"', text))
+        return parsed(connection, explain + _SHOW_TABLES.sub(f'FROM "{TOPICS_TABLE}"', text))
     columns = frozenset(name for node in nodes for name in _names(node))
     casts = [node for node in nodes if node.get("class") == "CAST"]
     tables = list(tables_in(tree))

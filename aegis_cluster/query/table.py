@@ -6,11 +6,6 @@ left records out, they are checked after it. So the usual query reads a topic on
 
 The rule it protects: an answer is given only under columns that every record has confirmed. The one
 exception is a query for a part of a large topic, and its answer says so.
-
-A field's `InferredType` is `MIXED_TYPE` if no type holds all values, and forced if the user has
-declared it. A name's stem ignores case and the prefix `payload_`. Remarks are warnings, such as
-about values that became null (`NulledValues`). A shape is a field's `InferredType`. A `part` has
-records of one partition, with headers and event columns in `more`.
 """
 
 from __future__ import annotations
@@ -48,7 +43,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-OF_RECORDS: Final = {
+RECORD_COLUMNS: Final = {
     "partition": pa.int32(),
     "offset": pa.int64(),
     "time": pa.timestamp("ms", "UTC"),
@@ -73,7 +68,7 @@ class TopicTable:
         self._records = records
         self._wanted = wanted
         # The built-in columns, which do not come from the payload.
-        self._own = OF_RECORDS | (_OF_EVENTS if settings.holds_events else {})
+        self._own = RECORD_COLUMNS | (_OF_EVENTS if settings.holds_events else {})
         self._reserved = {*self._own, *ON_REQUEST}
         self._names = frozenset(name for name in wanted.names if name.lower() not in self._reserved)
         self.uses_fields = wanted.takes_all or bool(self._names)
@@ -142,8 +137,7 @@ class TopicTable:
         parts = self._records.parts_in_order(bounds, is_counted=is_counted)
         for _ in self._checked(parts, None, losses):
             pass
-        # `forgotten` is the last version at which a column's values had to be read again.
-        if bounds == Bounds() and self._fields.forgotten <= version:
+        if bounds == Bounds() and self._fields.reread_version <= version:
             self._confirmed = self._fields.version
             self._of_all = losses
 
@@ -242,9 +236,8 @@ class TopicTable:
     def schema(self) -> Any:
         fields = self._fields
         spelled = self._wanted.names
-        # `lack_something`: some payload has content that the fields do not show.
         named = {name.lower() for name in spelled} | (
-            {"payload"} if fields.lack_something else set()
+            {"payload"} if fields.has_hidden_content else set()
         )
         types = {
             column: for_sql(arrow_type(fields.shown[name]), spelled if fields.is_used(name) else ())
@@ -298,9 +291,9 @@ class TopicTable:
             self._confirmed = version
 
     @property
-    def knowledge(self) -> str:
+    def columns_version(self) -> str:
         """A text that changes whenever it learns something."""
-        return repr((self._fields.shapes, self._fields.lack_something, self._fields.version))
+        return repr((self._fields.shapes, self._fields.has_hidden_content, self._fields.version))
 
     def learn_from(self, part: PartitionRecords) -> None:
         """Widen the columns for records that the caller has read."""

@@ -4,6 +4,17 @@ In: a topology (`StreamProcessor`, `topology`), which is a plain value. A `Task`
 partition and is a plain object too. A `Worker` runs tasks for the partitions of a consumer group,
 keeps their state in changelog topics, and commits results, state and positions together.
 
+Terms of this package:
+
+- A *step* is an operator of the topology. Its *shape* is the settings on which its state depends,
+  and its *label* is "name: shape".
+- A *deployment* is the stored topology, and its *generation* is its version.
+- A record's *mark* is the watermark after it, its *origin* is its source offset, and its *stamp* is
+  the log append time of its source record.
+- The *writers* of a task are the upstream tasks that send to its repartition topic.
+- A *live table* follows updates and deletes. A *rebuild* computes it again from its current rows,
+  and a *fill* gives a new step the records that were read before it was added.
+
 The rule: this package knows the public client only, and not the broker. `topology`, `task`, `steps`
 and their neighbours use no clock, socket or file.
 """

@@ -4,8 +4,6 @@ So a window stores one small value and not its records. The rule it protects: th
 depend on the order in which records arrived. Therefore sums and averages of floats are exact until
 they are read (Shewchuk 1997, as in `math.fsum`). As in SQL, the built-in
 aggregates skip nulls.
-
-A `TypedText` is a string that carries its SQL type, such as an interval or an enum.
 """
 
 from __future__ import annotations
@@ -205,7 +203,6 @@ def _warn_of_numeric_texts() -> None:
 
 
 def _kept(value: Any) -> Any:
-    # `base_value` converts an instance of a subclass to its built-in type.
     return value if type(value) is TypedText else base_value(value)
 
 

@@ -1,7 +1,4 @@
-"""The steps that the calls of a `StreamProcessor` and its streams have added so far.
-
-A step is a node of the topology.
-"""
+"""The steps that the calls of a `StreamProcessor` and its streams have added so far."""
 
 from __future__ import annotations
 
@@ -47,7 +44,6 @@ class TopologyBuilder:
         self.nodes.append(Node(number, chosen, what, inputs, bool(name), _converters(convert)))
         return NodeOutput(number)
 
-    # A `SpecialTopic` reads records that need conversion, such as CDC changes.
     def table(self, table_spec: Any, reader: spec.SpecialTopic, name: str) -> NodeOutput:
         """Add a step that stores the rows of a source, unless it is there already."""
         for node in self.nodes:

@@ -94,7 +94,6 @@ def _what(topology: Topology, node: Node) -> str:
     if isinstance(spec, WindowAggregate | StreamJoin | RunningAggregate):
         return f"({_in_words(spec)})"
     if isinstance(spec, TableSpec):
-        # The `shape` of a materialized table's step is its kind and settings, as text.
         return f"({spec.shape})"
     if isinstance(spec, WriteTable):
         return f"(table {spec.target.table})"

@@ -59,8 +59,6 @@ def _field_reader(name: str) -> Callable[[Any], int]:
     what = f"field {name!r}"
 
     def read(value: Any) -> int:
-        # `Fields` is a partly decoded JSON object, and a model is a record class such as a
-        # dataclass.
         if (isinstance(value, dict) and name in value) or isinstance(value, Fields):
             return milliseconds(value[name], what)
         if is_model(type(value)) and hasattr(value, name):

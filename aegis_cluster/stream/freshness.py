@@ -1,9 +1,4 @@
-"""Shows any process how fresh a view is, and lets the process wait for a result.
-
-A view is the continuously updated result of an SQL query over topics or feeds (topics of captured
-database changes). Each task publishes a `ViewProgress` with the offset up to which its results are
-visible ("shown"). A generation is the version number of the application's deployed topology.
-"""
+"""Shows any process how fresh a view is, and lets the process wait for a result."""
 
 from __future__ import annotations
 
@@ -244,7 +239,6 @@ class MaterializedView:
 
     async def _backlog(self, partition: TopicPartition, offset: int) -> tuple[int, float]:
         """Return the offsets from one on, and the age of the first record there."""
-        # `settled` ends at the last stable offset, before any open transaction.
         kept = await stored_offsets(self._engine, partition, settled=True)
         left = range(max(offset, kept.start), kept.stop)
         batches, _ = await read_some(self._engine, partition, left, records=1)
@@ -301,7 +295,6 @@ async def _until_shown(
     def is_behind(partition: TopicPartition) -> bool:
         if (now := shown.get(partition)) is None:
             return True
-        # `current_ms` is the time of the result, if the source database computes it.
         is_old = now.current_ms is not None and now.current_ms < begun_ms
         # A migration can make a view fail without any further record.
         has_failed_here = bool(now.error) and now.failed_at == now.offset

@@ -1,10 +1,7 @@
 """Creates sources for a database's feed of changes, and for streams of an event store.
 
-    users = processor.source(changes("shop", "users"))
-    accounts = processor.source(events("account-*"))
-
-A feed is the topic of one database's captured changes, and its catalog has the definitions of the
-tables. The heirs of a table are its inheritance children in PostgreSQL.
+users = processor.source(changes("shop", "users"))
+accounts = processor.source(events("account-*"))
 """
 
 from __future__ import annotations

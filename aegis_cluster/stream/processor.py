@@ -2,12 +2,6 @@
 
 Each call adds a node and returns its output. Nothing runs before `start()`. Wrong arguments are
 refused at once.
-
-A live table is a materialized table that follows updates and deletes: a database's table that is
-read from its CDC topic (its feed), or a join, group or view of such tables. To fill a step is to
-backfill its state from earlier records.
-
-A step is a node of the topology, and a port is one output of a step.
 """
 
 from __future__ import annotations
@@ -33,7 +27,7 @@ from aegis_cluster.stream.admin.planner import ProcessorPlanner
 from aegis_cluster.stream.aggregates import Aggregator, Reduce, aggregator_of, needs_time
 from aegis_cluster.stream.builder import TopologyBuilder, check_name, escaped
 from aegis_cluster.stream.common.columns import Columns, check_form
-from aegis_cluster.stream.common.ordering import canonical
+from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.common.pool import check_pooled
 from aegis_cluster.stream.database import DatabaseSink
 from aegis_cluster.stream.deployments.deployment import has_message_keys
@@ -208,7 +202,6 @@ class StreamProcessor(BackgroundPart):
 
     def _view_source(self, source: specs.ViewSource) -> _LiveTable:
         if source.table:
-            # `NO_TABLE` is the placeholder input of a view that reads no table.
             return _live(
                 self._captured(changes(*source), None, missing_ok=source.table == specs.NO_TABLE)
             )
@@ -280,7 +273,7 @@ class StreamProcessor(BackgroundPart):
         tables = [*map(self._view_source, view.sources)]
         view = replace(view, inputs=tuple(table.input for table in tables))
         port = self.builder.add("view", view, tuple(table.port for table in tables), name)
-        return _LiveTable(self, port, view.key or (specs.ROW,))
+        return _LiveTable(self, port, view.key or (specs.GENERATED_KEY,))
 
     def describe(self, style: str = "text") -> str:
         """Return the topology as text, or as a diagram for Mermaid (`style="mermaid"`)."""
@@ -916,7 +909,7 @@ class _LiveTable(Table):
         if other.processor is not self.processor:
             raise Misuse("These tables belong to different processors; use one processor.table.")
         is_text = other.has_message_keys or (on is None and self.has_message_keys)
-        match = keys.as_message_key if is_text else canonical
+        match = keys.as_message_key if is_text else canonical_key
         left = self.input._replace(match=match)
         detail = how
         fields: tuple[keys.By, ...] = ()

@@ -1,8 +1,4 @@
-"""Defines the settings of a processor. Every field is a keyword of `StreamProcessor(…)`.
-
-A live table is an incrementally maintained table, join or aggregate. State is filled when a new
-step (operator) is backfilled with the records that were read before it was added.
-"""
+"""Defines the settings of a processor. Every field is a keyword of `StreamProcessor(…)`."""
 
 from __future__ import annotations
 

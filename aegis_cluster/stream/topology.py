@@ -8,9 +8,6 @@ order of a log, and a replay gives the same results.
 The rule it protects: a step that keeps state reads one topic only, with the records of a key in one
 partition. Where keys were changed, or several topics meet, a repartition topic comes first.
 
-A live table is an incrementally maintained table, and a rebuild computes it again from the current
-rows. Nodes "behind" another one are downstream of it.
-
 `bounded_name` joins the parts of a topic's name, and shortens a long one with a hash.
 """
 
@@ -58,7 +55,7 @@ if TYPE_CHECKING:
 
 
 BY_KEYS: Final = "keys"
-SINGLE: Final = "whole"
+SINGLE_PARTITION: Final = "whole"
 """The beginnings of the names of repartitions; see `Repartition.is_single`."""
 
 
@@ -251,8 +248,6 @@ class Topology:
     @cached_property
     def may_lag(self) -> bool:
         """Whether live tables may fall behind. A stream that joins one would get outdated rows."""
-        # A `TableOutput` sends a live table's changes, and a `TableLookup` joins a stream with a
-        # table.
         later = self.behind(node for node in self.nodes if isinstance(node.spec, TableOutput))
         return not any(isinstance(node.spec, TableLookup) for node in later)
 
@@ -273,7 +268,6 @@ class Topology:
     def carries_rows(self, node: Node) -> bool:
         """Whether a node is a repartition between two steps of live tables."""
         is_repartition = isinstance(node.spec, Repartition)
-        # A `Route` step keys a table's rows by their foreign key or group.
         return is_repartition and isinstance(self.nodes[node.inputs[-1].node].spec, Route)
 
     def feeds_state(self, topic: str) -> bool:
@@ -288,7 +282,7 @@ class Topology:
     def possible_repartitions(self) -> dict[str, str]:
         """The names that repartition nodes can have, by their topics, in order."""
         numbers = range(1, STREAM_REPARTITIONS_MAX + 1)
-        names = (f"{kind}-{number}" for kind in (BY_KEYS, SINGLE) for number in numbers)
+        names = (f"{kind}-{number}" for kind in (BY_KEYS, SINGLE_PARTITION) for number in numbers)
         return {self._own(f".{name}", ".repartition"): name for name in names}
 
     def changelog_topic(self, topic: str) -> str:

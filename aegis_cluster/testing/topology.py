@@ -266,7 +266,7 @@ class TopologyTestDriver:
         `wait`. The clock goes on from the last `now` of `pipe`, or from the latest event time."""
         time_ms = round(1000 * arguments.seconds(time, "time"))
         if any(getattr(node.spec, "wait_ms", None) for node in self._topology.nodes):
-            stamps = (task.held.stamp for task in self._tasks.values() if task.held)
+            stamps = (task.join_buffer.stamp for task in self._tasks.values() if task.join_buffer)
             self._reach(max(stamps) + time_ms)
             self._run()
         watermarks = (task.time.watermark for task in self._tasks.values())
@@ -348,7 +348,7 @@ class TopologyTestDriver:
                 self._clock_ms = max(batch.timestamps, default=0)
             self._drive(task.process(batch, self._clock_ms, now_ms))
             self._collect(task, batch)
-            while task.held is not None and task.held.has_due:
+            while task.join_buffer is not None and task.join_buffer.has_due:
                 self._drive(task.release())
                 self._collect(task)
         if unwritten := self._databases.unwritten(self._tasks.values()):

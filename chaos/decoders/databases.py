@@ -15,7 +15,7 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.mysql import binlog, statements
 from aegis_cluster.cdc.mysql.gtids import MySQLGtidSet
-from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
+from aegis_cluster.cdc.mysql.texts import LENIENT_UTF8, UNICODE
 from aegis_cluster.cdc.postgres.connection import lsn_of
 from aegis_cluster.cdc.postgres.rows import TableRows, parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import XidSnapshot
@@ -144,7 +144,7 @@ STREAMS: Final = [
 
 
 def _texts(data: bytes) -> None:
-    data.decode(LENIENT)
+    data.decode(LENIENT_UTF8)
     for decode in UNICODE.values():
         decode(data)
 

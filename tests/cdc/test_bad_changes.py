@@ -60,7 +60,7 @@ def test_only_the_named_event_is_skipped_and_its_transaction_ends():
 
 def test_the_error_does_not_show_a_masked_key():
     tracker = ColumnFilter("shop", {"files": CDCConfig(masks={"mail": str.upper})})
-    batch = tracker.tracked(SourceBatch([unreadable(FILES, (1, 0), 0, "No", {"mail": "a@x"})]))
+    batch = tracker.apply(SourceBatch([unreadable(FILES, (1, 0), 0, "No", {"mail": "a@x"})]))
     with pytest.raises(SourceError, match="A@X"):
         fed(*batch.changes)
 

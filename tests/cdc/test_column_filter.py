@@ -19,7 +19,7 @@ SOURCE = ChangeSource("shop", "public", "users", "postgresql")
 def kept(row: dict[str, Any], settings: CDCConfig) -> tuple[dict[str, Any], Any]:
     """Return a new row as it is in the feed, and as its reader gets it."""
     change = RowChange(SOURCE, "c", (1, 0), 0, {"id": row["id"]}, None, row)
-    (found,) = ColumnFilter("shop", {"users": settings}).tracked(SourceBatch([change])).changes
+    (found,) = ColumnFilter("shop", {"users": settings}).apply(SourceBatch([change])).changes
     envelope = json.loads(found.record_value("shop", 0))
     event = event_from(envelope, found.record_key)
     assert isinstance(event, Insert)
@@ -46,7 +46,7 @@ def test_a_masked_column_is_masked_in_the_key_too() -> None:
 
     def tracked(**settings: Any) -> bytes | None:
         tracker = ColumnFilter("shop", {"users": CDCConfig(**settings)})
-        (found,) = tracker.tracked(SourceBatch([change])).changes
+        (found,) = tracker.apply(SourceBatch([change])).changes
         assert b"a@x" not in found.record_value("shop", 0)
         return found.record_key
 

@@ -29,14 +29,14 @@ COLUMNS = ["id", "name", "mail"]
 def test_copies_are_recognised(name, columns, is_new, is_copy):
     settings = TableSettings({"users": MASKED})
     if is_new:
-        settings.look(Tables({table("users"): COLUMNS}, {}, {}))
-    settings.look(Tables({table("users"): COLUMNS, table(name): columns}, {}, {}))
+        settings.update_tables(Tables({table("users"): COLUMNS}, {}, {}))
+    settings.update_tables(Tables({table("users"): COLUMNS, table(name): columns}, {}, {}))
     assert settings.is_copy(table(name)) == is_copy
 
 
 def test_a_copy_is_recognised_after_its_table_was_dropped():
     settings = TableSettings({"users": MASKED})
-    settings.look(Tables({table("users_new"): COLUMNS}, {table("users"): [COLUMNS]}, {}))
+    settings.update_tables(Tables({table("users_new"): COLUMNS}, {table("users"): [COLUMNS]}, {}))
     assert settings.is_copy(table("users_new"))
     assert settings.outdated(table("_users_old"), COLUMNS, ["id"]) == {*COLUMNS}
 

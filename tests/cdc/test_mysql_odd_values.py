@@ -8,7 +8,7 @@ import struct
 import pytest
 
 from aegis_cluster.cdc.mysql.json_documents import changed, document
-from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
+from aegis_cluster.cdc.mysql.texts import LENIENT_UTF8, UNICODE
 from aegis_cluster.cdc.mysql.values import BinlogType, reader
 from aegis_cluster.errors import SourceError
 
@@ -58,7 +58,7 @@ def test_sets_are_written_as_the_server_does():
 
 
 def test_surrogates_are_equal_in_the_log_and_in_a_query():
-    queried = b"\xed\xa0\xbd\xed\xb8\x80".decode(LENIENT)
+    queried = b"\xed\xa0\xbd\xed\xb8\x80".decode(LENIENT_UTF8)
     assert UNICODE["ucs2"](b"\xd8\x3d\xde\x00") == queried
     assert UNICODE["utf32"](b"\0\0\xd8\x3d\0\0\xde\x00") == queried
     assert UNICODE["utf16"](b"\xd8\x3d\xde\x00") == "\N{GRINNING FACE}"

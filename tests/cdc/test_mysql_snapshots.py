@@ -76,7 +76,7 @@ def test_all_tables_are_read_again_even_if_rows_of_one_were_waiting() -> None:
     names = [f"t{number}" for number in range(70, 10, -1)]
     reader = Halfway(names, [{"x": 1}])
     reader.step()
-    reader.schema.needs.read += names
+    reader.schema.pending.read += names
     reader.snapshots.take_needs()
     assert (reader.snapshots.stop, reader.snapshots.turn()) == (None, "t11")
 
@@ -102,10 +102,10 @@ def test_a_stale_table_sends_what_differs_and_then_rests() -> None:
     reader.snapshots.begin_empty(["t"])
     reader.changes()
     reader.rows = [{"x": 1}, {"x": 3, "y": 1}, {"x": 4}]
-    reader.schema.needs.stale.add("t")
+    reader.schema.pending.stale.add("t")
     assert reader.changes() == [("u", 3), ("c", 4), ("d", 2)]
     reader.rows = []
-    reader.schema.needs.stale.add("t")
+    reader.schema.pending.stale.add("t")
     reader.snapshots._rests_until["t"] += 3600
     assert reader.changes() == []
     reader.output.mark()
@@ -115,7 +115,7 @@ def test_a_stale_table_sends_what_differs_and_then_rests() -> None:
 def test_a_table_is_noted_before_it_is_emptied() -> None:
     """After a crash in between, the next connector may see no reason to read it."""
     reader = Halfway(["t"], [], ("x",))
-    reader.schema.needs.rebuilt.append("t")
+    reader.schema.pending.rebuilt.append("t")
     first, second, *_ = reader.step()
     assert progress_in(first.mark).notes.stale == ["t"]
     assert [change.op for change in second.changes] == ["t"]
@@ -169,17 +169,17 @@ def test_an_incident_or_an_unknown_event_is_a_gap(kind: int, said: str) -> None:
     stops, reads_again = Halfway([], []), Halfway([], [], _resnapshot_if_lost=True)
     for reader in (stops, reads_again):
         reader.stream.take(event)
-        list(reader.stream.releasing)
+        list(reader.stream.committed_changes)
         assert reader.stream.is_between_transactions
     (change,) = stops.stream.out
     assert said in change.failure
-    assert said in reads_again.schema.needs.lost
+    assert said in reads_again.schema.pending.lost
 
 
 def test_a_sequence_that_was_created_during_a_look_stays_out_of_the_feed() -> None:
     schema = Halfway([], []).schema
     schema._since, schema._until = LogPosition(1, 50), LogPosition(1, 150)
-    schema.look = lambda: schema.tables.update(
+    schema.read_catalog = lambda: schema.tables.update(
         s=TableDefinition("s", "InnoDB", 1, (), (), refusal=SEQUENCE)
     )
     schema.mapped("s", TableMap("s", (), ()), AT)

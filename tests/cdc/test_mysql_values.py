@@ -9,7 +9,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from aegis_cluster.cdc.mysql.gtids import UNKNOWN, MariaDBGtidSet, MySQLGtidSet
+from aegis_cluster.cdc.mysql.gtids import UNKNOWN_GTID_SET, MariaDBGtidSet, MySQLGtidSet
 from aegis_cluster.cdc.mysql.json_documents import document
 from aegis_cluster.cdc.mysql.progress import CaptureProgress, LogPosition
 from aegis_cluster.cdc.mysql.system_catalog import TableDefinition
@@ -100,7 +100,7 @@ def test_a_gtid_set_that_is_too_large_is_left_out_of_the_mark() -> None:
     progress = CaptureProgress("log", LogPosition(1, 4), gtids=text)
     found, _ = CaptureProgress.stored([PartitionResumeState((5, 0), progress.mark())])
     assert found is not None
-    assert str(MySQLGtidSet(found.gtids)) == found.gtids == UNKNOWN
+    assert str(MySQLGtidSet(found.gtids)) == found.gtids == UNKNOWN_GTID_SET
 
 
 def test_a_feed_of_another_source_is_refused() -> None:

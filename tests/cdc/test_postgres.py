@@ -353,7 +353,7 @@ def test_a_slot_that_is_in_use_is_reported(tmp_path: Path) -> None:
 def test_sources_that_cannot_be_captured_are_refused_with_advice(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0.1)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 0.1)
 
     async def refused(engine: StreamingEngine, source: PostgresSource) -> str:
         with pytest.raises(SourceError) as caught:

@@ -252,5 +252,5 @@ def drop(server: PostgresServer, slot: str) -> None:
 def test_replaying_the_feed_gives_the_database(
     server: PostgresServer, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0.05)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 0.05)
     asyncio.run(play(server, seed))

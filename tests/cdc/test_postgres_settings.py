@@ -39,7 +39,7 @@ def masks(*columns: str) -> CDCConfig:
 
 
 def test_a_rename_never_ends_a_mask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0.1)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 0.1)
 
     async def work(server: PostgresServer, engine: StreamingEngine) -> None:
         cursor = server.connect().cursor()

@@ -169,7 +169,7 @@ def test_a_postgres_server_can_stop_while_a_connector_reads(
 ) -> None:
     """The server waits until everything that it has sent is confirmed."""
     # The connector makes no other queries, which could notice the stop.
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 1000)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 1000)
 
     async def work(shop: SlotCapture) -> None:
         await shop.equal()
@@ -333,7 +333,7 @@ def test_a_restored_server_with_new_writes_is_detected(on_lost_slot: str) -> Non
 def test_a_recreated_column_has_its_current_values(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 0)
 
     async def work(shop: SlotCapture) -> None:
         shop.ask("UPDATE t SET v = 'old'")
@@ -397,7 +397,7 @@ def test_rows_that_row_security_hides_from_the_user_are_reported(
 def test_a_publication_of_all_tables_captures_only_tables_with_a_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 0)
 
     async def work(shop: SlotCapture) -> None:
         shop.ask("CREATE PUBLICATION aegis_shop FOR ALL TABLES; CREATE TABLE log (n int)")

@@ -148,7 +148,7 @@ def play(
 
 @pytest.fixture(autouse=True)
 def _quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0.05)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 0.05)
     monkeypatch.setattr("aegis_cluster.cdc.postgres.chunks.IN_USE", Backoff(0.05, 0.05))
 
 
@@ -204,11 +204,11 @@ def test_a_table_dropped_and_recreated_before_its_snapshot_is_captured(
         for number in range(3):
             capture.execute(f"CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES ({number})")
             database._watch.look_at = 0.0
-            database._watch.look()
+            database._watch.check_if_due()
             if number < 2:
                 capture.execute("DROP TABLE u")
                 database._watch.look_at = 0.0
-                database._watch.look()
+                database._watch.check_if_due()
         await capture.until(lambda: not database._output.progress.asked, "all of it is told")
         await capture.until_same()
 
@@ -320,7 +320,7 @@ def test_a_table_of_another_owner_is_left_out(
     server: PostgresServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     # The connector looks at the tables in every step.
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 0)
 
     async def work(capture: Captured) -> None:
         capture.execute("CREATE ROLE app LOGIN REPLICATION; CREATE ROLE other")
@@ -671,7 +671,7 @@ def test_a_temporary_column_name_is_forgotten_after_a_crash(
     server: PostgresServer, monkeypatch: pytest.MonkeyPatch, had_y: bool
 ) -> None:
     """Only the connector that crashed read the temporary name, in the stream of changes."""
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 1000)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 1000)
 
     async def work(capture: Captured) -> None:
         capture.execute("CREATE TABLE t (id int PRIMARY KEY, y int, x int)")
@@ -699,7 +699,9 @@ def test_a_temporary_column_name_is_forgotten_after_a_crash(
 def test_a_temporary_table_name_that_is_never_seen_loses_no_rows(
     server: PostgresServer, monkeypatch: pytest.MonkeyPatch, dies: bool
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 1000 if dies else 0.05)
+    monkeypatch.setattr(
+        "aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", 1000 if dies else 0.05
+    )
 
     async def work(capture: Captured) -> None:
         capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
@@ -725,7 +727,7 @@ def test_columns_may_change_at_any_time_around_a_crashing_connector(
     server: PostgresServer, monkeypatch: pytest.MonkeyPatch, seed: int, look_s: float
 ) -> None:
     """The connector looks at the tables when it starts and now and then."""
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", look_s)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.CATALOG_INTERVAL_S", look_s)
     monkeypatch.setattr("aegis_cluster.cdc.source_thread.IDLE_S", 0.0)
     monkeypatch.setattr("aegis_cluster.cdc.postgres.reader.WAIT_S", 0.002)
     monkeypatch.setattr("chaos.cdc.application.ROWS", 10)

@@ -37,7 +37,7 @@ def looked(settings: dict[str, CDCConfig], now: Any, before: Any = None, **renam
     )
     found = TableSettings(settings)
     try:
-        found.look(tables)
+        found.update_tables(tables)
     except ConfigError as error:
         return str(error)
     return ""

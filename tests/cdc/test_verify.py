@@ -299,7 +299,7 @@ def test_a_connector_in_another_process_answers(tmp_path, shop, connection, monk
 
 
 def test_a_connector_verifies_regularly(tmp_path, shop, connection, monkeypatch):
-    monkeypatch.setattr(schedule, "LOOK_S", 0.01)
+    monkeypatch.setattr(schedule, "POLL_INTERVAL_S", 0.01)
     file = tmp_path / "shop.toml"
     file.write_text('[cdc]\nsource = "sqlite:shop.db"\n[cdc.verify]\nevery = "50ms"\n')
     config = load_connector(file)

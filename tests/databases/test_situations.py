@@ -112,7 +112,7 @@ everywhere, on_servers = on("pooled", "direct", "sqlite"), on("pooled", "direct"
 
 @pytest.fixture
 def play(kind, db, tmp_path, monkeypatch):
-    monkeypatch.setattr(positions, "LOOK_S", 0.1)
+    monkeypatch.setattr(positions, "LOSS_CHECK_INTERVAL_S", 0.1)
     monkeypatch.setattr("aegis_cluster.cdc.feed_follower.RESTARTS", Backoff(0.05, 0.05))
 
     async def main(situation, make):

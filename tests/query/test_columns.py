@@ -12,7 +12,7 @@ from aegis_cluster.query.decoding import Decoding
 from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.rows import rows_of
 from aegis_cluster.query.shapes import LONG, MIXED_TYPE, Mismatch, to_arrow_value, widened
-from aegis_cluster.query.table import OF_RECORDS, whole_table
+from aegis_cluster.query.table import RECORD_COLUMNS, whole_table
 from aegis_cluster.wire.batch import with_append_time
 from tests.query.stored import StoredTopic, batch_of
 
@@ -99,7 +99,7 @@ def test_text_is_compact_and_valid():
 )
 def test_all_columns_show_all_of_an_old_payload(old, new, columns):
     table, _ = whole_table(StoredTopic.of([old, *[new] * 32]), "t", None, Bounds())
-    assert table.column_names == [*OF_RECORDS, *columns]
+    assert table.column_names == [*RECORD_COLUMNS, *columns]
     assert "payload" not in columns or json.loads(table["payload"][0].as_py()) == old
 
 
@@ -145,7 +145,7 @@ def test_usual_payloads_are_not_read_one_by_one(monkeypatch):
 
 def test_a_named_column_is_looked_for_in_old_payloads_only_if_need_be():
     topic = StoredTopic.of([{"old": 1}, *[{"n": 1}] * 32])
-    assert len(whole_table(topic, "t", [*OF_RECORDS, "n"], Bounds())[0]) == 33
+    assert len(whole_table(topic, "t", [*RECORD_COLUMNS, "n"], Bounds())[0]) == 33
     assert len(topic.readings) == 1
     assert whole_table(topic, "t", ["old"], Bounds(end_offset=2))[0].to_pydict() == {
         "old": [1, None]
@@ -158,11 +158,11 @@ def test_a_named_column_is_looked_for_in_old_payloads_only_if_need_be():
         (None, Bounds()),
         ((OFFSET > 3) & (OFFSET <= 2**40), Bounds(None, 4, 2**40 + 1)),
         ((OFFSET < 3) & (PARTITION != 1), Bounds(frozenset({0, 2}), None, 3)),
-        (ds.field("time") >= pa.scalar(5, OF_RECORDS["time"]), Bounds(first_ms=5)),
+        (ds.field("time") >= pa.scalar(5, RECORD_COLUMNS["time"]), Bounds(first_ms=5)),
     ],
 )
 def test_bounds_are_as_narrow_as_their_condition(condition, bounds):
-    assert bounds_of(condition, pa.schema(OF_RECORDS), range(3)) == bounds
+    assert bounds_of(condition, pa.schema(RECORD_COLUMNS), range(3)) == bounds
 
 
 def test_batches_outside_the_times_are_not_decoded(monkeypatch):

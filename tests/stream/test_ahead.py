@@ -180,7 +180,7 @@ def test_warnings_about_late_and_future_records_are_rate_limited(
             dropped=Counter({"window-1": late}),
             ahead=Counter({"in/0": ahead}),
             counts=Counter(),
-            whole_keys=set(),
+            whole_number_key_types=set(),
         )
         notices.add(cycle)
         notices.log_due(now)

@@ -276,12 +276,12 @@ def test_nothing_is_held_until_the_cluster_is_finalized(place, tmp_path, monkeyp
             patch.setattr(versions, "HELD_RECORDS", later)
             running = await joined.sink("out").start()
             await until(lambda: running.stats.processed >= 3 and running.stats.commits >= 2)
-            assert not any(task.held for task in running._tasks.values())
+            assert not any(task.join_buffer for task in running._tasks.values())
             sent = await engine.history("app.keys-1.repartition", 10)
             assert "rows/0" not in [message.key for message in sent]
             assert "run `aegis cluster finalize`" in caplog.text
         async with running:
-            await until(lambda: any(task.held for task in running._tasks.values()))
+            await until(lambda: any(task.join_buffer for task in running._tasks.values()))
             await running.pause()
             for topic, value in [("orders", 1), ("rows", "new"), ("orders", 2)]:
                 await engine.publish(topic, value, key="a")

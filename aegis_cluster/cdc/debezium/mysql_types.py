@@ -7,7 +7,7 @@ import struct as binary
 from typing import Any, Final
 
 from aegis_cluster.cdc.debezium import values
-from aegis_cluster.cdc.debezium.values import Field, named, schema_of, struct
+from aegis_cluster.cdc.debezium.values import Field, as_field, schema_of, struct
 from aegis_cluster.cdc.mysql.values import shortest_float32
 
 _DECLARED: Final = re.compile(r"(\w+)(?:\((.*)\))?(.*)")
@@ -28,12 +28,11 @@ _SHAPES: Final = (
 )  # fmt: skip
 _GEOMETRY: Final = struct(
     "io.debezium.data.geometry.Geometry",
-    named({"type": "bytes"}, "wkb"),
-    named({"type": "int32"}, "srid", optional=True),
+    as_field({"type": "bytes"}, "wkb"),
+    as_field({"type": "int32"}, "srid", optional=True),
 ) | {"version": 1, "doc": "Geometry"}
 
 
-# A `Field` is a Kafka Connect schema, with a function that writes a value as JSON.
 def mysql_field(declared: str, decimals: str, *, is_required: bool) -> Field:
     """Return the field of a column.
 

@@ -3,8 +3,6 @@
 `records` writes the records and `types` their values. `declared_columns` reads the types of columns
 from the database. The changes of one key are in one partition of their topic, in order and without
 duplicates.
-
-`RECORD_ERRORS` are the errors that concern one record.
 """
 
 from __future__ import annotations

@@ -5,9 +5,6 @@
 With schemas, key and envelope are each in `{"schema": …, "payload": …}`, as Kafka Connect's JSON
 converter writes them. An old row has all columns, even if the database sent only the key. The other
 columns are null, or have an empty value if they are declared NOT NULL.
-
-The `before_and_after` of a change are its rows before and after. `UNCHANGED` is a TOAST value that
-PostgreSQL has not sent.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.cdc.debezium.types import field_of, former_field, natural_field, written
-from aegis_cluster.cdc.debezium.values import Field, empty, named, schema_of, struct
+from aegis_cluster.cdc.debezium.values import Field, as_field, empty, schema_of, struct
 from aegis_cluster.cdc.events import Delete, before_and_after
 from aegis_cluster.cdc.mysql.progress import STEP
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
@@ -43,17 +40,16 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 _INT64: Final[Schema] = {"type": "int64"}
 _STRING: Final[Schema] = {"type": "string"}
-# `named` makes a schema into a field of a Kafka Connect struct.
-_TIMES: Final = tuple(named(_INT64, name, optional=True) for name in ("ts_ms", "ts_us", "ts_ns"))
+_TIMES: Final = tuple(as_field(_INT64, name, optional=True) for name in ("ts_ms", "ts_us", "ts_ns"))
 _SNAPSHOT: Final = schema_of(
     "string", "io.debezium.data.Enum",
     allowed="true,first,first_in_data_collection,last_in_data_collection,last,false,incremental",
 ) | {"default": "false"}  # fmt: skip
 _TRANSACTION: Final = struct(
     "event.block",
-    named(_STRING, "id"),
-    named(_INT64, "total_order"),
-    named(_INT64, "data_collection_order"),
+    as_field(_STRING, "id"),
+    as_field(_INT64, "total_order"),
+    as_field(_INT64, "data_collection_order"),
 ) | {"version": 1}
 
 
@@ -124,7 +120,7 @@ class TableRecords:
             schema = struct(
                 f"{self.topic}.Key",
                 *(
-                    named(field, name, optional=values[name] is None)
+                    as_field(field, name, optional=values[name] is None)
                     for name, field in fields.items()
                 ),
             ) | {"optional": False}
@@ -154,17 +150,17 @@ class TableRecords:
             return payload
         key = change.key or {}
         sides = [
-            named(struct(f"{self.topic}.Value", *self._all(row, key)), name, optional=True)
+            as_field(struct(f"{self.topic}.Value", *self._all(row, key)), name, optional=True)
             for name, row in zip(("before", "after"), rows, strict=True)
         ]
         schema = struct(
             f"{self.topic}.Envelope",
             *sides,
-            named(
+            as_field(
                 struct(f"io.debezium.connector.{change.source.connector}.Source", *names), "source"
             ),
-            named(_TRANSACTION, "transaction", optional=True),
-            named(_STRING, "op"),
+            as_field(_TRANSACTION, "transaction", optional=True),
+            as_field(_STRING, "op"),
             *_TIMES,
         ) | {"optional": False, "version": 2}
         return {"schema": schema, "payload": payload}
@@ -222,7 +218,7 @@ class TableRecords:
         if row is not None:
             required = {name for name in required if row.get(name) is not None}
         return [
-            named(schema, name, optional=name not in required)
+            as_field(schema, name, optional=name not in required)
             for name, schema in (declared | row_schemas).items()
         ]
 
@@ -243,23 +239,23 @@ def _times(ts_ms: int) -> dict[str, int]:
 # ---- the source block
 
 _COMMON: Final = (
-    named(_STRING, "version"), named(_STRING, "connector"), named(_STRING, "name"),
-    named(_INT64, "ts_ms"), named(_SNAPSHOT, "snapshot", optional=True), named(_STRING, "db"),
-    named(_STRING, "sequence", optional=True), *_TIMES[1:],
+    as_field(_STRING, "version"), as_field(_STRING, "connector"), as_field(_STRING, "name"),
+    as_field(_INT64, "ts_ms"), as_field(_SNAPSHOT, "snapshot", optional=True),
+    as_field(_STRING, "db"), as_field(_STRING, "sequence", optional=True), *_TIMES[1:],
 )  # fmt: skip
 _SOURCES: Final = {
     "postgresql": (
-        *_COMMON, named(_STRING, "schema"), named(_STRING, "table"),
-        named(_INT64, "txId", optional=True), named(_INT64, "lsn", optional=True),
-        named(_INT64, "xmin", optional=True),
+        *_COMMON, as_field(_STRING, "schema"), as_field(_STRING, "table"),
+        as_field(_INT64, "txId", optional=True), as_field(_INT64, "lsn", optional=True),
+        as_field(_INT64, "xmin", optional=True),
     ),
     "mysql": (
-        *_COMMON, named(_STRING, "table", optional=True), named(_INT64, "server_id"),
-        named(_STRING, "gtid", optional=True), named(_STRING, "file"), named(_INT64, "pos"),
-        named({"type": "int32"}, "row"), named(_INT64, "thread", optional=True),
-        named(_STRING, "query", optional=True),
+        *_COMMON, as_field(_STRING, "table", optional=True), as_field(_INT64, "server_id"),
+        as_field(_STRING, "gtid", optional=True), as_field(_STRING, "file"),
+        as_field(_INT64, "pos"), as_field({"type": "int32"}, "row"),
+        as_field(_INT64, "thread", optional=True), as_field(_STRING, "query", optional=True),
     ),
-    "sqlite": (*_COMMON, named(_STRING, "table"), named(_INT64, "change_id", optional=True)),
+    "sqlite": (*_COMMON, as_field(_STRING, "table"), as_field(_INT64, "change_id", optional=True)),
 }  # fmt: skip
 
 

@@ -75,17 +75,17 @@ def struct(name: str | None, *fields: Schema) -> Schema:
     return {"type": "struct", "fields": list(fields)} | ({} if name is None else {"name": name})
 
 
-def named(schema: Schema, field: str, *, optional: bool = False) -> Schema:
+def as_field(schema: Schema, field: str, *, optional: bool = False) -> Schema:
     """Return the schema of one field of an object."""
     return schema | {"optional": optional, "field": field}
 
 
 POINT: Final = struct(
     "io.debezium.data.geometry.Point",
-    named({"type": "double"}, "x"),
-    named({"type": "double"}, "y"),
-    named({"type": "bytes"}, "wkb", optional=True),
-    named({"type": "int32"}, "srid", optional=True),
+    as_field({"type": "double"}, "x"),
+    as_field({"type": "double"}, "y"),
+    as_field({"type": "bytes"}, "wkb", optional=True),
+    as_field({"type": "int32"}, "srid", optional=True),
 ) | {"version": 1, "doc": "Geometry (POINT)"}
 
 # ---- writers
@@ -330,8 +330,8 @@ def _decimal_text(value: Decimal) -> str:
 
 _VARIABLE: Final = struct(
     "io.debezium.data.VariableScaleDecimal",
-    named({"type": "int32"}, "scale"),
-    named({"type": "bytes"}, "value"),
+    as_field({"type": "int32"}, "scale"),
+    as_field({"type": "bytes"}, "value"),
 ) | {"version": 1, "doc": "Variable scaled decimal"}
 
 

@@ -8,10 +8,9 @@ mirrors have different `tables`.
 An insert replaces the row with the same key, so a snapshot may repeat rows. A delete of a row
 without a key removes one equal row.
 
-A repair is the resending of rows that a verification has found to differ. Offsets have fingerprints
-of their records, which reveal a recreated or restored feed. Releases up to 0.3 store hashes of the
-feed's and cluster's ids instead (`identities`), which `old_objection` checks. `UNCHANGED` is a
-TOAST value that PostgreSQL has not sent.
+Offsets have fingerprints of their records, which reveal a recreated or restored feed. Releases up
+to 0.3 store hashes of the feed's and cluster's ids instead (`identities`), which `old_objection`
+checks.
 """
 
 from __future__ import annotations
@@ -101,7 +100,6 @@ def target_of(given: Any, what: str = "target") -> Target:
     if (address := Address.of(given)) is None:
         raise Misuse(f"{what} is a {type(given).__name__} that names no database; give {ALLOWED}.")
     if address.is_postgres:
-        # `place` is the URL or the path.
         return PostgresTarget(address.place, schema=address.schema or SEARCH_PATH)
     return SQLiteTarget(address.place)
 
@@ -208,7 +206,7 @@ class Mirror(FeedFollower):
     async def _may_lack_changes(self) -> bool:
         try:
             if self._is_on_server and self._running is not None:
-                await self._do(self._look)
+                await self._do(self._check_target)
         except (SourceError, SourceUnavailable):
             self._look_at = 0.0  # its own task deals with that
             return True
@@ -291,7 +289,7 @@ class Mirror(FeedFollower):
         """Return the target's offsets, by the names in `tables` and partition."""
         return stored_offsets(self._target, self._feed)
 
-    def _have_no_less(self) -> dict[tuple[str, int], int]:
+    def _check_no_lost_commits(self) -> dict[tuple[str, int], int]:
         """Return `_have`. Raises `SourceUnavailable` if the target has lost commits, so that the
         mirror begins again at its offsets."""
         have = self._have()
@@ -301,9 +299,9 @@ class Mirror(FeedFollower):
             raise SourceUnavailable(text)
         return have
 
-    def _look(self) -> None:
+    def _check_target(self) -> None:
         with self._target.transaction(self._feed):
-            self._have_no_less()
+            self._check_no_lost_commits()
 
     async def _follow(self) -> None:
         try:
@@ -344,8 +342,8 @@ class Mirror(FeedFollower):
         now = self._engine.cluster.now()
         if has_written or now >= self._look_at:
             if not has_written:
-                await self._do(self._look)
-            self._look_at = now + positions.LOOK_S
+                await self._do(self._check_target)
+            self._look_at = now + positions.LOSS_CHECK_INTERVAL_S
 
     async def _apply_or_read_on(
         self, held: list[ReceivedMessage], count: int, feed: SourceOrder
@@ -441,7 +439,7 @@ class Mirror(FeedFollower):
         end = Checkpoint({n: Point(at + 1, self._fingerprints.get((n, at), 0)) for n, at in last})
         order = self._rows.in_any_order() if in_any_order else nullcontext()
         with self._target.transaction(self._feed), order:
-            have = self._have_no_less()
+            have = self._check_no_lost_commits()
             changes = []
             if not is_skipped:
                 for message in messages:

@@ -65,7 +65,6 @@ async def old_objection(
     now = identities(cluster, info)
     if rows.get(("*", _FEED), now[_FEED]) != now[_FEED]:
         return f"The target has rows of another feed {info.name}, which was deleted since."
-    # `TOPIC_KIND` is an ordinary topic, which has no metadata of a connector.
     if rows.get(("*", _CLUSTER)) == now[_CLUSTER] or info.settings.kind == TOPIC_KIND:
         return None
     # A restore records each partition's end offset in the name of its writer.

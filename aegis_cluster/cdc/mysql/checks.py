@@ -106,7 +106,7 @@ def _tables(
     check_replication(connection)
     reported: list[Tables] = []
     schema = Schema(connection, scope, reported.append)
-    schema.look()
+    schema.read_catalog()
     if (catalog := reported[-1].catalog) is not None:
         yield from captured_tables(catalog)
     for text in schema.warnings.values():

@@ -25,7 +25,7 @@ from aegis_cluster.cdc.mysql.binlog import (
     unpacked,
 )
 from aegis_cluster.cdc.mysql.gtids import MySQLGtidSet
-from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
+from aegis_cluster.cdc.mysql.texts import LENIENT_UTF8, UNICODE
 from aegis_cluster.cdc.mysql.tls import OPTIONS as TLS_OPTIONS
 from aegis_cluster.cdc.mysql.tls import Tls
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
@@ -176,8 +176,7 @@ def connect(address: Address) -> Any:
     connection = open_connection(
         address, autocommit=None, read_timeout=SILENT_S, write_timeout=SILENT_S
     )
-    # `LENIENT` is a UTF-8 codec that keeps invalid bytes.
-    connection.encoding = LENIENT
+    connection.encoding = LENIENT_UTF8
     fetch_rows(connection, SESSION)
     if known := variables(connection, *_SESSION_OF_SOME):
         more = ", ".join(f"{name} = {_SESSION_OF_SOME[name]}" for name in known)

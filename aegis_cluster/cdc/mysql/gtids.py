@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 from uuid import UUID
 
-UNKNOWN: Final = "?"
+UNKNOWN_GTID_SET: Final = "?"
 """Replaces a set whose text is too long for the connector's stored resume state."""
 
 
@@ -71,7 +71,7 @@ class MySQLGtidSet:
     """A set of MySQL's transactions."""
 
     def __init__(self, text: str = "") -> None:
-        self._is_known = text != UNKNOWN
+        self._is_known = text != UNKNOWN_GTID_SET
         self._ranges: dict[tuple[str, str], list[tuple[int, int]]] = {}
         """Sorted ranges of first and last numbers, by server and tag. The tag is usually empty."""
         for part in "".join(text.split()).split(","):
@@ -133,7 +133,7 @@ class MySQLGtidSet:
         ]
 
     def __str__(self) -> str:
-        return ",".join(self._texts()) if self._is_known else UNKNOWN
+        return ",".join(self._texts()) if self._is_known else UNKNOWN_GTID_SET
 
     def _texts(self) -> Iterator[str]:
         for (server, tag), ranges in self._ranges.items():

@@ -111,8 +111,11 @@ def links_of(
         if isinstance(definition, bytes):
             definition = definition.decode("utf-8", "replace")
         for link in links_in(definition, table):
-            # `plain` normalizes the case of a name as the server does.
-            links.add(link._replace(parent=scope.plain(link.parent), child=scope.plain(link.child)))
+            links.add(
+                link._replace(
+                    parent=scope.normalize_case(link.parent), child=scope.normalize_case(link.child)
+                )
+            )
             waiting.update([link.parent] if link.kind == KEY else [])
     return links, hidden
 

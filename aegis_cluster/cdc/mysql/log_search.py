@@ -61,7 +61,7 @@ def find_prepared(
         if number <= commit.file:
             end = commit.offset if number == commit.file else size
             with contextlib.closing(connect(address)) as connection:
-                # `MariaDBGtidSet()` is an empty GTID set: the file and offset say where to start.
+                # Without GTIDs, the file and offset say where to start.
                 earlier = LogReader(connection, name, FIRST_OFFSET, server_id, MariaDBGtidSet())
                 if (tables := prepared_in(earlier, transaction, end)) is not None:
                     return tables

@@ -84,8 +84,12 @@ class Output:
         stream = self.stream
         tail = None
         if self._last is not None and self._last.gtids:
-            # While a transaction is being emitted (`releasing`), count its changes sent so far.
-            part = (stream.gtid, stream.released - len(stream.out)) if stream.releasing else ("", 0)
+            # While a transaction is being emitted, count its changes sent so far.
+            part = (
+                (stream.gtid, stream.released - len(stream.out))
+                if stream.committed_changes
+                else ("", 0)
+            )
             tail = self._last.with_tail(Tail(str(stream.gtids), self.position, *part))
         self.batches.append(SourceBatch(changes, only=only, tail=tail))
 
@@ -103,7 +107,6 @@ class Output:
         progress = self.progress
         stream = self.stream
         progress.number += 1
-        # `needed` is the binlog position from which a restart has to read.
         progress.at = stream.restart_at
         progress.gtids = stream.gtids_needed
         progress.identity = stream.identities.get(progress.at.file, progress.identity)

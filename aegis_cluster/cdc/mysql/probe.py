@@ -19,7 +19,7 @@ from aegis_cluster.cdc.mysql.connection import (
     is_mariadb,
     literal,
 )
-from aegis_cluster.cdc.mysql.gtids import UNKNOWN
+from aegis_cluster.cdc.mysql.gtids import UNKNOWN_GTID_SET
 from aegis_cluster.cdc.mysql.progress import LogPosition
 from aegis_cluster.cdc.mysql.schema import Schema
 from aegis_cluster.cdc.mysql.scope import scope_of
@@ -60,7 +60,7 @@ class MySQLInspector(SourceInspector):
     def tables(self) -> list[SourceTable]:
         """See `SourceInspector`."""
         # Read the table definitions again.
-        self._schema.look()
+        self._schema.read_catalog()
         return [
             SourceTable(self._scope.source(name), table.names, table.key, table.rows)
             for name, table in self._schema.captured.items()
@@ -78,7 +78,7 @@ class MySQLInspector(SourceInspector):
         at, gtids = json.loads(given)
         if not is_mariadb(self._control):
             ((mode,),) = fetch_rows(self._control, "SELECT @@GLOBAL.gtid_mode")
-            if mode == "ON" and gtids != UNKNOWN:
+            if mode == "ON" and gtids != UNKNOWN_GTID_SET:
                 sql = f"SELECT GTID_SUBSET({literal(gtids)}, @@GLOBAL.gtid_executed)"
                 return fetch_rows(self._control, sql) == [("1",)]
             if not insist:

@@ -9,7 +9,7 @@ Rows that a snapshot reads between two transactions have the place where the nex
 second number below 2**32. `base` keeps positions rising when the files' numbers begin again, on
 another server or after `RESET MASTER`.
 
-A mark is the connector's resume state, which the feed stores in the same log entry (frame) as its
+A mark is the connector's resume state, which the feed stores in the same frame as its
 changes. The newest mark stores the place from which the log is read again after a crash. The feed
 has all changes before the mark. Each partition's position determines which later changes it has.
 
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import msgspec
 
-from aegis_cluster.cdc.mysql.gtids import UNKNOWN
+from aegis_cluster.cdc.mysql.gtids import UNKNOWN_GTID_SET
 from aegis_cluster.cdc.source import marks_of, other_database
 from aegis_cluster.errors import SourceError
 from aegis_cluster.limits import FEED_MARK_BYTES_MAX
@@ -176,7 +176,7 @@ class CaptureProgress:
             return replace(self, notes=msgspec.structs.replace(self.notes, tables=None)).mark()
         if len(data) > FEED_MARK_BYTES_MAX and len(self.gtids) > GTIDS_MAX:
             notes = msgspec.structs.replace(self.notes, tail=None)
-            values = replace(self, gtids=UNKNOWN, notes=notes).stored_values()
+            values = replace(self, gtids=UNKNOWN_GTID_SET, notes=notes).stored_values()
             data = msgspec.msgpack.encode(values)
         if len(data) > FEED_MARK_BYTES_MAX and self.chunk is not None:
             # After a crash this table is read from its beginning.

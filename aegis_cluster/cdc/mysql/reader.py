@@ -3,9 +3,9 @@
 The reader detects a log that was deleted or reset, or that belongs to another server. Between two
 transactions, it writes marks (`output`) and lets rows of tables be read (`snapshots`).
 
-A mark is the resume state that the feed stores with its changes. The `overlap` is the part of a new
-server's log that the feed already has. The schema is settled once the stream has reached the place
-at which the catalog was read, and its `needs` are the tables to read again.
+The `overlap` is the part of a new server's log that the feed already has. The schema is settled
+once the stream has reached the place at which the catalog was read, and `pending` has the tables to
+read again.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ STUCK_S: Final = 0.5
 """After waiting this long for events that the log has, the server is taken to send another log."""
 WATCH_S: Final = 1.0
 """The interval between checks that the server still logs to where the stream reads."""
-LOOK_S: Final = 30.0
+CATALOG_INTERVAL_S: Final = 30.0
 """The interval between looks at a quiet server's catalog, for changes that it did not log."""
 
 log = logging.getLogger(__name__)
@@ -186,7 +186,6 @@ class MySQLReader:
         self._retention_warning = short_retention_warning(self._control, self._service)
         replicated = check_replication(self._control)
         self._output.position = max((point.position for point in points), default=(0, 0))
-        # `lacking` are the partitions without the last chunk of a snapshot.
         progress, self._snapshots.lacking = CaptureProgress.stored(points)
         if progress is None:
             self._begin_now(0)
@@ -203,7 +202,6 @@ class MySQLReader:
         self._show_warnings()
 
     def _continue(self, progress: CaptureProgress, points: Sequence[PartitionResumeState]) -> None:
-        # `notes` has what the last connector knew about the databases and their tables.
         notes = progress.notes
         if bool(notes.databases) != self._scope.has_schemas:
             how = "with" if notes.databases else "without"
@@ -403,11 +401,11 @@ class MySQLReader:
         self._snapshots.work = None
         self._snapshots.drop_pending()
         self._later = system.monotonic() + self._pauses.next_s()
-        self._schema.look()
+        self._schema.read_catalog()
 
     def _send(self, changes: list[RowChange]) -> None:
         stream = self._stream
-        needs = self._schema.needs
+        needs = self._schema.pending
         if self._is_live:
             self._snapshots.begin_empty(needs.created)
             self._snapshots.note(changes)
@@ -430,9 +428,8 @@ class MySQLReader:
         size = 0
         stream.saw_ddl = False
         while len(stream.out) <= self._rows_max and size < CHUNK_BYTES:
-            # `releasing` emits the changes of a committed transaction into `out`.
-            if stream.releasing is not None:
-                size += next(stream.releasing, 0)
+            if stream.committed_changes is not None:
+                size += next(stream.committed_changes, 0)
             elif stream.is_between_transactions and stop is not None and stream.at >= stop:
                 break
             else:
@@ -447,7 +444,7 @@ class MySQLReader:
             if stream.is_between_transactions and self._has_work():
                 break
         # A change is held back until it is known whether it is the last of its transaction.
-        is_open = stream.releasing is not None and stream.released > 0
+        is_open = stream.committed_changes is not None and stream.released > 0
         taken = stream.out[: len(stream.out) - is_open]
         stream.out = stream.out[len(taken) :]
         return taken
@@ -484,8 +481,8 @@ class MySQLReader:
             self._waited_s = 0.0
         if end < stream.at or self._waited_s >= STUCK_S:  # as after RESET MASTER
             raise LostLog("it has started a new one")
-        if is_idle and end == stream.at and now >= self._looked_at + LOOK_S:
-            self._schema.look()
+        if is_idle and end == stream.at and now >= self._looked_at + CATALOG_INTERVAL_S:
+            self._schema.read_catalog()
             self._looked_at = system.monotonic()
 
     def _between(self) -> None:
@@ -496,17 +493,16 @@ class MySQLReader:
         snapshots = self._snapshots
         progress = output.progress
         self._is_live = True
-        if self._schema.needs.lost is not None:
-            self._start_over(self._schema.needs.lost, progress)
+        if self._schema.pending.lost is not None:
+            self._start_over(self._schema.pending.lost, progress)
             return
         self._schema.settle(stream.at)
         self._show_warnings()
         for request in [request for request in self._requests if request.empties]:
             self._requests.remove(request)
-            self._schema.needs.rebuilt.append(request.table)
+            self._schema.pending.rebuilt.append(request.table)
             request.number = progress.number + 1
         has_changed = snapshots.take_needs() or self._schema.has_new_tables
-        # `asked` lists the tables that wait for snapshots.
         while self._requests and len(progress.asked) < QUEUED_MAX:
             request = self._requests.popleft()
             progress.asked.append(request.table)
@@ -556,7 +552,7 @@ class MySQLReader:
         """Return which tables are incomplete after the last transaction; None if unknown."""
         output = self._output
         schema = self._schema
-        is_known = self._is_live and schema.is_settled and not schema.needs.lost
+        is_known = self._is_live and schema.is_settled and not schema.pending.lost
         if output.progress.reading is not None:
             tables = [consistency.ALL_TABLES]
         elif is_known and not any(batch.changes for batch in output.batches):
@@ -581,7 +577,7 @@ class MySQLReader:
         schema = self._schema
         if output.batches or stream.out or stream.at < end.position or not self._is_settled:
             return None
-        if not schema.is_settled or schema.needs.lost or not self._snapshots.has_read(end):
+        if not schema.is_settled or schema.pending.lost or not self._snapshots.has_read(end):
             return None
         position = output.position
         if count:

@@ -2,7 +2,7 @@
 
 The `notes` are a part of that run's stored progress. They have a digest of the table definitions
 (`catalogue`), and the `stale` tables, whose rows changed without the binary log. Tables in
-`needs.rebuilt` are truncated in the change feed, and get a new snapshot.
+`pending.rebuilt` are truncated in the change feed, and get a new snapshot.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def resume_tables(scope: Scope, schema: Schema, database: str, progress: Capture
     if (before.databases, progress.wanted) != (scope.databases, scope.choice.stored()):
         notes.catalogue = 0
     schema.begin(notes)
-    rebuilt = schema.needs.rebuilt
+    rebuilt = schema.pending.rebuilt
     captured = schema.captured
     rebuilt += captured if ALL_TABLES in notes.stale else scope.wanted(notes.stale)
     rebuilt += sorted(captured.keys() - before.wanted(captured))

@@ -6,8 +6,7 @@ Each time the stream gets there, the two catalogs are compared. A difference tha
 explained has its table read again.
 
 A look is one reading of the catalog. A link is a cascading foreign key or a MERGE table, by which a
-write changes another table without the log. A mark is the connector's stored resume state, whose
-`Notes` describe the catalog.
+write changes another table without the log.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ class Schema:
 
     def __init__(self, connection: Any, scope: Scope, on_tables: Callable[[Tables], None]) -> None:
         self.scope = scope
-        self.needs = PendingTableWork()
+        self.pending = PendingTableWork()
         self.tables: dict[str, TableDefinition] = {}
         """All tables at the last look."""
         self.captured: dict[str, TableDefinition] = {}
@@ -107,7 +106,7 @@ class Schema:
     @property
     def known(self) -> set[str]:
         """The tables of which the feed may have rows."""
-        return {*self._fed, *self.needs.rebuilt}
+        return {*self._fed, *self.pending.rebuilt}
 
     @property
     def has_new_tables(self) -> bool:
@@ -122,13 +121,13 @@ class Schema:
 
         notes: those of the feed's mark; None: all tables are about to be read.
         """
-        self.needs = PendingTableWork()
+        self.pending = PendingTableWork()
         self._settled = {}
         self._is_whole = False
         self.doubted.clear()
         self._noted = {*((notes and notes.tables) or ())}
         self._fed = {*self.scope.wanted(self._noted)}
-        self.look()
+        self.read_catalog()
         self._notes = copy.copy(notes) if notes else Notes(skipped=self._skipped())
         self._notes.cascades |= bool(self._links)
         self._notes.merges |= self._has_merges
@@ -137,7 +136,7 @@ class Schema:
             self._settled = dict(self.tables)
             self._is_whole = True
 
-    def look(self) -> None:
+    def read_catalog(self) -> None:
         """Read the catalog. Raises `SourceError` and `ConfigError` if it does not fit the
         settings."""
         connection = self._connection
@@ -282,7 +281,7 @@ class Schema:
                 self._compare(name, self._settled.get(name), self.tables.get(name))
         else:
             self._compare_with_notes()
-        self.needs.rebuilt += sorted(self.doubted)
+        self.pending.rebuilt += sorted(self.doubted)
         self._settled = dict(self.tables)
         self._is_whole = True
         self.is_settled = True
@@ -301,7 +300,7 @@ class Schema:
         if old is None and new is None:
             return
         if old is None or new is None or old.key != new.key or {*old.names} - {*new.names}:
-            self.needs.rebuilt.append(name)
+            self.pending.rebuilt.append(name)
         elif changed := _changed(old, new, new.names, is_strict=True):
             self._read_again(name, new, changed)
         else:
@@ -309,17 +308,17 @@ class Schema:
         log.warning("The table %s is read again: it differs from what the log has shown.", name)
 
     def _compare_with_notes(self) -> None:
-        self.needs.rebuilt += self.scope.wanted({*self._notes.skipped} ^ {*self._skipped()})
-        self.needs.rebuilt += sorted(self._fed - self.captured.keys())  # dropped without the log
+        self.pending.rebuilt += self.scope.wanted({*self._notes.skipped} ^ {*self._skipped()})
+        self.pending.rebuilt += sorted(self._fed - self.captured.keys())  # dropped without the log
         if self._notes.catalogue:
             log.warning(
                 "All tables are read again: the catalog differs from what the log has shown."
             )
-            self.needs.read += self.captured
+            self.pending.read += self.captured
 
     def _read_again(self, name: str, table: TableDefinition, columns: Iterable[str]) -> None:
         """Have a table read again, some of whose columns have other values."""
-        (self.needs.rebuilt if {*columns} & {*table.key} else self.needs.read).append(name)
+        (self.pending.rebuilt if {*columns} & {*table.key} else self.pending.read).append(name)
 
     def note(self, notes: Notes) -> None:
         """Put what the next connector has to know about the catalog into the notes of a mark."""
@@ -334,8 +333,6 @@ class Schema:
 
     # ---- statements
 
-    # A `StatementEffect` lists what a statement does to tables; those in `read` need a new
-    # snapshot.
     def follow(
         self, effect: StatementEffect, begin: LogPosition, end: LogPosition, *, is_strict: bool
     ) -> None:
@@ -356,9 +353,10 @@ class Schema:
             old_name = scope.name(old)
             if new_name and old_name:
                 self._renamed[new_name] = self._renamed.pop(old_name, old_name)
-        # `plain` normalizes the case of a name as the server does.
-        if effect.changes_rights or any(scope.name(t) or scope.plain(t) in linked for t in tables):
-            self._look_after(tables, end)
+        if effect.changes_rights or any(
+            scope.name(t) or scope.normalize_case(t) in linked for t in tables
+        ):
+            self._read_catalog_after(tables, end)
         self._follow_links(effect, was_ahead=was_ahead)
         for name in scope.captured(*effect.created):
             self._follow_created(name)
@@ -366,14 +364,14 @@ class Schema:
             if name not in scope.captured(*effect.emptied):
                 self._follow_altered(name, effect, is_strict=is_strict)
         for name in scope.captured(*effect.read):
-            self.needs.read.append(name)
+            self.pending.read.append(name)
             if name in self._settled and name in self.tables:
                 self._settled[name] = replace(self.tables[name], key=self._settled[name].key)
         for name in scope.captured(*effect.emptied):
             self.doubted.discard(name)
             self._accept(name)
 
-    def _look_after(self, tables: set[Name], end: LogPosition) -> None:
+    def _read_catalog_after(self, tables: set[Name], end: LogPosition) -> None:
         """Make sure that the last look has seen a statement which ends at a place."""
         self.is_settled = False
         if tables and not self._notes.is_partial:  # new permissions may also explain another digest
@@ -384,7 +382,7 @@ class Schema:
             return
         for table in tables:  # the log may have a statement before its tables are unlocked
             error_of(self._connection, f"SHOW CREATE TABLE {'.'.join(map(quoted, table))}")
-        self.look()
+        self.read_catalog()
 
     def _accept(self, name: str) -> None:
         """Take a table as the catalog has it, since the feed has none of its older rows."""
@@ -395,10 +393,10 @@ class Schema:
 
     def _follow_created(self, name: str) -> None:
         if self._is_whole and name not in self._settled:
-            self.needs.created.append(name)
+            self.pending.created.append(name)
             self._accept(name)
         if name in self.tables and self.tables[name].engine.lower() == system_catalog.MERGE:
-            self.needs.read.append(name)
+            self.pending.read.append(name)
 
     def _follow_altered(self, name: str, effect: StatementEffect, *, is_strict: bool) -> None:
         old = self._settled.get(name)
@@ -406,7 +404,7 @@ class Schema:
         if new is None:
             return  # a later statement drops or renames it
         if changes_identity(old, new, effect):
-            self.needs.rebuilt.append(name)
+            self.pending.rebuilt.append(name)
             self._accept(name)
             return
         retyped = {column.lower() for column in effect.retyped}
@@ -420,7 +418,7 @@ class Schema:
         changed += _changed(old, new, columns, is_strict=is_strict and new.has_transactions)
         self._touched.update((name, column) for column in columns)
         if {*columns} & {*new.key}:
-            self.needs.reordered.append(name)
+            self.pending.reordered.append(name)
         if changed:
             self._read_again(name, new, changed)
             if old is not None:
@@ -430,32 +428,32 @@ class Schema:
 
     def links_from(self, table: Name) -> list[CascadeLink]:
         """Return the links that lead from a table."""
-        return self._links_by_parent.get(self.scope.plain(table), [])
+        return self._links_by_parent.get(self.scope.normalize_case(table), [])
 
     def cause(self, links: Iterable[CascadeLink]) -> None:
         """Note that these links have changed their children."""
         children = reached(self._all_links, links)
-        self.needs.stale.update(self.scope.captured(*children))
+        self.pending.stale.update(self.scope.captured(*children))
 
     def note_write(self, table: Name) -> None:
         """Note that rows of a table were updated or deleted."""
         if not self.is_settled:
-            self._written.add(self.scope.plain(table))
+            self._written.add(self.scope.normalize_case(table))
 
     def _follow_links(self, effect: StatementEffect, *, was_ahead: bool) -> None:
         """Note what a statement does to the foreign keys.
 
         was_ahead: whether no look has seen the links as they were before the statement.
         """
-        plain = self.scope.plain
+        plain = self.scope.normalize_case
         self._notes.cascades |= effect.cascades
         if effect.cascades and not logs_cascades(self._connection):
             # A new key that the catalog does not have is gone again, after any number of changes.
-            self.needs.stale |= {*self.scope.captured(*effect.altered)} - self.children
+            self.pending.stale |= {*self.scope.captured(*effect.altered)} - self.children
         self._notes.merges |= effect.merges
         if was_ahead and self._notes.merges and (effect.emptied or effect.engine):
             # It may have been a MERGE table, whose parts the catalog does not name any more.
-            self.needs.stale.update(
+            self.pending.stale.update(
                 name for name, table in self.captured.items() if "myisam" in table.engine.lower()
             )
         for table in (*effect.emptied, *effect.read):
@@ -478,7 +476,7 @@ class Schema:
         database: its session's.
         """
         programs = self._programs
-        written = [*map(self.scope.plain, effect.written)]
+        written = [*map(self.scope.normalize_case, effect.written)]
         if self.scope.captured(*written) or (effect.is_call and not programs.exists(written[0])):
             return True
         # Built-in functions have no database, and triggers usually write to their own.
@@ -540,7 +538,7 @@ class Schema:
         # The table was altered without the log, or the catalog is wrong. A table that the last
         # look lacks may also have been created while that look went on.
         if at >= (self._since if now is None else self._until):
-            self.look()
+            self.read_catalog()
             if now is not None and self.tables.get(name) == now:
                 raise SourceError(
                     f"The server's log has the table {name} with the columns {columns} and the key"

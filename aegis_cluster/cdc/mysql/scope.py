@@ -53,7 +53,7 @@ class Scope:
         """Return a form of a name that is equal for names which the server treats as equal."""
         return name.lower() if self.ignores_case else name
 
-    def plain(self, table: Name) -> Name:
+    def normalize_case(self, table: Name) -> Name:
         """Like `normalized`, for a table with its database."""
         return Name(self.normalized(table.database), self.normalized(table.name))
 

@@ -123,12 +123,11 @@ class Snapshots:
         """The stale tables, the one that is being read first."""
         current = self._pass
         first = [current.name] if current is not None and current.sent.is_complete else []
-        # `needs` lists the tables that are stale, to be `read` again, or emptied first (`rebuilt`).
-        return [*dict.fromkeys([*first, *sorted(self._stale | self._schema.needs.stale)])]
+        return [*dict.fromkeys([*first, *sorted(self._stale | self._schema.pending.stale)])]
 
     def complete(self, progress: CaptureProgress) -> None:
         """Add to the progress for a mark what only this object knows."""
-        stale = sorted({*self._unfinished, *self._schema.doubted, *self._schema.needs.rebuilt})
+        stale = sorted({*self._unfinished, *self._schema.doubted, *self._schema.pending.rebuilt})
         progress.notes.stale = stale if len(stale) <= QUEUED_MAX else [ALL_TABLES]
         chunk = progress.chunk
         if self.lacking and chunk is not None:  # the mark goes to those partitions, too
@@ -137,9 +136,8 @@ class Snapshots:
     @property
     def waiting(self) -> list[str]:
         """The tables that are to be read again."""
-        # `asked` lists the tables that wait for snapshots.
         asked = self._output.progress.asked
-        needs = self._schema.needs
+        needs = self._schema.pending
         return [*asked, *self._unfinished, *needs.rebuilt, *needs.read, *self._schema.doubted]
 
     def progress(self) -> SnapshotProgress | None:
@@ -161,7 +159,7 @@ class Snapshots:
         """Whether no snapshot is due, and the tables that were stale when the stream passed the
         end of the log were read since. They may be stale again: cascades need not ever cease."""
         progress = self._output.progress
-        needs = self._schema.needs
+        needs = self._schema.pending
         if end.stale is None:
             end.stale = {*self._unfinished}
             end.passed_at = system.monotonic()
@@ -231,7 +229,7 @@ class Snapshots:
 
     def take_needs(self) -> bool:
         """Take over what the schema has found. Returns whether a mark has to record it."""
-        needs = self._schema.needs
+        needs = self._schema.pending
         progress = self._output.progress
         self._stale |= needs.stale
         needs.stale.clear()
@@ -336,7 +334,7 @@ class Snapshots:
                 sent.begin_pass()
                 self._pass = _Pass(name, sent)
             else:
-                needs = self._schema.needs  # a table without a key is emptied once it is read
+                needs = self._schema.pending  # a table without a key is emptied once it is read
                 (needs.rebuilt if tables[name].key else needs.read).append(name)
                 self.take_needs()
                 self._output.mark()

@@ -8,9 +8,6 @@ held until it commits. While a prepared one (XA) is open, a restart reads the lo
 
 Some changes are not in the log row by row. `schema` then finds the tables that have to be read
 again. What cannot be read at all is a *gap*, at which the connector stops or reads rows again.
-
-A link is a cascading foreign key or a MERGE table, by which a write changes another table without
-the log. That table is then stale.
 """
 
 from __future__ import annotations
@@ -86,7 +83,7 @@ class ChangeStream:
     saw_ddl: bool = False
     """Whether there was a statement or a gap, after which the reader may have work."""
     out: list[RowChange] = field(default_factory=list)
-    releasing: Iterator[int] | None = None
+    committed_changes: Iterator[int] | None = None
     """Must be used up before the next event. Each step puts changes of a committed transaction into
     `out`, and yields their size in the log."""
     released: int = 0
@@ -191,7 +188,7 @@ class ChangeStream:
         self._position = (self._position[0], self._position[1] + STEP)
 
     def _commit(self, *, was_prepared: bool = False) -> None:
-        self.releasing = self._released(was_prepared=was_prepared)
+        self.committed_changes = self._released(was_prepared=was_prepared)
         self.released = 0
 
     def _released(self, *, was_prepared: bool) -> Iterator[int]:
@@ -216,7 +213,7 @@ class ChangeStream:
             self.gtids.add(self.gtid)
         self._held = HeldTransaction()
         self.is_between_transactions = True
-        self.releasing = None
+        self.committed_changes = None
 
     def _prepare(self, event: Event) -> None:
         if binlog.is_one_phase(event):
@@ -238,7 +235,7 @@ class ChangeStream:
             if tables is None:
                 self._gap("A transaction (XA) was prepared in a part of the log that is gone.")
             for table in tables or ():
-                self._schema.needs.stale.update(self._schema.scope.captured(table))
+                self._schema.pending.stale.update(self._schema.scope.captured(table))
                 # Mark the tables as stale to which these links lead.
                 self._schema.cause(self._schema.links_from(table))
         self._commit(was_prepared=prepared is not None)
@@ -246,7 +243,7 @@ class ChangeStream:
     def _roll_back(self, savepoint: str | None) -> None:
         """Drop undone rows. Tables without transactions keep theirs, and are read again."""
         tables = self._schema.captured
-        stale = self._schema.needs.stale
+        stale = self._schema.pending.stale
         try:
             undone = self._held.roll_back(savepoint)
         except KeyError:
@@ -327,7 +324,7 @@ class ChangeStream:
         """Note that changes of any table may be missing."""
         self.saw_ddl = True
         if self._resnapshot_if_lost:
-            self._schema.needs.lost = reason
+            self._schema.pending.lost = reason
         else:
             self._held.add(self._stop("", position or self._position, reason))
 
@@ -371,7 +368,6 @@ class ChangeStream:
     def _changes(self, rows: Rows) -> list[RowChange]:
         """Decode an event's rows, and note what they have done to other tables."""
         (first, second), target, event, _ = rows
-        # `sides` will be the pairs of old and new rows.
         table = target.map
         failure = target.failure
         sides = None
@@ -405,9 +401,9 @@ class ChangeStream:
         """Return what stands for rows of a table that cannot be read."""
         if not self._resnapshot_if_lost:
             return [self._stop(name, position, reason)]
-        if name not in self._schema.needs.stale:
+        if name not in self._schema.pending.stale:
             log.warning("The table %s is read again. %s", name, reason)
-        self._schema.needs.stale.add(name)
+        self._schema.pending.stale.add(name)
         return []
 
 

@@ -108,7 +108,6 @@ class TableDefinition:
 
     def described(self, source: ChangeSource, *, is_wanted: bool) -> CatalogTable:
         """Return the table's entry in the catalog of its CDC topic."""
-        # `NOT_CHOSEN` is the reason for a table that the settings leave out.
         if obstacle := self.refusal if is_wanted else NOT_CHOSEN:
             return CatalogTable(source.schema, source.table, obstacle=obstacle)
         columns = tuple(definition.described(name) for name, definition in self.definitions.items())

@@ -26,7 +26,7 @@ from aegis_cluster.cdc.mysql.connection import (
     literal,
     quoted,
 )
-from aegis_cluster.cdc.mysql.gtids import UNKNOWN
+from aegis_cluster.cdc.mysql.gtids import UNKNOWN_GTID_SET
 from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
 from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.mysql.values import selected, text_parser
@@ -78,11 +78,11 @@ class TableReader:
             with self.snapshot(table) as position:
                 yield position, ""
             return
-        # `UNKNOWN` replaces a GTID set that was too long to store.
+        is_known = gtids not in ("", UNKNOWN_GTID_SET)
         ((is_seen,),) = fetch_rows(
             self._reading,
-            f"SELECT @@GLOBAL.gtid_mode = 'ON' AND {literal(gtids)} NOT IN ('', '{UNKNOWN}') AND"
-            f" GTID_SUBSET({literal('' if gtids == UNKNOWN else gtids)}, @@GLOBAL.gtid_executed)",
+            f"SELECT @@GLOBAL.gtid_mode = 'ON' AND {int(is_known)} AND"
+            f" GTID_SUBSET({literal(gtids if is_known else '')}, @@GLOBAL.gtid_executed)",
         )
         if is_seen != "1":
             # Avoids gap locks.

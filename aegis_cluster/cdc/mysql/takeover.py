@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.cdc.mysql.connection import LostLog, fetch_rows, is_mariadb, literal
-from aegis_cluster.cdc.mysql.gtids import UNKNOWN, Gtids, MariaDBGtidSet, MySQLGtidSet
+from aegis_cluster.cdc.mysql.gtids import UNKNOWN_GTID_SET, Gtids, MariaDBGtidSet, MySQLGtidSet
 from aegis_cluster.cdc.mysql.progress import CaptureProgress, LogPosition, Tail
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def tail_of(point: PartitionResumeState) -> Tail:
     progress = CaptureProgress.stored([point])[0] if point.mark else None
     progress = progress or CaptureProgress("", LogPosition(0, 0))
     tail = progress.notes.tail or Tail(progress.gtids, progress.position)
-    if tail.gtids == UNKNOWN or point.position > tail.position:
+    if tail.gtids == UNKNOWN_GTID_SET or point.position > tail.position:
         raise LostLog("The feed has changes of which this server's log does not say where.")
     return tail
 
@@ -62,7 +62,7 @@ class Overlap:
     @classmethod
     def of(cls, connection: Any, start: str, points: Sequence[PartitionResumeState]) -> Overlap:
         """Return the overlap of a feed with this server's log. Raises `LostLog`."""
-        if start in ("", UNKNOWN):
+        if start in ("", UNKNOWN_GTID_SET):
             raise LostLog("The feed has no GTIDs.")
         tails = [tail_of(point) for point in points]
         for gtids in {start, *(text for tail in tails for text in (tail.gtids, tail.gtid))}:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-LENIENT: Final = "aegis_utf_8"
+LENIENT_UTF8: Final = "aegis_utf_8"
 """The name of a codec that is UTF-8 and keeps invalid bytes. PyMySQL has no option for that."""
 _SEVEN_BITS: Final = bytes(range(128)) + b"?" * 128
 
@@ -49,5 +49,5 @@ def _decode(data: ReadableBuffer, _errors: str = "strict") -> tuple[str, int]:
     return codecs.utf_8_decode(data, "surrogateescape", True)
 
 
-_CODEC: Final = codecs.CodecInfo(codecs.utf_8_encode, _decode, name=LENIENT)
-codecs.register({LENIENT: _CODEC}.get)
+_CODEC: Final = codecs.CodecInfo(codecs.utf_8_encode, _decode, name=LENIENT_UTF8)
+codecs.register({LENIENT_UTF8: _CODEC}.get)

@@ -163,7 +163,7 @@ def _tables(
     system_catalog = SystemCatalog(
         ask, options.database, options.feed, options.tables, publication, warnings, is_quiet=True
     )
-    tables = system_catalog.look()
+    tables = system_catalog.read_tables()
     catalog = system_catalog.catalog()
     yield from captured_tables(catalog)
     for text in warnings.values():

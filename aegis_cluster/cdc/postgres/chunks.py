@@ -4,9 +4,8 @@ As in DBLog, a chunk is sent when the stream reaches a message that was logged a
 read. Its `Window` has the rows that changed in between, and is torn if one lacked TOAST values.
 This module selects the next table.
 
-Progress is stored in numbered marks, which the change feed commits with its records.
-`RequestedTable` is a table that waits for a snapshot. The output is settled once the stream is past
-all that the feed has.
+Progress is stored in numbered marks, which the change feed commits with its records. The output is
+settled once the stream is past all that the feed has.
 """
 
 from __future__ import annotations
@@ -118,7 +117,7 @@ class Snapshots:
 
     def has_asked(self, asked: RequestedTable) -> bool:
         """Whether the feed has recorded a request."""
-        return asked.number >= 0 and self._output.has(asked.number)
+        return asked.number >= 0 and self._output.is_committed(asked.number)
 
     def take_requests(self) -> None:
         """Record requests in the feed. It is called between two transactions."""
@@ -194,7 +193,7 @@ class Snapshots:
                 self._output.mark()
             else:
                 self._read_on(name)
-        elif progress.asked and self._output.has(progress.asked[0].number):
+        elif progress.asked and self._output.is_committed(progress.asked[0].number):
             self._begin_asked(progress.asked[0])
 
     def _begin_asked(self, asked: RequestedTable) -> None:
@@ -207,7 +206,7 @@ class Snapshots:
         if name not in publication.tables:
             if system.monotonic() < self._alter_at:
                 return
-            table = self._system_catalog.look().get(name)
+            table = self._system_catalog.read_tables().get(name)
             if table is not None and name not in publication.tables:
                 if not publication.add(table):
                     self._alter_at = system.monotonic() + IN_USE.pause_s(0)
@@ -280,8 +279,7 @@ class Snapshots:
         before = target.after
         if is_signal := ".".join(target.name) in self.signal_tables:
             self._reader.rows_next = 1
-        # `given` has the ids of the streamed transactions, which the snapshot has to see.
-        with self._reader.locked(target, self._stream.given) as seen:
+        with self._reader.locked(target, self._stream.delivered_xids) as seen:
             lines = None if seen is None else self._reader.chunk(target, upto)
         if seen is None or lines is None:
             return
@@ -297,11 +295,10 @@ class Snapshots:
         """Yield all rows of a table without a key, under one snapshot. They follow a truncate, and
         no change of the stream comes in between."""
         output = self._output
-        with self._reader.locked(target, self._stream.given) as seen:
+        with self._reader.locked(target, self._stream.delivered_xids) as seen:
             if seen is None:
                 return
-            # `returned` has the tables of which the stream has delivered changes.
-            is_first = self.is_first and target.oid not in self._stream.returned
+            is_first = self.is_first and target.oid not in self._stream.changed_tables
             if not is_first or output.progress.stage != READING:
                 yield output.truncated([target.name])
             for lines in self._reader.pages(target):

@@ -37,8 +37,7 @@ class SlotConfirmer:
     @property
     def lsn(self) -> int:
         """How far the slot may be confirmed."""
-        # `has` says whether the mark with this number is committed to the feed.
-        return self._next_lsn if self._output.has(self._number) else self._lsn
+        return self._next_lsn if self._output.is_committed(self._number) else self._lsn
 
     def is_due(self, lsn: int, *, is_awaited: bool) -> bool:
         """Whether a mark is due.
@@ -46,7 +45,7 @@ class SlotConfirmer:
         lsn: all changes before it were returned.
         is_awaited: commits wait for the slot.
         """
-        if lsn <= self._next_lsn or not self._output.has(self._number):
+        if lsn <= self._next_lsn or not self._output.is_committed(self._number):
             return False
         beats = self._beats if self._is_idle(lsn) else 1
         return is_awaited or system.monotonic() >= self._marked_at + beats * slot.HEARTBEAT_S
@@ -56,7 +55,6 @@ class SlotConfirmer:
         self._beats = min(2 * self._beats, IDLE_BEATS_MAX) if self._is_idle(lsn) else 1
         self._lsn = self.lsn
         self._next_lsn = lsn
-        # `more` says whether the source has further changes ready.
         self._number = output.mark(lsn, more=more)
         self._position = output.position
         self._marked_at = system.monotonic()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from aegis_cluster.cdc.postgres.types import SESSION
+from aegis_cluster.cdc.postgres.types import SESSION_OPTIONS
 from aegis_cluster.databases.postgres import connect as connect
 from aegis_cluster.databases.postgres import import_driver as import_driver
 from aegis_cluster.errors import SourceError, SourceUnavailable
@@ -39,10 +39,9 @@ UNDEFINED: Final = "42704"
 def connect_reader(dsn: str, **more: Any) -> Any:
     """Open a connection with the settings of a connector. It commits each statement."""
     options = import_driver().extensions.parse_dsn(dsn).get("options", "")
-    # `SESSION` fixes the text formats of values, such as dates.
     connection = connect(
         dsn,
-        options=f"{options} {SESSION} {_READER_OPTIONS} -c lock_timeout={LOCK_MS}",
+        options=f"{options} {SESSION_OPTIONS} {_READER_OPTIONS} -c lock_timeout={LOCK_MS}",
         application_name="aegis cdc",
         **more,
     )

@@ -65,7 +65,6 @@ class PublishedColumns(NamedTuple):
     obstacle: str
 
 
-# `ask` runs an SQL statement, and returns its rows.
 def traces(ask: RunQuery) -> object:
     """Return a value that changes with partitions and enums, which the stream does not describe."""
     return ask(_TRACES)

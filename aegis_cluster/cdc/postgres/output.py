@@ -1,7 +1,6 @@
 """Builds the batches of a PostgreSQL source, with their positions and marks.
 
-A position is a commit's LSN and a sequence number. A mark is the numbered snapshot progress, which
-the change feed stores with its records so that a connector can resume.
+A position is a commit's LSN and a sequence number.
 """
 
 from __future__ import annotations
@@ -83,7 +82,7 @@ class Output:
         self.progress.asked.append(asked)
         asked.number = self.mark()
 
-    def has(self, number: int) -> bool:
+    def is_committed(self, number: int) -> bool:
         """Whether a mark is committed to the feed."""
         return number <= self.confirmed.mark
 

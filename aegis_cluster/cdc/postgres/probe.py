@@ -1,8 +1,4 @@
-"""Reads PostgreSQL's tables for a verification, in the same way as a snapshot does.
-
-A table's `basis` has its oid, key and columns. A `TransactionFields` has the LSN and time of a
-change.
-"""
+"""Reads PostgreSQL's tables for a verification, in the same way as a snapshot does."""
 
 from __future__ import annotations
 
@@ -46,7 +42,7 @@ class PostgresInspector(SourceInspector):
 
     def tables(self) -> list[SourceTable]:
         """See `SourceInspector`."""
-        tables = self._system_catalog.look()
+        tables = self._system_catalog.read_tables()
         self._oids = {name: table.basis.oid for name, table in tables.items()}
         estimates = dict(self._ask("SELECT oid, reltuples::int8 FROM pg_class WHERE reltuples > 0"))
         return [
@@ -63,7 +59,7 @@ class PostgresInspector(SourceInspector):
 
     def sees(self, table: SourceTable, given: str, *, insist: bool) -> bool:
         """See `SourceInspector`."""
-        # `given` lists transactions that the feed has. All must be visible to queries.
+        # All transactions that the feed has must be visible to queries.
         return not unseen(self._ask, map(int, given.split()))
 
     def chunks(self, table: SourceTable, rows_max: int) -> Generator[Sequence[Change] | None]:

@@ -6,8 +6,6 @@ connector finds what changed while none was running.
 
 An administrator may have created or altered it. Snapshots follow its lists of columns and its row
 filters. Any other setting that is not known to leave the stream whole is refused.
-
-A stamp is a `CatalogFingerprint`.
 """
 
 from __future__ import annotations
@@ -94,7 +92,7 @@ class Publication:
         """The ids of tables that are published although they are not to be captured."""
         self.saved: dict[Name, TableVersion] = {}
         """The tables in the comment."""
-        self.adopted: str | None = None
+        self.original_comment: str | None = None
         """The comment with which a connector has found it; None: a connector has created it."""
         self.comment = ""
         self.sends_generated = False
@@ -119,10 +117,10 @@ class Publication:
             f"CREATE PUBLICATION {self.quoted} {listed and f'FOR TABLE {listed}'}{options};"
             f" COMMENT ON PUBLICATION {self.quoted} IS '{_CREATED}'"
         )
-        self.adopted = None
+        self.original_comment = None
         self._ask(f"SET lock_timeout = {LOCK_MS}")
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Read which tables are published, and what of them."""
         if self.version >= WITH_GENERATED:
             sending = "SELECT FROM pg_publication WHERE pubname = %s AND pubgencols = 's'"
@@ -176,7 +174,7 @@ class Publication:
 
     def send_generated(self) -> bool:
         """Send stored generated columns, unless an administrator has decided what is sent."""
-        return self.adopted is None and self._alter(f"SET {_GENERATED}")
+        return self.original_comment is None and self._alter(f"SET {_GENERATED}")
 
     def blocked(self) -> list[BlockedTable]:
         """Return the tables whose updates and deletes fail because they are published."""
@@ -196,7 +194,7 @@ class Publication:
 
     def keep(self, tables: Collection[Name]) -> None:
         """Publish only these tables: PostgreSQL refuses updates of a published table that has lost
-        its key. Call `look` before."""
+        its key. Call `refresh` before."""
         left_out = set()
         self.tables = {name: oid for name, oid in self._published.items() if name in tables}
         for name in sorted(self._published.keys() - tables):
@@ -238,9 +236,11 @@ class Publication:
         rows = msgspec.json.decode(text.removeprefix(_MARK), type=_SAVED) if is_ours else []
         self.comment = text
         if is_ours:
-            self.adopted = next((key[0] for _, _, oid, key, _ in rows if oid == _ADOPTED), None)
+            self.original_comment = next(
+                (key[0] for _, _, oid, key, _ in rows if oid == _ADOPTED), None
+            )
         else:
-            self.adopted = text if comments and text != _CREATED else None
+            self.original_comment = text if comments and text != _CREATED else None
         stamps = {
             (schema, table): msgspec.json.decode(key[0], type=CatalogFingerprint)
             for schema, table, oid, key, _ in rows
@@ -256,8 +256,8 @@ class Publication:
         """Write the comment."""
         self.saved = dict(basis)
         rows: list[tuple[object, ...]] = []
-        if self.adopted is not None and basis:
-            rows.append((*min(basis), _ADOPTED, [self.adopted], []))
+        if self.original_comment is not None and basis:
+            rows.append((*min(basis), _ADOPTED, [self.original_comment], []))
         for name, (oid, key, columns, stamp) in sorted(basis.items()):
             if stamp is not None:
                 rows.append((*name, _STAMPED, [msgspec.json.encode(stamp).decode()], []))

@@ -5,9 +5,8 @@ chunks between its transactions. The slot is confirmed up to the last commit in 
 the end of the server's log while tables are quiet, so that the server keeps no more log than
 needed.
 
-A mark is the numbered resume state that the change feed stores with its records. The output is
-settled once the stream is past all that the feed has. The table watch compares the catalog with
-the `basis`, the definitions that the feed's rows match. `PutBack` means a restored server.
+The output is settled once the stream is past all that the feed has. The table watch compares the
+catalog with the `basis`, the definitions that the feed's rows match.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ from aegis_cluster.cdc.postgres.snapshot import (
 )
 from aegis_cluster.cdc.postgres.stream import PREFIX, ChangeStream, PutBack
 from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
-from aegis_cluster.cdc.postgres.table_watch import LOOK_S, TableWatch
+from aegis_cluster.cdc.postgres.table_watch import CATALOG_INTERVAL_S, TableWatch
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
     NEW_FEED_ADVICE,
@@ -304,9 +303,11 @@ class PostgresReader:
             client_encoding=rows_encoding(self._control),
         )
         self._slot_stream = SlotStream(replication, self._slot, options)
-        self._look_at_slot(self._slot_stream)
+        self._check_slot(self._slot_stream)
         # The feed may have these transactions, while other readers do not see them yet.
-        self._stream.given.update((int(xid), None) for (xid,) in self._ask(_WAITING, self._slot))
+        self._stream.delivered_xids.update(
+            (int(xid), None) for (xid,) in self._ask(_WAITING, self._slot)
+        )
         self._reading = connect_reader(self._options.dsn)
         self._snapshots.begin(self._reading, self._rows_max)
 
@@ -325,7 +326,7 @@ class PostgresReader:
                 self._step(self._slot_stream)
             except PutBack:
                 self._start_over(self._slot_stream)
-        elif self._output.has(self._output.progress.number):
+        elif self._output.is_committed(self._output.progress.number):
             self._create_slot()
         else:
             time.sleep(LINGER_S)  # until the feed has the first mark
@@ -341,7 +342,7 @@ class PostgresReader:
         if stream.is_between_transactions:
             if output.is_settled:
                 snapshots.take_requests()
-                self._watch.look()
+                self._watch.check_if_due()
             snapshots.begin_next()
             if snapshots.is_reading_whole:
                 return
@@ -443,14 +444,14 @@ class PostgresReader:
         )  # fmt: skip
         self._ask("SELECT pg_drop_replication_slot(%s)", self._slot)
 
-    def _look_at_slot(self, slot: SlotStream) -> RetainedLog | None:
+    def _check_slot(self, slot: SlotStream) -> RetainedLog | None:
         have = retained_log(self._ask, self._slot)
         slot.is_awaited = have is not None and have.is_standby
         return have
 
     def tend(self, keeps_max: int | None) -> str | None:
         """Drop the slot if it retains more WAL than `keeps_max`, or return a warning, if any."""
-        have = None if self._slot_stream is None else self._look_at_slot(self._slot_stream)
+        have = None if self._slot_stream is None else self._check_slot(self._slot_stream)
         if self._slot_stream is None or have is None:
             return None
         if not have.is_above(keeps_max):
@@ -511,7 +512,7 @@ class PostgresReader:
             return None
         positions = [output.next() for _ in range(count)]
         return BatchBoundary(
-            positions[0] if positions else output.position, unseen(self._ask, stream.given)
+            positions[0] if positions else output.position, unseen(self._ask, stream.delivered_xids)
         )
 
     def is_left(self) -> bool:
@@ -543,7 +544,7 @@ class PostgresReader:
             replace_warnings(self._blocked, remedies, log)
             self._guarded = transactions
         now = system.monotonic()
-        self._guard_at = now + max(GUARD_S, min((now - begun) / GUARD_SHARE, LOOK_S))
+        self._guard_at = now + max(GUARD_S, min((now - begun) / GUARD_SHARE, CATALOG_INTERVAL_S))
 
     def interrupt(self) -> None:
         """Cancel a statement that may take long. Another thread calls this."""

@@ -27,7 +27,6 @@ _SLOT: Final = (
 """The names of slots are shared by all databases of a server."""
 
 
-# An `Installation` lists the objects to remove; its `obstacle` says why that cannot be done now.
 def installation_in(dsn: str, database: str, slot: str) -> Installation:
     with _session(dsn, slot) as ask:
         readers = ask(_SLOT, slot)
@@ -65,11 +64,10 @@ def uninstall_from(dsn: str, slot: str) -> None:
 def _comment_to_keep(publication: Publication, ask: RunQuery) -> str | None:
     """Return the comment of an administrator's publication; None if it is a connector's."""
     publication.load()
-    # `adopted` is the comment that the publication had before a connector first used it.
-    if publication.adopted is not None:
-        return publication.adopted
+    if publication.original_comment is not None:
+        return publication.original_comment
     # Releases up to 0.5 do not store who has created it.
-    publication.look()
+    publication.refresh()
     for_all = ask("SELECT puballtables FROM pg_publication WHERE pubname = %s", publication.slot)
     is_narrowed = any(sent.is_narrowed for sent in publication.sent.values())
     return "" if is_narrowed or for_all == [(True,)] else None

@@ -3,9 +3,8 @@
 Each column has one of the `writers`, and each table a template for its rows. If a writer cannot
 write a value, `types` and `envelope` write the row, which is slower and gives the same values.
 
-That form is Debezium's JSON envelope. `UNCHANGED` is a TOAST value that was not sent. `Fragments`
-are the parts of many rows' JSON: bytes that all share, or a list with those of each row. A
-`moment` has the fields that all changes of one transaction share.
+The feed stores them in Debezium's JSON envelope. `Fragments` are the parts of many rows' JSON:
+bytes that all share, or a list with those of each row.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Changes of one kind to one table, whose rows are written together, by column.
-
-An envelope is a change's JSON in Debezium format. A `TransactionFields` has the LSN, time and id of
-its transaction, and `as_last` flags the last change of that transaction.
-"""
+"""Changes of one kind to one table, whose rows are written together, by column."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ That happens with transactions that wait for a standby.
 A table without a key is read as a whole under one snapshot, and later changes that the snapshot saw
 are skipped.
 
-Progress is stored as a mark, in the same log entry (frame) of the change feed as the rows.
+Progress is stored as a mark, in the same frame of the change feed as the rows.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Captures PostgreSQL by a logical replication slot, with the plugin `pgoutput`.
 
 `reader` does the work in a thread. This module connects it to the connector.
-
-A `MarkToken` identifies resume state that the change feed has committed, after which the slot may
-advance.
 """
 
 from __future__ import annotations

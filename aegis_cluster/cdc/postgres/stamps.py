@@ -3,7 +3,7 @@
 A setting that was changed and changed back looks as before. But its row in the catalog has
 another id, or was written by another transaction (`xmin`). A table's `CatalogFingerprint` has these
 numbers, so it also shows what has happened between two comparisons, or while no connector ran.
-"Stamp" is short for such a fingerprint, and the feed is the topic of the captured changes.
+"Stamp" is short for such a fingerprint.
 """
 
 from __future__ import annotations

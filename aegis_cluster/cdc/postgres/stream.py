@@ -4,8 +4,7 @@ The position of a change is the LSN of its transaction's commit, and its place i
 transaction that is *streamed* before its commit is written to a file, which is read once it commits
 and deleted if it rolls back. So a large transaction takes disk space and no memory.
 
-A run collects changes of one kind to one table, to encode them together. A `TransactionFields` has
-the fields that a transaction's changes share. `UNCHANGED` is a TOAST value that was not sent.
+A run collects changes of one kind to one table, to encode them together.
 """
 
 from __future__ import annotations
@@ -104,13 +103,13 @@ class ChangeStream:
         self.reached: tuple[bytes, int] | None = None
         self.end_lsn = 0
         """The LSN after the last complete transaction."""
-        self.returned: set[int] = set()
+        self.changed_tables: set[int] = set()
         """Tables whose changes were returned."""
         self.partial: set[int] = set()
         """Tables in which a row got another key and was not sent completely."""
         self.unwanted: set[int] = set()
         """Tables whose changes are skipped, but counted, so that positions stay the same."""
-        self.given: OrderedDict[int, None] = OrderedDict()
+        self.delivered_xids: OrderedDict[int, None] = OrderedDict()
         """The ids of the last transactions whose changes were returned."""
         self.awaited = 0
         """The LSN of the feed's last commit, if the slot has not confirmed it; 0: there is none.
@@ -219,7 +218,7 @@ class ChangeStream:
         if is_watched or oid in self.unwanted or not 0 < width == len(table.names):
             return None
         if name not in self._runs:
-            self.returned.add(oid)
+            self.changed_tables.add(oid)
             self._runs[name] = ChangeRun(table, op, key_only=key_only)
         return self._runs[name]
 
@@ -261,9 +260,9 @@ class ChangeStream:
             return
         if self.out and self.out[-1].position[0] == begin.lsn:
             self.out[-1].as_last()
-        self.given[begin.xid] = None
-        if len(self.given) > REMEMBERED:
-            self.given.popitem(last=False)
+        self.delivered_xids[begin.xid] = None
+        if len(self.delivered_xids) > REMEMBERED:
+            self.delivered_xids.popitem(last=False)
         if self._message is not None:
             self.reached = (self._message, begin.lsn)
             self._message = None
@@ -322,7 +321,7 @@ class ChangeStream:
         key_only: bool = False,
     ) -> None:
         table, begin = self._table(oid)
-        self.returned.add(oid)
+        self.changed_tables.add(oid)
         position = begin.lsn, self._sequence
         # Skipped changes count too, so that positions never depend on the settings.
         self._sequence += 1

@@ -2,7 +2,6 @@
 
 A basis (`TableVersion`) is a table's oid, key and columns. Its stamp has the versions of its system
 catalog rows, which reveal changes that the replication stream does not send (a `MissedChanges`).
-Heirs are inheritance children, and the feed is the topic that gets the changes.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ _NO_TABLE: Final = (
     "no table that can be captured: the connector's user has to own the tables and see all their"
     " rows, and each needs a primary key or REPLICA IDENTITY FULL"
 )
-HIDDEN: Final = (
+HIDDEN_BY_ROW_SECURITY: Final = (
     "has row security, which may hide rows from the connector's user. Let it see all (ALTER ROLE …"
     " BYPASSRLS)."
 )
@@ -130,7 +129,7 @@ class SystemCatalog:
         is_quiet: bool = False,
     ) -> None:
         self._is_quiet = is_quiet
-        self.there: dict[Name, TableVersion] = {}
+        self.all_tables: dict[Name, TableVersion] = {}
         """All tables of the database, as last read."""
         self.present: set[Name] = set()
         """The tables to capture that exist, even if they cannot be captured."""
@@ -150,13 +149,13 @@ class SystemCatalog:
         self._types = TypeTable()
         self._known_types: set[int] = set()
 
-    def look(self) -> dict[Name, CapturedTable]:
+    def read_tables(self) -> dict[Name, CapturedTable]:
         """Read the publication and the list of tables, and return the wanted ones that can be
         captured."""
-        self._publication.look()
+        self._publication.refresh()
         tables: dict[Name, CapturedTable] = {}
         warnings: dict[str, str] = {}
-        self.there = {}
+        self.all_tables = {}
         self.present = set()
         self._sending = {}
         listed = [*map(_Listed._make, self._ask(_TABLES))]
@@ -173,7 +172,7 @@ class SystemCatalog:
             named = tuple(
                 column_name if generated else column for column_name, column, generated in columns
             )
-            self.there[name] = TableVersion(row.oid, tuple(row.key), named)
+            self.all_tables[name] = TableVersion(row.oid, tuple(row.key), named)
             reason = self._obstacle(row, sent) if self.is_wanted(name) else NOT_CHOSEN
             self._sending[row.oid] = PublishedColumns(
                 sent, tuple(row.key), (reason or "").rstrip(".")
@@ -222,8 +221,8 @@ class SystemCatalog:
             )
         if row.is_hidden and not (is_published and row.is_ours):
             return (
-                f"{HIDDEN} Without a superuser: ALTER TABLE {row.quoted} NO FORCE ROW LEVEL"
-                " SECURITY. Until then it is not captured."
+                f"{HIDDEN_BY_ROW_SECURITY} Without a superuser: ALTER TABLE {row.quoted} NO FORCE"
+                " ROW LEVEL SECURITY. Until then it is not captured."
             )
         if row.identity == "n" or (row.identity != "f" and not row.key):
             return (
@@ -238,7 +237,7 @@ class SystemCatalog:
                 f" run: ALTER TABLE {row.quoted} REPLICA IDENTITY DEFAULT."
             )
         publication = self._publication
-        may_send = publication.sends_generated or publication.adopted is None
+        may_send = publication.sends_generated or publication.original_comment is None
         if self._needs_generated(row) and not may_send:
             return (
                 "has REPLICA IDENTITY FULL and a generated column, so it is not captured:"
@@ -272,7 +271,7 @@ class SystemCatalog:
 
     def missing(self) -> list[str]:
         """Return the wanted tables that the database does not have."""
-        names = {*self.there, *self._descendants}
+        names = {*self.all_tables, *self._descendants}
         present = {f"{schema}.{table}" for schema, table in names}
         present |= {table for schema, table in names if schema == "public"}
         return sorted(set(self._wanted.named) - present)
@@ -292,11 +291,11 @@ class SystemCatalog:
             missing[0].rpartition(".")[2],
         ):
             which = f"partitions of {missing[0]!r}, which are captured by their own names"
-        hint = table_hint(missing[0], self.there)
+        hint = table_hint(missing[0], self.all_tables)
         return SourceError(f"The database {self.database} has {which}; {hint}")
 
     def catalog(self) -> Catalog:
-        """Describe the tables of the last `look` for the feed."""
+        """Describe the tables of the last `read_tables` for the feed."""
         return read_catalog(self._ask, self._sending)
 
     def traces(self) -> object:
@@ -307,11 +306,11 @@ class SystemCatalog:
         """Return the current tables, compared with earlier ones."""
         names = {basis.oid: name for name, basis in before.items()}
         return Tables(
-            {self.source(name): basis.named for name, basis in self.there.items()},
+            {self.source(name): basis.named for name, basis in self.all_tables.items()},
             {self.source(name): [basis.named] for name, basis in before.items()},
             {
                 self.source(name): self.source(names[basis.oid])
-                for name, basis in self.there.items()
+                for name, basis in self.all_tables.items()
                 if names.get(basis.oid, name) != name
             },
             catalog,

@@ -13,7 +13,7 @@ from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.connection import import_driver, rows_encoding
 from aegis_cluster.cdc.postgres.rows import parse_copy_line
 from aegis_cluster.cdc.postgres.snapshot import SnapshotTable, XidSnapshot
-from aegis_cluster.cdc.postgres.system_catalog import HIDDEN
+from aegis_cluster.cdc.postgres.system_catalog import HIDDEN_BY_ROW_SECURITY
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.errors import SourceError
 
@@ -119,8 +119,9 @@ class TableReader:
             "SELECT to_regclass(%s)::oid, row_security_active(%s::oid)", target.quoted, target.oid
         )
         if is_hidden:
-            # `HIDDEN` explains row security.
-            raise SourceError(f"The rows of table {target.quoted} cannot be read: it {HIDDEN}")
+            raise SourceError(
+                f"The rows of table {target.quoted} cannot be read: it {HIDDEN_BY_ROW_SECURITY}"
+            )
         key = [name for name, _ in target.key]
         self._describe(target)
         if oid != target.oid or [name for name, _ in target.key] != key:

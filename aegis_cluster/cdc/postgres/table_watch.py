@@ -5,8 +5,7 @@ from time to time, and at the start with the one that the last connector saved.
 
 A basis is the oid, key and columns that the change feed's rows match. It is void if those rows have
 to be truncated, and unsure if they may have unlisted columns. Its stamp has the versions of the
-table's system catalog rows. A mark is the resume state that the feed stores, with the tables that
-wait for snapshots (`asked`).
+table's system catalog rows.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.system_catalog import SystemCatalog
     from aegis_cluster.schemas.catalog import Catalog
 
-LOOK_S: Final = 5.0
+CATALOG_INTERVAL_S: Final = 5.0
 """The interval between comparisons with the catalog, in seconds."""
 SLOW_LOOK_S: Final = 0.25
 """A comparison that takes longer is not repeated before its time."""
@@ -86,7 +85,7 @@ class TableWatch:
             raise system_catalog.nothing(missing)
         else:
             publication.create(tables.values())
-            publication.look()
+            publication.refresh()
             self._number = publication.number()
             if publication.sends_generated:  # the tables have more columns now
                 tables = self._report({})
@@ -97,11 +96,10 @@ class TableWatch:
         """Read the tables, and notify the connector if they differ from the known ones."""
         system_catalog = self._system_catalog
         traces = self._system_catalog.traces()
-        tables = system_catalog.look()
+        tables = system_catalog.read_tables()
         self._check_publication()
         catalog = system_catalog.catalog()
-        # `there` has all tables of the database, as last read.
-        if catalog != self._reported_schema or system_catalog.there != known:
+        if catalog != self._reported_schema or system_catalog.all_tables != known:
             self._on_tables(system_catalog.since(known, catalog))
         has_some = any(
             table.parents or table.is_partitioned or any(column.members for column in table.columns)
@@ -113,14 +111,14 @@ class TableWatch:
 
     def reset(self) -> None:
         """Reset the basis to the current tables, before all rows are read."""
-        tables = self._system_catalog.look()
+        tables = self._system_catalog.read_tables()
         self._publish_only(tables)
         self.basis = {name: tables[name].basis for name in self._publication.tables}
         self._save(self.basis)
 
     def published(self, name: Name) -> None:
         """Note that the connector has published a table, which it reads next."""
-        tables = self._system_catalog.look()
+        tables = self._system_catalog.read_tables()
         self._publish_only(tables)
         have = self.basis.get(name)
         saved = self._publication.saved
@@ -174,15 +172,15 @@ class TableWatch:
         """Compare the tables now if one may have been altered."""
         if not self.is_sure and self._look_s < SLOW_LOOK_S:
             self.look_at = 0.0
-            self.look()
+            self.check_if_due()
 
-    def look(self) -> None:
+    def check_if_due(self) -> None:
         """Compare the tables with the catalog if it is time. The feed gets requests for snapshots
         once the stream has passed all earlier changes."""
         output = self._output
         publication = self._publication
         is_due = system.monotonic() >= self.look_at and output.progress.stage == DONE
-        to_save = self._unsaved is not None and output.has(self._unsaved)
+        to_save = self._unsaved is not None and output.is_committed(self._unsaved)
         if (is_due or to_save) and publication.number() != self._number:
             raise SourceUnavailable(f"The publication {publication.slot} was dropped.")
         if to_save:
@@ -191,8 +189,8 @@ class TableWatch:
         if not is_due:
             return
         begun = system.monotonic()
-        self.look_at = begun + LOOK_S
-        tables = self._report(self._system_catalog.there)
+        self.look_at = begun + CATALOG_INTERVAL_S
+        tables = self._report(self._system_catalog.all_tables)
         self._publish_only(tables)
         before = dict(self.basis)
         for name in sorted(before.keys() | tables.keys()):

@@ -16,14 +16,14 @@ from uuid import UUID
 from aegis_cluster.cdc.values import JsonText, or_text
 from aegis_cluster.wire.types import time_of_day
 
-FORMS: Final = (
+TEXT_FORMAT_SETTINGS: Final = (
     ("datestyle", "ISO,MDY"), ("timezone", "UTC"), ("intervalstyle", "postgres"),
     ("bytea_output", "hex"), ("extra_float_digits", "1"), ("client_encoding", "UTF8"),
 )  # fmt: skip
 """Settings that the text forms below need."""
 FIRST_USER_OID: Final = 16_384
 """The lowest id of a type that a database defines."""
-SESSION: Final = " ".join(f"-c {name}={value}" for name, value in FORMS)
+SESSION_OPTIONS: Final = " ".join(f"-c {name}={value}" for name, value in TEXT_FORMAT_SETTINGS)
 
 
 def _bytes(text: str) -> bytes:

@@ -1,7 +1,6 @@
 """A captured SQLite file: its connection, our tables in it, and the position in its log.
 
-The log is the table into which triggers write each change. With `void`, a table is truncated in the
-change feed before its rows are read again.
+With `void`, a table is truncated in the change feed before its rows are read again.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ class CapturedFile:
         )
         self.connection.text_factory = text_of
         self.schemas: dict[int, TableSchema] = {}
-        self.seen = 0
+        self.last_read_id = 0
         """The last id that was read from the log."""
         self.floor = max((point.position for point in points), default=(0, 0))
         """The feed's highest position. New changes are above it, and others are already in the
@@ -134,7 +133,7 @@ class CapturedFile:
 
     def next_position(self) -> tuple[int, int]:
         """Return a position above all earlier ones, and below the log's next entry."""
-        major = max(self.seen, self.floor[0])
+        major = max(self.last_read_id, self.floor[0])
         above = self.floor[1] if major == self.floor[0] else 1
         self._minor = max(self._minor, above) + 1
         self.floor = (major, self._minor)

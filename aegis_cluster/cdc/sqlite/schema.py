@@ -199,7 +199,7 @@ def trigger_names(table: str) -> dict[str, str]:
     return {kind: f"{PREFIX}_{kind}_{table}" for kind in ("bi", "ai", "bu", "au", "ad")}
 
 
-def first_name(trigger: str) -> str:
+def original_table_name(trigger: str) -> str:
     """Return the original name of a table from one of our triggers. Triggers keep their names when
     the table is renamed."""
     return trigger.removeprefix(f"{PREFIX}_").partition("_")[2]

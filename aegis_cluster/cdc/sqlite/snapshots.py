@@ -1,7 +1,7 @@
 """Reads the rows of SQLite tables in chunks, each at the end of the log.
 
-The log is the table into which triggers write changes. Each chunk has a mark with its range of
-keys, which the change feed stores with the rows, so that a snapshot resumes after a crash.
+Each chunk has a mark with its range of keys, which the change feed stores with the rows, so that a
+snapshot resumes after a crash.
 """
 
 from __future__ import annotations
@@ -189,8 +189,9 @@ class Snapshots:
 
     def _is_behind(self) -> bool:
         """Whether tables or rows have changed since the end of the log was read."""
-        # `NEW_ENTRIES_SQL` finds log entries after an id; `seen` is the last id that was read.
-        is_changed = self._file.one(f"{NEW_ENTRIES_SQL} LIMIT 1", self._file.seen) is not None
+        is_changed = (
+            self._file.one(f"{NEW_ENTRIES_SQL} LIMIT 1", self._file.last_read_id) is not None
+        )
         return is_changed or self._file.pragma("schema_version") != self._file.schema_version
 
     def _read_change(self, table: TableSchema, row: RowImage) -> RowChange:
@@ -211,4 +212,4 @@ class Snapshots:
         return SnapshotProgress(table.name, done, estimate, len(pending) - 1)
 
     def token(self) -> ConfirmToken:
-        return ConfirmToken(self._file.seen, self._done)
+        return ConfirmToken(self._file.last_read_id, self._done)

@@ -369,7 +369,7 @@ class _Database:
             if changes:
                 changes[-1] = replace(changes[-1], is_last=True)
         if rows:
-            self._file.seen = rows[-1][0]
+            self._file.last_read_id = rows[-1][0]
         if drained and not self._snapshots.pending:
             self._data_version = data_version
         more = bool(self._snapshots.pending) or not drained
@@ -384,7 +384,7 @@ class _Database:
             # The id of a removed candidate may be used again, since it was never a position.
             f"SELECT {columns} FROM {LOG} WHERE id > ? AND id <= ? AND op <> '{CANDIDATE}'"
             " ORDER BY id LIMIT ?",
-            self._file.seen, self._group_end or _ID_MAX, self._rows_max,
+            self._file.last_read_id, self._group_end or _ID_MAX, self._rows_max,
         )  # fmt: skip
         logged = []
         size = 0
@@ -443,7 +443,7 @@ class _Database:
 
     def room_after(self, end: int, count: int) -> BatchBoundary | None:
         """Reserve `count` positions once all changes up to `end` were returned; else None."""
-        if self._file.seen < end or self._snapshots.pending or self.consistency() is None:
+        if self._file.last_read_id < end or self._snapshots.pending or self.consistency() is None:
             return None
         positions = [self._file.next_position() for _ in range(count)]
         return BatchBoundary(positions[0] if positions else self._file.floor)
@@ -457,7 +457,7 @@ class _Database:
             return None
         # New triggers may have logged a request for a snapshot.
         if self._file.one(
-            f"{NEW_ENTRIES_SQL} AND op IN ('{START}', '{GONE}') LIMIT 1", self._file.seen
+            f"{NEW_ENTRIES_SQL} AND op IN ('{START}', '{GONE}') LIMIT 1", self._file.last_read_id
         ):
             return None
         return ConsistentPoint(frozenset(table.name for _, table in self._snapshots.pending))

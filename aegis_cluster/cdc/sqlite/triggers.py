@@ -29,9 +29,9 @@ from aegis_cluster.cdc.sqlite.schema import (
     blind_spots,
     columns_max,
     describe,
-    first_name,
     late_triggers,
     leads_back,
+    original_table_name,
     rows_sql,
     trigger_sql,
     triggers_on,
@@ -83,8 +83,7 @@ class Triggers:
         self._on_tables(reported)
         for table in there:  # after a rename, another table may need the names of its triggers
             triggers = triggers_on(self._file.connection, table.name)
-            # `first_name` is the name that the table had when the trigger was created.
-            self._create((), [name for name in triggers if first_name(name) != table.name])
+            self._create((), [name for name in triggers if original_table_name(name) != table.name])
         chosen = {table.name: table for table in there if self._file.is_wanted(table.name)}
         renumbered = self._renumbered(chosen.values())
         left_out = {
@@ -228,7 +227,7 @@ class Triggers:
         state `ordered` was written without this check, so all of it may have them."""
         if self._file.state(_ORDERED) is None:
             return True
-        after = max(self._file.seen, self._file.floor[0])
+        after = max(self._file.last_read_id, self._file.floor[0])
         return (
             self._file.one(f"{NEW_ENTRIES_SQL} AND schema = ? LIMIT 1", after, schema) is not None
         )
@@ -243,10 +242,10 @@ def tables_in(file: CapturedFile, there: Sequence[TableSchema], known: Mapping[s
     for table in map(file.schema, sorted(schemas)):
         before.setdefault(file.source(table.name), []).append(table.columns)
     renamed = {
-        file.source(table.name): file.source(first_name(trigger))
+        file.source(table.name): file.source(original_table_name(trigger))
         for table in there
         for trigger in triggers_on(file.connection, table.name)
-        if first_name(trigger) != table.name
+        if original_table_name(trigger) != table.name
     }
     now = {file.source(table.name): table.columns for table in there}
     return Tables(now, before, renamed)

@@ -16,7 +16,7 @@ from uuid import UUID
 import msgspec
 
 from aegis_cluster.cdc.names import quoted
-from aegis_cluster.cdc.postgres.types import FORMS
+from aegis_cluster.cdc.postgres.types import TEXT_FORMAT_SETTINGS
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import JsonText
@@ -140,8 +140,9 @@ class PostgresTarget(HasAddress, Target):
     def __init__(self, dsn: str, *, schema: str = SEARCH_PATH, triggers: bool = False) -> None:
         self._address = Address(dsn, True, explicit_schema(schema))
         self._triggers = triggers
-        # `FORMS` are session settings that fix the text formats of values.
-        self._database = Postgres(Address(dsn, True), "aegis cdc mirror", dict(FORMS))
+        self._database = Postgres(
+            Address(dsn, True), "aegis cdc mirror", dict(TEXT_FORMAT_SETTINGS)
+        )
         self._given = schema
         self._schema = schema
         """The schema of the offsets, and of new tables."""

@@ -2,9 +2,6 @@
 
 Changes that lead from one valid state to another may pass through states that a constraint rejects,
 as when two rows swap a unique value. In `in_any_order`, such a row is set aside until the end.
-
-A target is the database that is written to, and a mirror applies a change feed to one. `UNCHANGED`
-is a TOAST value that PostgreSQL has left out of a change.
 """
 
 from __future__ import annotations
@@ -65,7 +62,6 @@ class RowWriter:
             self._aside.pop(repr((table, key)), None)
         where, values = self._where(table, key)
         if is_exact and (spelled := {n: v for n, v in key.items() if isinstance(v, _SPELLED)}):
-            # `bound` returns the SQL placeholders and their parameters.
             placeholders, more = self._target.bound(table, spelled)
             same = map(self._target.same_text.format, map(quoted, spelled), placeholders)
             where = " AND ".join([where, *same])
@@ -116,7 +112,6 @@ class RowWriter:
         elif new_key != key:
             self._update(table, new_key, key)
         known = {name: value for name, value in row.items() if value is not UNCHANGED}
-        # `spelled` normalizes the case of a name as the target does.
         names = {*map(self._target.spelled, known)}
         known |= {n: value for n, value in before.items() if self._target.spelled(n) not in names}
         self._aside[repr((table, new_key))] = table, known, new_key

@@ -68,7 +68,6 @@ class SQLiteTarget(HasAddress, Target):
     def __init__(self, path: str | Path) -> None:
         self._path = path
         self._address = Address(os.fsdecode(path), False)
-        # `place` is the file's path.
         self._database = SQLite(self._address.place, timeout=10, check_same_thread=False)
         self._known: dict[str, _TargetTable] = {}
         self._declared: Mapping[str, str] = {}

@@ -1,7 +1,4 @@
-"""The interface between a mirror and its target database, with the parts that all targets share.
-
-A mirror applies a change feed, the topic of one database's changes, to another database.
-"""
+"""The interface between a mirror and its target database, with the parts that all targets share."""
 
 from __future__ import annotations
 

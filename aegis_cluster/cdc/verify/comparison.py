@@ -1,9 +1,7 @@
 """Reads tables, feed and mirrors between two checkpoints, and compares their rows.
 
 At a checkpoint, the change feed has all that the database had committed. Its `given` names those
-transactions, and its `passes` say when tables with unlogged changes were last rescanned. A mirror
-is a database to which the feed is applied. A suspect is a row that differs, unless a change between
-the checkpoints explains it.
+transactions, and its `passes` say when tables with unlogged changes were last rescanned.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.cdc.feed_follower import LOOK_S
+from aegis_cluster.cdc.feed_follower import POLL_INTERVAL_S
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.cdc.verify import spill
 from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint, feed_ends
@@ -76,7 +74,7 @@ class Comparison:
         self.feed = source.name
         # Filters and masks columns as the connector does.
         self._tracker = tracker
-        self.link = link
+        self.connector = link
         self.config = config
         self._on_progress = on_progress
         self.live = SourceTables(source, config.rows_per_second)
@@ -89,7 +87,6 @@ class Comparison:
         self._unanswered: str | None = None
         """Why a checkpoint is missing. No difference is certain then."""
 
-    # `ComparedTable` is a table under comparison. Its `live` is the definition in the database.
     async def open(
         self, tables: Sequence[ComparedTable], targets: Sequence[tuple[Target, Sequence[str]]]
     ) -> None:
@@ -122,7 +119,7 @@ class Comparison:
         if self._unanswered is None:
             await self.report(VerifyProgress("waiting for the connector"))
             try:
-                return await self.link.checkpoint()
+                return await self.connector.checkpoint()
             except Unanswered as error:
                 self._unanswered = str(error)
         return VerifyCheckpoint(await self.feed_ends())
@@ -149,7 +146,7 @@ class Comparison:
         unsure = {}
         for table in tables:
             # With `insist`, the check of visibility retries and may take a short lock.
-            sees = partial(self.live.sees, table.live, start.given, insist=is_last)
+            sees = partial(self.live.sees, table.definition, start.given, insist=is_last)
             if not self._unanswered and not await sees():
                 unsure[table.number] = _UNSEEN
             results[table.number] = await self._read(table, start)
@@ -161,9 +158,9 @@ class Comparison:
         again = []
         for table in tables:
             doubt = self._unanswered
-            if now.get(table.live.name) != table.live[:3]:
+            if now.get(table.definition.name) != table.definition[:3]:
                 doubt = ALTERED
-            name = table.live.source.full_name
+            name = table.definition.source.full_name
             if start.passes.get(name) != end.passes.get(name):
                 unsure[table.number] = _CASCADES
             if await run(
@@ -187,7 +184,7 @@ class Comparison:
                 await subscriber.seek(partition, Offset.at(offset))
             while done < total:
                 records: list[Any] = []
-                messages = await subscriber.poll(POLL_RECORDS, timeout=LOOK_S)
+                messages = await subscriber.poll(POLL_RECORDS, timeout=POLL_INTERVAL_S)
                 if not messages:
                     await self.feed_ends()  # unlike a poll, this fails if the cluster stays away
                 for message in messages:
@@ -206,7 +203,7 @@ class Comparison:
     async def _read(self, table: ComparedTable, start: VerifyCheckpoint) -> list[TableComparison]:
         """Read a table and its mirrors. A result has a reason if its rows were not compared."""
         run = self.worker.run
-        name = table.live.source.full_name
+        name = table.definition.source.full_name
         results = [TableComparison(name)]
         copies: list[FeedRows | MirrorRows] = [self.feed_rows]
         for mirror in self.mirrors:
@@ -219,10 +216,12 @@ class Comparison:
         try:
             for copy in copies:
                 await run(copy.begin, table)
-            async for chunk in self.live.chunks(table.live):
+            async for chunk in self.live.chunks(table.definition):
                 await run(self._add, table, chunk, copies)
                 done += len(chunk)
-                await self.report(VerifyProgress(f"reading {name}", done, table.live.estimate))
+                await self.report(
+                    VerifyProgress(f"reading {name}", done, table.definition.estimate)
+                )
         except Unreadable as error:
             return [replace(result, reason=str(error)) for result in results]
         for copy in copies:
@@ -235,7 +234,7 @@ class Comparison:
         self, table: ComparedTable, chunk: Sequence[Change], copies: Sequence[FeedRows | MirrorRows]
     ) -> None:
         records: list[Record] = []
-        for change in self._tracker.tracked(SourceBatch(chunk)).changes:
+        for change in self._tracker.apply(SourceBatch(chunk)).changes:
             if change.failure is not None:
                 raise Unreadable(f"A row cannot be read: {change.failure}")
             key = change.record_key
@@ -247,7 +246,7 @@ class Comparison:
     async def _read_mirror(self, mirror: MirrorRows, table: ComparedTable, total: int) -> None:
         rate = self.config.rows_per_second
         done = 0
-        step = f"reading {table.live.source.full_name} in {mirror.name}"
+        step = f"reading {table.definition.source.full_name} in {mirror.name}"
         async for chunk in self.worker.paced(mirror.read(table, chunk_rows(rate)), rate):
             done += len(chunk)
             await self.report(VerifyProgress(step, done, total))
@@ -258,13 +257,13 @@ class Comparison:
         """Wait until a mirror has passed a checkpoint. Returns None if it does not copy the
         table."""
 
-        def look() -> dict[int, int] | None:
+        def read_offsets() -> dict[int, int] | None:
             with mirror.target.reading():
                 return mirror.offsets(table)
 
-        result = TableComparison(table.live.source.full_name, mirror.name)
+        result = TableComparison(table.definition.source.full_name, mirror.name)
         until = system.monotonic() + self.config.wait_s
-        while (offsets := await self.worker.run(look)) is not None:
+        while (offsets := await self.worker.run(read_offsets)) is not None:
             ends = enumerate(start.offsets)
             behind = sum(max(0, end - offsets.get(partition, 0)) for partition, end in ends)
             if not behind:

@@ -6,8 +6,6 @@ the one that the feed had before the table was read. While the feed is replayed 
 clear each suspect whose state the feed reaches.
 
 A suspect is `UNSETTLED` if retention may explain it. Tags name the types that JSON lacks.
-
-`spill` is the connection to the temporary SQLite file. "Live" rows are read from the source tables.
 """
 
 from __future__ import annotations
@@ -76,12 +74,11 @@ class FeedRows:
     cut: the partitions whose first records were removed.
     """
 
-    # `ComparedTable` is a table under comparison. Its `live` is the definition in the database.
     def __init__(
         self, spill: sqlite3.Connection, tables: Iterable[ComparedTable], cut: Iterable[int]
     ) -> None:
         self._spill = spill
-        self._tables = {table.live.name: table for table in tables}
+        self._tables = {table.definition.name: table for table in tables}
         self._cut = {table.number: {*cut} for table in self._tables.values()}
         """For each table, the partitions that may lack some of its rows."""
         self._others: dict[tuple[tuple[str, ...], int], bool] = {}
@@ -180,7 +177,7 @@ class FeedRows:
 
     def add(self, table: ComparedTable, rows: Sequence[Record]) -> None:
         """Add rows that were read from the table."""
-        if table.live.key:  # a row that has moved may be read twice
+        if table.definition.key:  # a row that has moved may be read twice
             self._spill.executemany(
                 "INSERT OR REPLACE INTO live VALUES (?, ?, ?)",
                 [(table.number, key, _row(table, row["after"])) for _, key, row in rows],

@@ -156,7 +156,6 @@ class Holds:
                 break
             else:
                 if count:
-                    # `COMPLETE` marks a consistent point at which no table is incomplete.
                     await send(SourceBatch(batch.changes[:count], consistency=COMPLETE))
                     batch = replace(batch, changes=batch.changes[count:])
                 hold.reached.set()

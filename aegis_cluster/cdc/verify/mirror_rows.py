@@ -1,10 +1,10 @@
 """Compares the rows of a mirror with those of the tables, and deletes its extra ones.
 
-A mirror applies the change feed to a target database. A target has types of its own, so it converts
-each row of a table to what it would have stored. Rows of the table count +1 and rows of the mirror
--1; what does not add up to zero differs. The mirror is read after it has passed the first
-checkpoint, a point at which the feed had caught up with its source. Keys that the feed has changed
-between the two checkpoints are left out, since the mirror writes these rows anew.
+A target has types of its own, so it converts each row of a table to what it would have stored. Rows
+of the table count +1 and rows of the mirror -1; what does not add up to zero differs. The mirror is
+read after it has passed the first checkpoint, a point at which the feed had caught up with its
+source. Keys that the feed has changed between the two checkpoints are left out, since the mirror
+writes these rows anew.
 """
 
 from __future__ import annotations
@@ -49,7 +49,6 @@ class MirrorRows:
     ) -> None:
         self.name = f"./{FEED}" if target.name == FEED else target.name
         self.target = target
-        # `ComparedTable` is a table under comparison. Its `live` is the definition in the database.
         self.tables: dict[tuple[str, str], ComparedTable] = {}
         """The tables that are being compared."""
         self.emptied: set[int] = set()
@@ -74,14 +73,14 @@ class MirrorRows:
     def offsets(self, table: ComparedTable) -> dict[int, int] | None:
         """Return the next offset that is applied to a table, by partition. None: the target has
         only other tables of the feed. The caller has a transaction."""
-        if not is_table(table.live.source, self._copied):
+        if not is_table(table.definition.source, self._copied):
             return None  # the target keeps the offsets of tables that it has copied once
         offsets: dict[int, int] = {}
         has_others = False
         for (key, partition), offset in self.target.offsets(self._feed).items():
             if partition < 0:
                 continue
-            if is_table(table.live.source, [key[len(self._feed) + 1 :] or "*"]):
+            if is_table(table.definition.source, [key[len(self._feed) + 1 :] or "*"]):
                 offsets[partition] = max(offset, offsets.get(partition, 0))
             else:
                 has_others = True
@@ -91,10 +90,12 @@ class MirrorRows:
 
     def begin(self, table: ComparedTable) -> None:
         """Begin to compare a table."""
-        self.tables[table.live.name] = table
+        self.tables[table.definition.name] = table
         self.emptied.discard(table.number)
         with self.target.reading():
-            self._present[table.number] = self.target.present(table.live.name[1], _names(table))
+            self._present[table.number] = self.target.present(
+                table.definition.name[1], _names(table)
+            )
         self._spill.execute(f"DELETE FROM {self._rows}")
         for name in (self._wrong, self._moved):
             self._spill.execute(f"DELETE FROM {name} WHERE tbl = ?", (table.number,))
@@ -109,10 +110,10 @@ class MirrorRows:
         present = self._present[table.number]
         with self.target.reading():
             # A source table of the same name in another schema may own the target's table.
-            if other_owner(self.target, self._feed, table.live.source) is not None:
+            if other_owner(self.target, self._feed, table.definition.source) is not None:
                 return  # the mirror has no row of this table
             if present:
-                for chunk in self.target.pieces(table.live.name[1], present, rows_max):
+                for chunk in self.target.pieces(table.definition.name[1], present, rows_max):
                     rows = [dict(zip(present, values, strict=True)) for values in chunk or ()]
                     self._count(table, rows, -1, [None] * len(rows))
                     yield chunk
@@ -137,7 +138,7 @@ class MirrorRows:
         if present and rows:
             given = [{name: row.get(name) for name in present} for row in rows]
             with self.target.reading():
-                stored = self.target.stored(table.live.name[1], given)
+                stored = self.target.stored(table.definition.name[1], given)
         return [
             dict(zip(present, values, strict=True))
             | {name: _plain(row[name]) for name in lacking if row.get(name) is not None}
@@ -168,8 +169,8 @@ class MirrorRows:
             if table is not None and record[2]["op"] == "t":
                 self.emptied.add(table.number)
             elif table is not None:
-                rows.setdefault(table.live.name, []).extend(
-                    {name: row.get(name) for name in table.live.key or table.columns}
+                rows.setdefault(table.definition.name, []).extend(
+                    {name: row.get(name) for name in table.definition.key or table.columns}
                     for row in _rows_in(record)
                 )
         for name, changed in rows.items():
@@ -189,7 +190,7 @@ class MirrorRows:
     def suspects(self, table: ComparedTable) -> Iterator[DifferingRow]:
         """Yield the rows that differ."""
         for key, live, had, more, less, record_key in self._differing(table):
-            shown = dict(zip(table.live.key or table.columns, _unpacked(key), strict=True))
+            shown = dict(zip(table.definition.key or table.columns, _unpacked(key), strict=True))
             shown = json.loads(record_key or encode_row_key(shown))
             if live and had:
                 columns = differing_columns(table.columns, _unpacked(live), _unpacked(had))
@@ -208,15 +209,15 @@ class MirrorRows:
 
         target: a clone in its transaction. All changes that it has were noted.
         """
-        name = table.live.name[1]
-        if table.number in self.emptied or not target.present(name, table.live.key):
+        name = table.definition.name[1]
+        if table.number in self.emptied or not target.present(name, table.definition.key):
             return
-        if other_owner(target, self._feed, table.live.source) is not None:
+        if other_owner(target, self._feed, table.definition.source) is not None:
             return  # it has become another table's since it was read
         for packed, *_ in self._differing(table, " AND live IS NULL"):
             # A target takes `JsonText` as it is, whatever the column's type.
             values = (JsonText(v) if isinstance(v, str) else v for v in _unpacked(packed))
-            key = dict(zip(table.live.key, values, strict=True))
+            key = dict(zip(table.definition.key, values, strict=True))
             if None in key.values():
                 target.delete_equal(name, key)
                 continue
@@ -229,7 +230,7 @@ class MirrorRows:
 
 
 def _names(table: ComparedTable) -> list[str]:
-    return [*dict.fromkeys((*table.live.key, *table.columns))]
+    return [*dict.fromkeys((*table.definition.key, *table.columns))]
 
 
 def _rows_in(record: Record) -> Iterator[Mapping[str, Any]]:
@@ -244,8 +245,8 @@ def _plain(value: Any) -> Any:
 
 
 def _key(table: ComparedTable, row: Mapping[str, Any]) -> bytes:
-    if table.live.key:
-        return _packed([row.get(name) for name in table.live.key])
+    if table.definition.key:
+        return _packed([row.get(name) for name in table.definition.key])
     return _packed(digest_long_values(map(row.get, table.columns)))
 
 

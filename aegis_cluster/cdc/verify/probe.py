@@ -56,7 +56,6 @@ class SourceInspector(Protocol):
     def wants(self, source: ChangeSource) -> bool:
         """Whether a table of this name is to be captured, if it exists."""
 
-    # `given` describes the transactions that the change feed had when it had caught up.
     def sees(self, table: SourceTable, given: str, *, insist: bool) -> bool:
         """Whether readers of a table see all transactions that the feed had at a checkpoint: a
         server writes a commit to its log before others see it.

@@ -1,7 +1,6 @@
 """Repairs the copies that differ, and shows by another comparison that this has worked.
 
-A table's copies are its rows in the change feed, and in the databases to which that is applied
-(mirrors). The connector sends the differing rows (suspects) again, or takes a new snapshot.
+The connector sends the differing rows (suspects) again, or takes a new snapshot.
 """
 
 from __future__ import annotations
@@ -33,7 +32,6 @@ if TYPE_CHECKING:
 REQUEST_BYTES: Final = 1 << 19
 
 
-# `ComparedTable` is a table under comparison. Its `live` is the definition in the database.
 async def repair(
     comparison: Comparison,
     tables: Sequence[ComparedTable],
@@ -45,9 +43,9 @@ async def repair(
         wrong = [result for result in results[table.number] if result.wrong]
         if not wrong:
             continue
-        await comparison.report(VerifyProgress(f"repairing {table.live.source.full_name}"))
+        await comparison.report(VerifyProgress(f"repairing {table.definition.source.full_name}"))
         try:
-            await _mend(comparison, table, [comparison.copy_of(result) for result in wrong])
+            await _repair_table(comparison, table, [comparison.copy_of(result) for result in wrong])
             mended.append(table)
         except Unanswered as error:
             for result in wrong:
@@ -71,15 +69,14 @@ async def repair(
                 result.reason = after.reason
 
 
-async def _mend(
+async def _repair_table(
     comparison: Comparison, table: ComparedTable, copies: Sequence[FeedRows | MirrorRows]
 ) -> None:
     run = comparison.worker.run
-    whole = Snapshot(table.live.source.full_name)
+    whole = Snapshot(table.definition.source.full_name)
     config = comparison.config
-    if not table.live.key:  # its snapshot begins with a truncate
-        # `link` sends requests to the connector.
-        await comparison.link.ask(whole)
+    if not table.definition.key:  # its snapshot begins with a truncate
+        await comparison.connector.request(whole)
         return
     for copy in copies:
         if isinstance(copy, MirrorRows):
@@ -99,11 +96,11 @@ async def _mend(
     # Extra rows go first, since they may have unique values that others need.
     requests = keys(EXTRA) if is_many else keys(EXTRA, CHANGED, MISSING)
     while some := await run(next, requests, None):
-        await comparison.link.ask(
-            Resend(table.live.name, some, config.rows_per_second, config.wait_s)
+        await comparison.connector.request(
+            Resend(table.definition.name, some, config.rows_per_second, config.wait_s)
         )
     if is_many:
-        await comparison.link.ask(whole)
+        await comparison.connector.request(whole)
 
 
 async def _delete_extra(comparison: Comparison, mirror: MirrorRows, table: ComparedTable) -> None:
@@ -134,9 +131,8 @@ def _requests(suspects: Iterable[DifferingRow]) -> Iterator[dict[str, str | None
     size = 0
     for suspect in suspects:
         if suspect.key is not None and suspect.key not in keys:
-            # `typed` has the key's values with tags for the types that JSON lacks.
-            keys[suspect.key] = suspect.typed
-            size += len(msgspec.json.encode([suspect.key, suspect.typed]))
+            keys[suspect.key] = suspect.tagged_key
+            size += len(msgspec.json.encode([suspect.key, suspect.tagged_key]))
             if size > REQUEST_BYTES:
                 yield keys
                 keys = {}

@@ -23,7 +23,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.cdc.control_topic import POLL_S, known_topic_of, make_topic
 from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint
 from aegis_cluster.cdc.verify.holds import SnapshotPosition  # noqa: TC001 - msgspec reads it
-from aegis_cluster.cdc.verify.resend import BEHIND, resend
+from aegis_cluster.cdc.verify.resend import CONNECTOR_BEHIND, resend
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
@@ -145,14 +145,13 @@ class ConnectorLink:
         `ConfigError` if the connector has other settings for tables."""
         try:
             async with self._engine.cluster.delays.timeout(self._wait_s) as waiting:
-                return VerifyCheckpoint(*await self.ask(CatchUpRequest()))
+                return VerifyCheckpoint(*await self.request(CatchUpRequest()))
         except TimeoutError:
             if not waiting.expired():
                 raise
-            # `BEHIND` is the message for a connector that has not caught up in time.
-            raise Unanswered(_NO_CONNECTOR if self._is_silent else BEHIND) from None
+            raise Unanswered(_NO_CONNECTOR if self._is_silent else CONNECTOR_BEHIND) from None
 
-    async def ask(self, request: Request) -> Any:
+    async def request(self, request: Request) -> Any:
         """Return the result of a request. Raises the errors of `checkpoint`."""
         pauses = RetryDelays(_AGAIN)
         connector = self._connector
@@ -181,7 +180,7 @@ class ConnectorLink:
         self._is_silent = True
         topic = await make_topic(engine, self._feed)
         async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
-            # `moving` shifts a time by later quota throttling, which then causes no timeout.
+            # Throttling by a quota must not cause a timeout.
             moving = engine.cluster.delays.moving
             heard_at = moving(system.monotonic())
             repeat_at = 0.0

@@ -5,7 +5,7 @@ cannot put anything into the change feed that the table does not have. It looks 
 whole table, since a masked key cannot be looked up.
 
 Rows are sent at a checkpoint, when the feed has caught up with the database. The `watch` leaves out
-those that have changed since. `copies` are shadow tables of migrations, which are not captured.
+those that have changed since.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint
     from aegis_cluster.cdc.verify.probe import SourceTable
 
-BEHIND: Final = "The connector is behind or reads tables, for longer than `wait`."
+CONNECTOR_BEHIND: Final = "The connector is behind or reads tables, for longer than `wait`."
 
 
 async def resend(
@@ -57,7 +57,7 @@ async def resend(
                     async with asyncio.timeout(wait_s):  # 3.11's `wait_for` can drop a Ctrl-C
                         return await checkpoints.reach(rows, watch)
                 except TimeoutError:
-                    raise SourceError(BEHIND) from None
+                    raise SourceError(CONNECTOR_BEHIND) from None
 
             start = await send(())
             table = next((table for table in await live.tables() if table.name == name), None)
@@ -69,8 +69,7 @@ async def resend(
             size = 0
             try:
                 async for chunk in live.chunks(table):
-                    # `tracked` applies the filters and masks.
-                    for row in checkpoints.tracker.tracked(SourceBatch(chunk)).changes:
+                    for row in checkpoints.tracker.apply(SourceBatch(chunk)).changes:
                         if row.failure is not None:  # its key may be unknown, and look absent
                             raise Unreadable(row.failure)
                         if absent.pop(row.record_key, False) is not False:

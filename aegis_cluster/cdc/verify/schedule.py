@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
 
 KIND: Final = "verified"
-LOOK_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 UNKNOWN_S: Final = 3_600.0
 """The longest interval after a verification that could not compare everything."""
 TABLES_SHOWN: Final = 5
@@ -42,7 +42,7 @@ async def verify_regularly(
     state = connector.state
     is_known = False
     while True:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         if state.role != "running":
             is_known = False  # another connector may verify meanwhile
             continue

@@ -28,7 +28,7 @@ class ComparedTable(NamedTuple):
     """
 
     number: int
-    live: SourceTable
+    definition: SourceTable
     columns: tuple[str, ...]
     kinds: frozenset[str]
 
@@ -45,7 +45,7 @@ class DifferingRow(NamedTuple):
     shown: dict[str, Any]
     columns: tuple[str, ...]
     key: str | None
-    typed: str | None = None
+    tagged_key: str | None = None
     rows: int = 1
 
 

@@ -1,9 +1,4 @@
-"""Does the steps of one verification: choose the tables, compare them, and perhaps repair.
-
-Tables are compared with their change feed, and with the databases to which that is applied
-(mirrors). At a checkpoint the feed has caught up. Its `copies` are shadow tables of migrations,
-which are not captured. A table's `kinds` are the differences that its settings do not explain.
-"""
+"""Does the steps of one verification: choose the tables, compare them, and perhaps repair."""
 
 from __future__ import annotations
 
@@ -68,7 +63,7 @@ async def verify(
     listed = [*itertools.chain(*results.values())]
     listed += [TableComparison(name, reason=_GONE) for name in gone]
     listed += [
-        TableComparison(table.live.source.full_name, verdict=report.SKIPPED, reason=_FILTERED)
+        TableComparison(table.definition.source.full_name, verdict=report.SKIPPED, reason=_FILTERED)
         for table in plans
         if not table.kinds
     ]

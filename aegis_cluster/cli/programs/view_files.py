@@ -127,7 +127,7 @@ class GivenViews:
             return next(iter(view.unique_columns), None)
         with session_at(self.source) as session:
             try:
-                with session.explained():
+                with session.translating_errors():
                     outline = session.outline(view.whole_query)
             except SourceError:  # adding the view reports that
                 return None

@@ -55,7 +55,6 @@ class ProjectionContinuity:
             f"Projection {self._projection.name!r} stops, and its tables are unchanged."
             f" {status.reason} To build them from the events that are left, {HOW_TO_REBUILD}."
         )
-        # `next` is the checkpoint from which reading could go on.
         if status.next is not None:
             text += " To keep them and continue, call `accept_loss()`, or add --accept-loss."
         return OffsetOutOfRange(text, continuity=status.continuity)

@@ -32,7 +32,6 @@ from aegis_cluster.databases.catalog import (
 from aegis_cluster.databases.errors import error_line, is_driver_error, is_unavailable, sqlstate_of
 from aegis_cluster.event.projections.refill import refill
 
-# A `Key` names a database object and one part of its definition, such as a column or a grant.
 Layout: TypeAlias = dict[Key, str]
 """The digest of each part."""
 _IMPLICIT: Final = ""
@@ -119,7 +118,7 @@ class Rebuild:
         staged = self._catalog.named(self._catalog.objects(self._staged_schema))
         new = self._catalog.parts(staged.values())
         self._try_drop()
-        live = self._look(staged)
+        live = self._read_parts(staged)
         self._refuse_foreign(new, live)
         if not self._has_layout:
             self._old = self._guessed(new, live)
@@ -137,7 +136,7 @@ class Rebuild:
     def in_place(self, create: Callable[[], None]) -> Layout:
         """Call `drop` and `create`. Returns the new layout."""
         self._try_drop()
-        live = self._look(())
+        live = self._read_parts(())
         self._clear([])
         before = {*self._catalog.objects()}
         create()
@@ -162,14 +161,14 @@ class Rebuild:
         with suppress(CannotPreserve, NotImplementedError), rolled_back(self._execute):
             self._drop()
             left = {*self._catalog.objects()}
-            # An object is the oid of its catalog and its own. `RELATIONS` is the oid of `pg_class`.
+            # An object is the oid of its catalog and its own.
             written = {(RELATIONS, oid) for (oid,) in self._execute(WRITTEN_TABLES_SQL).fetchall()}
             self._dropped = {name for name, item in self._there.items() if item not in left}
             self._claimed = self._dropped | {
                 n for n, item in self._there.items() if item in written
             }
 
-    def _look(self, new: Collection[str]) -> dict[Key, DefinitionPart]:
+    def _read_parts(self, new: Collection[str]) -> dict[Key, DefinitionPart]:
         """Return the parts of the projection's objects, and of the views on them."""
         names = {*new, *(name for name, _ in self._old)}
         names |= {name for name in self._dropped if name.startswith(("table ", "sequence "))}
@@ -185,17 +184,16 @@ class Rebuild:
         if self._is_same_revision:
             return old
         tables = (key for key in live if key[0].startswith("table ") and not key[1])
-        # `made_by` is the transaction that has last changed a part.
-        births = {live[key].made_by for key in tables} - {None}
+        births = {live[key].changed_by_xid for key in tables} - {None}
         for key in {*new, *live}:
             if key not in live:
                 # A part's `step` is its kind, in the order in which parts are created.
                 if new[key].step != CreationOrder.GRANT or (key[0], "") not in live:
                     del old[key]
-            elif live[key].made_by in births:
+            elif live[key].changed_by_xid in births:
                 old[key] = live[key].digest
             elif key in new and not new[key].is_implicit:
-                old[key] = _UNKNOWN if live[key].made_by else live[key].digest
+                old[key] = _UNKNOWN if live[key].changed_by_xid else live[key].digest
         for name, what in [key for key in old if key[1].startswith("column ")]:
             for detail in ("default", "NOT NULL"):
                 if (key := (name, f"{detail} of {what.removeprefix('column ')}")) in live:
@@ -335,15 +333,14 @@ class Rebuild:
     def _welcome(self, objects: list[Object], live: Mapping[Key, DefinitionPart]) -> None:
         """Give objects that are new in this revision the old tables' owner, with the privileges
         that the owner's new objects get in this schema."""
-        # `make` is the statement that creates a part.
         owners = {
-            str(part.make).rpartition(" OWNER TO ")[2]
+            str(part.create_sql).rpartition(" OWNER TO ")[2]
             for (name, what), part in live.items()
             if what == "owner" and name.startswith("table ")
         }
         if len(owners) == 1:
             for part in self._catalog.parts(objects).values():
-                alter, _, owner = str(part.make).rpartition(" OWNER TO ")
+                alter, _, owner = str(part.create_sql).rpartition(" OWNER TO ")
                 if part.step == CreationOrder.OWNER and owner not in owners:
                     self._execute(f"{alter} OWNER TO {min(owners)}")
         for given in objects:

@@ -4,8 +4,6 @@ Only rows that differ are written, so readers do not wait, and publications and 
 others see only real changes. The projection's own triggers have had their effect on the copies.
 
 A *staged copy* is the table that a projection's rebuild has filled in a separate schema.
-`CannotPreserve` is raised if a foreign key, trigger or index prevents an exact copy without side
-effects.
 """
 
 from __future__ import annotations

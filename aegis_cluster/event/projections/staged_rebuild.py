@@ -37,7 +37,6 @@ class StagedRebuild:
         calls: TargetCalls,
         warning: RepeatedWarning,
     ) -> None:
-        # The target is the projection's database, and `calls` runs its blocking methods.
         self._target = target
         self._writer = writer
         self._calls = calls
@@ -73,7 +72,6 @@ class StagedRebuild:
             if self._writer.applied - before < few_events:
                 break
         try:
-            # `hold` locks out the other runners, which apply events to the old tables.
             await self._calls.retrying(self._target.hold, name, True)
             await catch_up()
             if why := await self._calls.retrying(self._try_switch):

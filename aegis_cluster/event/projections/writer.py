@@ -35,7 +35,7 @@ from aegis_cluster.event.projections.base import (
 from aegis_cluster.event.projections.dead_letters import Failed
 from aegis_cluster.event.projections.decoding import Decoding, types_in
 from aegis_cluster.event.projections.target_calls import is_configuration_error
-from aegis_cluster.event.target import ENDS_TRANSACTION, BuiltinTarget, Target, note_name
+from aegis_cluster.event.target import ENDS_TRANSACTION_MESSAGE, BuiltinTarget, Target, note_name
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
@@ -171,8 +171,7 @@ class ProjectionWriter:
         if isinstance(error, UnknownRelease):
             raise error
         failed = Failed.of(event, error)
-        # `ENDS_TRANSACTION` is the message for a projection that tries to end the transaction.
-        is_general = is_configuration_error(error) or str(error) == ENDS_TRANSACTION
+        is_general = is_configuration_error(error) or str(error) == ENDS_TRANSACTION_MESSAGE
         is_outage = isinstance(error, SourceUnavailable) or (
             is_driver_error(error) and is_unavailable(error)
         )

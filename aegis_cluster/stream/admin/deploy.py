@@ -62,7 +62,7 @@ from aegis_cluster.stream.node_specs import Source, WriteRows, WriteTable
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.repartition import WATERMARK_KIND, trace_of
 from aegis_cluster.stream.runtime.state_offsets import losses, read_entries
-from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
+from aegis_cluster.stream.runtime.stored_order import JOIN_BUFFER_KEY, holds_records
 from aegis_cluster.stream.tables.planner import with_repartitions
 from aegis_cluster.stream.tables.specs import TableSpec
 from aegis_cluster.stream.views.workspace import memory_of_each
@@ -241,8 +241,10 @@ class _Inspection:
         is_change = stored.is_deployed and comparison.deployment != stored
         if is_preview or is_change:
             report = await checked_sinks(comparison.topology, stored)
-            if report.blank:
-                comparison = await self._compare(frozenset(report.blank), is_preview=is_preview)
+            if report.missing_rows:
+                comparison = await self._compare(
+                    frozenset(report.missing_rows), is_preview=is_preview
+                )
             comparison.judge_sinks(report)
         await self._end_conversions(comparison)
         for name, topics in comparison.incomplete_sinks.items():
@@ -323,7 +325,7 @@ class _Inspection:
                 self._topology,
                 self._settings,
                 stored,
-                DeploymentStatus(is_finalized=may_add, blank=blank),
+                DeploymentStatus(is_finalized=may_add, missing_rows=blank),
             )
             await self._require_topics(comparison)
             new = comparison.deployment
@@ -474,8 +476,7 @@ class _Inspection:
         busy = set()
         if joins:
             for topic in sorted(topics):
-                # `RANKS` is the state key that shows whether a join still buffers records.
-                if any(map(holds_records, await self._app.saved(topic, RANKS))):
+                if any(map(holds_records, await self._app.saved(topic, JOIN_BUFFER_KEY))):
                     busy.add(topic)
         for partition, kept in (await self._offsets(topics - busy)).items():
             left = self._unprocessed(partition, kept)

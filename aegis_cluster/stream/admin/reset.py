@@ -6,10 +6,6 @@ unfinished, and no worker starts. So a call that was interrupted can simply be r
 The output steps of live (incrementally maintained) tables have to remember which rows their sinks
 have, to delete those that are gone. So a reset leaves their changelogs, and each task deletes the
 rest of its state there.
-
-The deployment is the application's stored topology. Its generation is its version, and its `floors`
-are the lowest offsets that tasks may still process, by log id. `is_guarded` keeps workers of
-release 0.4 away until the tables are rebuilt.
 """
 
 from __future__ import annotations
@@ -42,7 +38,7 @@ from aegis_cluster.stream.deployments.deployment import Deployment, topic_of
 from aegis_cluster.stream.deployments.gaps import gap_of
 from aegis_cluster.stream.running import durable_state_directory, state_directory
 from aegis_cluster.stream.runtime.state_offsets import read_entries
-from aegis_cluster.stream.topology import SINGLE
+from aegis_cluster.stream.topology import SINGLE_PARTITION
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import StartAt
@@ -98,10 +94,8 @@ async def reset_application(
     if keep_state and replace_rows:
         raise Misuse("A reset that keeps the state replaces no rows; give only one of the two.")
     app = await _Stopped.of(engine, application_id)
-    # `number` counts the stored deployments, so 0 means that there is none.
     if not (app.stored.number or app.committed or app.state_topics):
         raise GroupNotFound(f"There is no stream processor {app.id!r}.", group=app.id)
-    # `stored.tables` are the sources that are read as tables.
     tables = [topic for topic in app.sources if topic in app.stored.tables]
     positions = await app.offsets([t for t in app.sources if t not in tables], start)
     positions |= await app.offsets(tables, Offset.EARLIEST)
@@ -241,10 +235,10 @@ class _Stopped(Application):
         check_name("application_id", application_id)
         app = cls(engine, application_id)
         await app.require_no_workers()
-        await app._look()
+        await app._read_stored()
         return app
 
-    async def _look(self) -> None:
+    async def _read_stored(self) -> None:
         self.stored = await self.deployment()
         self.committed = await self.positions()
         read = sorted({*self.stored.sources, *(partition.topic for partition in self.committed)})
@@ -260,8 +254,7 @@ class _Stopped(Application):
         counts = {topic: len(self.logs([topic])) for topic in self.sources}
         most = max(counts.values(), default=0)
         for topic, name in self.names.possible_repartitions.items():
-            # `SINGLE` begins the name of a repartition into one partition.
-            if name.startswith(SINGLE):
+            if name.startswith(SINGLE_PARTITION):
                 counts[topic] = 1
         return tuple(
             step

@@ -36,7 +36,7 @@ async def skip_failure(engine: StreamingEngine, application_id: str, failure_id:
             " orders/0@17, or result-3fa9c2d41b07."
         )
     app = Application(engine, application_id)
-    # The deployment is the application's stored topology. Its `number` is 0 if there is none.
+    # The deployment is the application's stored topology.
     while failure_id not in (stored := await app.deployment()).skips:
         if not stored.number:
             raise GroupNotFound(f"There is no stream processor {app.id!r}.", group=app.id)

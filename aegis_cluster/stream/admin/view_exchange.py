@@ -27,7 +27,7 @@ from aegis_cluster.databases.errors import sqlstate_of
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.stream.sinks.sql_types import GUESSED, OWN
 from aegis_cluster.stream.sinks.table_writer import offsets_key
-from aegis_cluster.stream.tables.specs import ROW
+from aegis_cluster.stream.tables.specs import GENERATED_KEY
 from aegis_cluster.stream.views import replaced_views
 from aegis_cluster.stream.views.definitions import ViewName
 from aegis_cluster.stream.views.replaced_views import (
@@ -174,7 +174,7 @@ def _check_replaceable(execute: Execute, original: Relation) -> None:
     catalog = Catalog(execute, "pg_catalog")
     relations = [(RELATIONS, original.oid), *catalog.views_on([(RELATIONS, original.oid)])]
     for (name, what), part in catalog.parts(relations).items():
-        if part.make is None:
+        if part.create_sql is None:
             raise CannotPreserve(f"the {name} has a {what}; drop that, and create it again later")
     for name, (_, oid) in catalog.named(relations).items():
         is_owner, may_create = execute(_RIGHTS, [oid]).fetchone()
@@ -199,8 +199,8 @@ def _create_table(
     else:
         execute(f"CREATE TABLE {table} (LIKE {qualified(view.name)})")
     if not key:
-        execute(f"ALTER TABLE {table} ADD {quoted(ROW)} text")
-    columns = ", ".join(map(quoted, key or [ROW]))
+        execute(f"ALTER TABLE {table} ADD {quoted(GENERATED_KEY)} text")
+    columns = ", ".join(map(quoted, key or [GENERATED_KEY]))
     unique = f"CONSTRAINT {_KEY_PREFIX}{uuid4().hex} UNIQUE ({columns})"
     execute(f"ALTER TABLE {table} ADD {unique}, REPLICA IDENTITY FULL")
     _comment(execute, f"TABLE {table}", OWN)
@@ -252,9 +252,9 @@ def replace_view(address: str, application_id: str, view: ViewDefinition, loaded
             raise CannotPreserve("its definition has changed; start again")
         parts = _exchange(execute, original, "table")
         comments = (
-            part.make
+            part.create_sql
             for (_, what), part in parts.items()
-            if part.make and what.startswith(("comment on MATERIALIZED", "comment on COLUMN"))
+            if part.create_sql and what.startswith(("comment on MATERIALIZED", "comment on COLUMN"))
         )
         replaced_views.write(execute, ReplacedView(application_id, view, tuple(comments)))
 
@@ -272,9 +272,9 @@ def _transferable(
 ) -> dict[str, str]:
     """Return the statements of the parts that a successor gets, by the names of these parts."""
     return {
-        what: part.make
+        what: part.create_sql
         for (_, what), part in parts.items()
-        if part.make and is_wanted(part.step) and _OF_BOTH_KINDS.fullmatch(what)
+        if part.create_sql and is_wanted(part.step) and _OF_BOTH_KINDS.fullmatch(what)
         if _KEY_PREFIX not in what
     }
 

@@ -2,8 +2,6 @@
 
 A CDC topic has intervals, enums and what Python's times cannot hold as text. Such a value stays a
 `str` for the application's functions, and takes its type along through maps, joins and state.
-
-`MOMENT` is the type of dates and timestamps. An enum member's `place` is its sort position.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Compares values as SQL does: equal values get one key, and keys of an index sort by value.
-
-A `TypedText` is a string that sorts by its SQL type, such as an interval or an enum.
-"""
+"""Compares values as SQL does: equal values get one key, and keys of an index sort by value."""
 
 from __future__ import annotations
 
@@ -20,12 +17,12 @@ _COMPLEMENT: Final = bytes(reversed(range(256)))
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 
-def canonical(key: Any) -> Any:
+def canonical_key(key: Any) -> Any:
     """Return the one form of all keys that equal this one, such as 1, 1.0 and Decimal("1.00")."""
     if type(key) is int or type(key) is str:
         return key
     if isinstance(key, tuple | list):
-        return tuple(map(canonical, key))
+        return tuple(map(canonical_key, key))
     if isinstance(key, float | Decimal):
         if key == key and -_INTEGER_MAX <= key < _INTEGER_MAX and key == int(key):
             return int(key)

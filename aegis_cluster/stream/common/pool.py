@@ -141,7 +141,6 @@ def _each(function: Callable[[Any], Any], values: Sequence[Any]) -> list[Outcome
 
 
 def _result_of(function: Callable[[Any], Any], value: Any) -> Any:
-    # `begin` calls the function without awaiting it, and `copy_result` copies a result.
     result = begin(function, value)
     if isawaitable(result):
         return asyncio.run(call(copy_result, lambda: result))

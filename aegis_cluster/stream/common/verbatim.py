@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any, Final
 
-from aegis_cluster.cdc.values import exact_document
+from aegis_cluster.cdc.values import parse_exact_json
 from aegis_cluster.wire.types import TypedText
 
 _JSON: Final = "json"
@@ -30,7 +30,7 @@ def parsed(value: Any) -> Any:
         return {name: parsed(item) for name, item in value.items()}
     if type(value) is list:
         return [parsed(item) for item in value]
-    return exact_document(str(value)) if is_document(value) else value
+    return parse_exact_json(str(value)) if is_document(value) else value
 
 
 def with_parsed_key(row: dict[str, Any], key: Collection[str]) -> dict[str, Any]:

@@ -1,10 +1,6 @@
 """Finds the deployment of an application that has stored none, as those of release 0.3 and earlier.
 
 Its changelogs have the name and shape of each step, and its group shows which topics it has read.
-
-A deployment is the stored description of a topology. A step's shape describes the settings on which
-its state depends, and its label is "name: shape". `DOWNGRADE_GUARDS` are reserved entries among the
-labels, which stand for no step. `floors` are the lowest offsets left to process, by log id.
 """
 
 from __future__ import annotations

@@ -43,16 +43,16 @@ class DeploymentStatus(NamedTuple):
     """The sources of which it may have processed records."""
     expired: frozenset[str] = frozenset()
     """The sources that have lost their first records."""
-    busy: frozenset[str] = frozenset()
+    undrained: frozenset[str] = frozenset()
     """The repartition topics that may have unprocessed records."""
     is_filling: bool = False
     has_workers: bool = False
     now_ms: int = 0
     # Whether the cluster's upgrade is finalized, so that newer kinds of steps may be added.
     is_finalized: bool = False
-    blank: frozenset[str] = frozenset()
+    missing_rows: frozenset[str] = frozenset()
     """The table sinks whose databases lack their rows."""
-    whole: frozenset[str] = frozenset()
+    untruncated: frozenset[str] = frozenset()
     """The sink topics that have all records that they have got, and at least one."""
     empty: frozenset[str] = frozenset()
     """The sink topics that have no records."""

@@ -2,9 +2,6 @@
 
 A deployment describes a topology without its functions. So it can be stored, and the next version
 of the application can be compared with it.
-
-A step's shape describes the settings on which its state depends. Live tables are maintained
-incrementally, usually from a feed (a CDC topic), and their output steps send their changes on.
 """
 
 from __future__ import annotations
@@ -202,7 +199,6 @@ def superseded(application_id: str) -> TopologyChanged:
 
 
 def is_live_shape(shape: str) -> bool:
-    # A `CapturedTable` copies a database's table, and `DERIVED` steps compute from other tables.
     return shape.partition(" ")[0] in {kind.__name__ for kind in (*DERIVED, CapturedTable)}
 
 

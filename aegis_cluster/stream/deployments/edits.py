@@ -108,7 +108,7 @@ def _outdated(diff: Diff, status: DeploymentStatus) -> set[str]:
     """Return the repartition topics whose waiting records need more than added steps."""
     return {
         topic
-        for topic in status.busy & diff.edited_repartitions
+        for topic in status.undrained & diff.edited_repartitions
         if status.ends is None
         or diff.fingerprints.added_steps(topic, diff.stored.repartitioned[topic]) is None
     }
@@ -180,7 +180,7 @@ def conversion_refusals(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
     """Yield a refusal for each step whose state would be in the wrong version."""
     topology = diff.topology
     # Earlier releases do not store which functions have made their records.
-    unknown = (status.busy & diff.repartitioned.keys()) - diff.stored.repartitioned.keys()
+    unknown = (status.undrained & diff.repartitioned.keys()) - diff.stored.repartitioned.keys()
     for name in diff.kept:
         old = diff.old[name]
         new = diff.new[name]

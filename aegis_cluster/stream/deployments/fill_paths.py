@@ -43,7 +43,7 @@ def paths_to(
 
     outputs: the output steps of materialized tables that send all their rows by themselves.
     """
-    # A `TableLookup` joins a stream with a table, and stores only the table, its input 1.
+    # Of the two inputs of a lookup, only the table is stored.
     sides = [1] if isinstance(step.spec, TableLookup) else range(len(step.inputs))
     edges = {Edge(step.number, side) for side in sides}
     for node in reversed(topology.nodes):

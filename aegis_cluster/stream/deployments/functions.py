@@ -41,7 +41,6 @@ def digest(*values: object) -> str:
 def is_edited(spec: TableSpec, stored: str) -> bool:
     """Whether a stored digest is known to be of other functions. One from another version of Python
     or from a later release says nothing."""
-    # `legacy` is the hash that earlier releases have stored.
     if stored.startswith(legacy.TABLE_VERSION):
         return stored != legacy.table_digest(_functions(spec), Aggregator)
     return differ(stored, digest_of(spec))
@@ -53,7 +52,6 @@ def differ(stored: str, now: str) -> bool:
 
 
 def _functions(spec: TableSpec) -> tuple[object, ...]:
-    # `route` computes a row's foreign key or group key, and `transforms` are its filters and maps.
     inputs = ((given.route, given.transforms) for given in spec.inputs)
     return (*inputs, getattr(spec, "function", None), getattr(spec, "aggregate", None))
 

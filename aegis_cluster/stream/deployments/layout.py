@@ -44,7 +44,8 @@ class TopicLayout:
     partitions: the number of partitions of each topic that tasks read.
     message_bytes: the largest message that each topic accepts to which tasks write results, records
         or dead letters.
-    ordered: the repartition topics whose records a join sorts by log append time; empty while the
+    ordered: the repartition topics whose records a join sorts by log append time; empty
+        while the
         cluster may go back to a release that cannot hold records for a join.
     deployment: the topology as it is stored.
     """

@@ -5,10 +5,6 @@ changes are part of the task's next commit, so after a crash they are made again
 (incrementally maintained) tables only begins here, and deletes their state a page at a time.
 
 The rule it protects: a window whose result was sent stays closed, however long its grace becomes.
-
-The state has a label, "name: shape", for each step's number, where the shape describes the settings
-on which that step's state depends. `DOWNGRADE_GUARDS` are reserved labels that make older releases
-refuse the state. The bases of a rebuild are the tables whose rows it replays.
 """
 
 from __future__ import annotations
@@ -28,7 +24,7 @@ from aegis_cluster.stream.stores.state import (
     name_in,
     prefix_end,
     prefix_of,
-    time_bytes,
+    sortable_bytes,
     time_of,
 )
 from aegis_cluster.stream.tables import logged
@@ -53,7 +49,7 @@ if TYPE_CHECKING:
 
 GENERATION: Final = b"\xff\xffgeneration"
 """The key of the deployment's generation (version) that the state fits."""
-COPIES: Final = range(0x8000, 0xFFFE)
+COPY_STEP_NUMBERS: Final = range(0x8000, 0xFFFE)
 """The numbers of the steps' copies that a backfill uses."""
 
 _GRACE: Final = re.compile(r" grace (\d+) ms(?: (?:inner|left|outer)$)?")
@@ -76,7 +72,7 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     has_tables = topology.has_tables(topic)
     if generation == deployment.generation or not (topology.stateful(topic) or has_tables):
         return
-    delete_steps(state, COPIES)
+    delete_steps(state, COPY_STEP_NUMBERS)
     # A rebuild's `epoch` is the generation that began it, and `stale` has the numbers of the steps
     # whose state it has yet to delete.
     progress = Progress.of(state)
@@ -86,7 +82,7 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     position, watermark, writers, labels, *more = unpack(saved or pack([0, NO_TIME, {}, {}]))
     labels = {number: label for number, label in labels.items() if number not in DOWNGRADE_GUARDS}
     if is_reset := deployment.reset > generation:  # it has left the state of outputs
-        delete_steps(state, range(COPIES.stop, 0x10000))
+        delete_steps(state, range(COPY_STEP_NUMBERS.stop, 0x10000))
         position = 0
         watermark = NO_TIME
         writers = {}
@@ -101,7 +97,6 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
         # An output is the step that sends a table's changes, and remembers what it has sent.
         is_gone |= is_reset and not (node and isinstance(node.spec, TableOutput))
         is_gone |= deployment.rebuilt > generation and _is_rebuilt(topology, label, node)
-        # A captured table is the copy of a database's table, read from its CDC topic.
         if node is not None and isinstance(node.spec, CapturedTable) and not is_gone:
             is_gone = not _fit_log(state, topology, node, int(number))
         if is_gone and is_rebuilt:
@@ -291,7 +286,7 @@ def _shift(state: TaskState, agenda: bytes, by_ms: int) -> None:
     for key, value in rows:
         rest = key.removeprefix(agenda)
         due = time_of(rest[:TIME_BYTES]) + by_ms
-        state.put(agenda + time_bytes(due) + rest[TIME_BYTES:], value)
+        state.put(agenda + sortable_bytes(due) + rest[TIME_BYTES:], value)
 
 
 def _ms(duration: re.Pattern[str], label: str) -> int:

@@ -3,10 +3,8 @@
 `diff` finds what has changed, and `decisions` decides for each step. This module puts the decisions
 together.
 
-To fill a step is to backfill its state. Live tables are maintained incrementally, and their output
-steps send their changes. A stored deployment gets a new generation (version) when the names,
-settings or topics of its stateful steps (`places`) change. `histories` has the generation in which
-each table sink began, and `is_guarded` keeps release 0.4 away during a rebuild.
+A stored deployment gets a new generation (version) when the names, settings or topics of its
+stateful steps (`places`) change.
 """
 
 from __future__ import annotations
@@ -179,16 +177,16 @@ def _compared(
     topology: Topology, settings: ProcessorSettings, stored: Deployment, status: DeploymentStatus
 ) -> Diff:
     named = with_stored_names(topology, stored, is_finalized=status.is_finalized)
-    changes = diff(stored, named, settings, status.blank)
+    changes = diff(stored, named, settings, status.missing_rows)
     if recomputed := edits.to_recompute(changes, status):
-        changes = diff(stored, named, settings, status.blank, recomputed)
+        changes = diff(stored, named, settings, status.missing_rows, recomputed)
     # A fill makes the waiting records again, so it gets a topic without them.
     needed = {step.topic for step in stored.steps if step.is_live or step.name in changes.kept}
-    if abandoned := (status.busy - needed) & named.repartitions.keys():
+    if abandoned := (status.undrained - needed) & named.repartitions.keys():
         named = with_stored_names(
             topology, stored, is_finalized=status.is_finalized, abandoned=abandoned
         )
-        changes = diff(stored, named, settings, status.blank, recomputed)
+        changes = diff(stored, named, settings, status.missing_rows, recomputed)
     return changes
 
 
@@ -249,11 +247,10 @@ def _losses(diff: Diff, steps: Iterable[StepPlan]) -> Iterator[str]:
 
 def _blank_sinks(diff: Diff, report: SinkReport) -> Iterator[str]:
     """Yield a refusal for each kept table sink whose database has lost its rows."""
-    # `blank` sinks lack their rows, and the tables of the `lost` ones were dropped.
-    for name, why in report.blank.items():
+    for name, why in report.missing_rows.items():
         if name not in diff.kept or view_before(diff.topology, diff.nodes[name]):
             continue  # the sink of a view writes all its rows again
-        if diff.is_moved(name) or name in report.lost:
+        if diff.is_moved(name) or name in report.dropped:
             writer = diff.topology.nodes[diff.nodes[name].inputs[0].node]
             if is_live(writer.spec):
                 remedy = f"give the StreamProcessor revision={diff.stored.revision + 1}."
@@ -342,8 +339,7 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
 
 def _resent(diff: Diff, status: DeploymentStatus) -> list[str]:
     """Return the outputs whose sinks may have been emptied along with a reset."""
-    # A `whole` topic has never lost a record. `behind` names the sinks downstream of a step.
-    whole = {f"topic {topic}" for topic in status.whole}
+    whole = {f"topic {topic}" for topic in status.untruncated}
     outputs = [] if diff.stored.is_deployed else map(diff.new.__getitem__, diff.kept)
     return [step.name for step in outputs if step.is_output and not {*step.behind} <= whole]
 
@@ -353,8 +349,7 @@ def _unfinished_work(
 ) -> Iterator[str]:
     """Yield a refusal for all that the previous version has to finish first."""
     stored = diff.stored
-    # `busy` repartition topics may have unprocessed records.
-    if stranded := [topic for topic in sorted(status.busy) if _is_rerouted(diff, fill, topic)]:
+    if stranded := [topic for topic in sorted(status.undrained) if _is_rerouted(diff, fill, topic)]:
         yield f"Records in {listed(stranded)} would miss their steps. {DRAIN_ADVICE}"
     if deployment.generation == stored.generation:
         return

@@ -32,14 +32,14 @@ if TYPE_CHECKING:
 class SinkReport:
     """The results of checking the databases of the table sinks.
 
-    blank: for each sink whose database lacks its rows, a sentence that says so.
-    lost: those of them whose table was dropped.
+    missing_rows: for each sink whose database lacks its rows, a sentence that says so.
+    dropped: those of them whose table was dropped.
     """
 
     refusals: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    blank: dict[str, str] = field(default_factory=dict)
-    lost: set[str] = field(default_factory=set)
+    missing_rows: dict[str, str] = field(default_factory=dict)
+    dropped: set[str] = field(default_factory=set)
 
 
 async def checked_sinks(topology: Topology, stored: Deployment) -> SinkReport:
@@ -136,7 +136,7 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
     app = topology.application_id
     blank = f"The database of {node.name} lacks the rows that {app} has written to {sink.table}."
     if not sink.address.is_postgres and _is_new_file(sink.address.place):
-        report.blank[node.name] = blank
+        report.missing_rows[node.name] = blank
         return
     with closing(table_writer.target_of(sink.address)) as target:
         target.open_to_read()
@@ -147,15 +147,14 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
                 may_have_rows = history is not None or sink.keep_rows
                 if not may_have_rows and table_writer.has_rows(target, sink.table):
                     raise table_writer.foreign_rows(target, sink.table, app)
-                # `with_record` marks a sink that gets the results of windows.
                 if node.spec.with_record:
                     table_writer.require_windows(target, sink.table, app)
                 _check_key(topology, node, target)
                 _check_columns(topology, node, target)
     if offsets and not is_there:
-        report.lost.add(node.name)
-    if history != stored.histories.get(node.name, 0) or node.name in report.lost:
-        report.blank[node.name] = blank
+        report.dropped.add(node.name)
+    if history != stored.histories.get(node.name, 0) or node.name in report.dropped:
+        report.missing_rows[node.name] = blank
 
 
 def _check_key(topology: Topology, node: Node, target: Any) -> None:
@@ -184,14 +183,12 @@ def _check_columns(topology: Topology, node: Node, target: Any) -> None:
     aggregate are known beforehand."""
     sink = node.spec.target
     output = topology.nodes[node.inputs[0].node]
-    # A `TableOutput` sends a table's changes, after its filters and maps (`transforms`).
     if not isinstance(output.spec, TableOutput) or output.spec.inputs[0].transforms:
         return
     table = topology.nodes[output.inputs[0].node].spec
     if isinstance(table, GroupBy) and sink.address.is_postgres:
         from aegis_cluster.stream.sinks.sql_types import is_own
 
-        # `Together` combines several named aggregates, each of which becomes a column.
         names = table.aggregate.parts if isinstance(table.aggregate, Together) else ()
         if not is_own(target, sink.table):
             target.prepare(sink.table, [*names], ())

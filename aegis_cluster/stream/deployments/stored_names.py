@@ -17,7 +17,7 @@ from aegis_cluster.stream.deployments.deployment import (
 )
 from aegis_cluster.stream.tables.planner import with_snapshot_steps
 from aegis_cluster.stream.tables.specs import TableOutput, is_live
-from aegis_cluster.stream.topology import BY_KEYS, SINGLE, Topology
+from aegis_cluster.stream.topology import BY_KEYS, SINGLE_PARTITION, Topology
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment
@@ -53,14 +53,13 @@ def with_stored_topics(
         """
         if step.name not in stored_topics or step.name.rpartition("/")[2].startswith("input-"):
             return 3
-        # `is_live`: the step belongs to a materialized table.
         return 0 if not is_live(step.spec) else 1 if isinstance(step.spec, TableOutput) else 2
 
     steps = {topic: sorted(topology.stateful(topic), key=claim) for topic in topology.repartitions}
     for topic in sorted(steps, key=lambda topic: min(map(claim, steps[topic]), default=3)):
         node = topology.repartitions[topic]
         # The name prefixes of repartitions into one partition, and of those by key.
-        kind = SINGLE if node.spec.is_single else BY_KEYS
+        kind = SINGLE_PARTITION if node.spec.is_single else BY_KEYS
         fitting = [other for other, name in free.items() if name.startswith(kind)]
         found = [
             stored_topics[step.name]

@@ -1,9 +1,4 @@
-"""Gives the steps of a task their state and time, and collects their results and failures.
-
-A mark is a watermark, a stamp is the log append time of a source record, and an origin is its
-offset. A rebuild computes materialized tables again. `consistency` tracks the transaction
-boundaries of a CDC topic (a feed).
-"""
+"""Gives the steps of a task their state and time, and collects their results and failures."""
 
 from __future__ import annotations
 
@@ -156,7 +151,7 @@ class Context:
     """By the name of a view, why it does not fit these catalogs."""
     awaiting_views: dict[int, Collection[int]] = field(default_factory=dict)
     """For each view without a result, the later steps that wait for one."""
-    has_pages: bool = False
+    may_write_pages: bool = False
     """Whether views store their inputs in batches ("pages"), which release 0.5 cannot read."""
     # The directory and the memory limit for the DuckDB databases of SQL views.
     workspace: Workspace | None = None
@@ -201,7 +196,6 @@ class Context:
             text = f"{node.name} failed at {where}: {_described(error)}."
             if window is not None:
                 failure_id = result_id(node.name, *window)
-            # `behind_tables` are the nodes downstream of materialized tables.
             elif row is not None or node.number in self.topology.behind_tables:
                 # The origin of a table's row is only the end of some batch.
                 failure_id = result_id(node.name, row[0] if row else key, type(error).__name__)
@@ -287,7 +281,7 @@ class Context:
         """
         if self.time.by_clock:
             return mark
-        mark = max([mark, *(due for due in dues if due - length_ms <= self.time.latest)])
+        mark = max([mark, *(due for due in dues if due - length_ms <= self.time.max_plausible)])
         self.state.put(self.state.prefix_of(node.number, CLOSED_UNTIL_TAG), pack([NO_TIME, mark]))
         return mark
 

@@ -20,14 +20,13 @@ from aegis_cluster.stream.aggregates import (
 from aegis_cluster.wire.copies import copy_changes, copy_value
 
 
-def guarded(aggregate: Any) -> Any:
+def with_copied_values(aggregate: Any) -> Any:
     """Return an aggregate whose states and results share no object with the application.
 
     A built-in aggregate, and a function of a whole window, are returned as they are.
     """
-    # `Together` combines several named aggregates.
     if type(aggregate) is Together:
-        return Together({name: guarded(part) for name, part in aggregate.parts.items()})
+        return Together({name: with_copied_values(part) for name, part in aggregate.parts.items()})
     is_built_in = type(aggregate) in (Avg, Collect, Count, First, Last, Max, Min, Sum)
     if is_built_in or not isinstance(aggregate, Aggregator):
         return aggregate

@@ -3,9 +3,6 @@
 Both inputs of a join come through one topic, so they have one order. A record of a stream waits for
 partners as long as the watermark allows. The inputs of a join with a table come in the order in
 which they were stored; see `stored_order`.
-
-A record's `mark` is the watermark after it, its `origin` its source offset, and its `stamp` its log
-append time. A `name` is an encoded key, and a `DueTimeIndex` is a persistent timer queue.
 """
 
 from __future__ import annotations
@@ -16,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.client.user_functions import call, copy_result
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.errors import WindowTooLarge
-from aegis_cluster.stream.operators.guarded_aggregates import guarded
+from aegis_cluster.stream.operators.guarded_aggregates import with_copied_values
 from aegis_cluster.stream.operators.steps import GatheringStep, Step
 from aegis_cluster.stream.operators.stored_values import Values
 from aegis_cluster.stream.operators.terms import batch_aggregator_of
@@ -61,8 +58,8 @@ class Expiry:
         """Note a record of this key, unless a newer one is known."""
         if self._ttl_ms is None:
             return
-        # `time.latest` is the highest plausible event time. Later ones come from a wrong clock.
-        latest = self._context.time.latest + self._ttl_ms
+        # Later times come from a wrong clock.
+        latest = self._context.time.max_plausible + self._ttl_ms
         due = min(time + self._ttl_ms, latest)
         before = self._dues.get(name)
         if before is None or before < due or before > latest:
@@ -99,8 +96,7 @@ class TableStep(Step):
         super().__init__(node, context)
         self._latest = StateCache(context.state, node.number, b"t", has_rows=True)
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
-        # `kept` lists the caches that are flushed before each commit.
-        self.kept = [self._latest, self._expiry]
+        self.caches = [self._latest, self._expiry]
 
     async def process(self, batch: Columns, index: int) -> None:
         out = Columns.empty()
@@ -153,7 +149,6 @@ def _has_unchanged(value: Any) -> bool:
     if type(value) is not dict:
         return False
     for item in value.values():
-        # `UNCHANGED` stands for a TOAST value that PostgreSQL has left out of a change.
         if item is UNCHANGED or (type(item) is dict and _has_unchanged(item)):
             return True
     return False
@@ -187,9 +182,8 @@ class RunningAggregateStep(Step):
         super().__init__(node, context)
         self._states = StateCache(context.state, node.number, b"a")
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
-        self.kept = [self._states, self._expiry]
-        # `guarded` copies the values that a user's aggregate gets and returns.
-        self._aggregate = guarded(node.spec.aggregate)
+        self.caches = [self._states, self._expiry]
+        self._aggregate = with_copied_values(node.spec.aggregate)
         self._batch_aggregator = (
             None if node.spec.ttl_ms else batch_aggregator_of(node.spec.aggregate)
         )
@@ -317,7 +311,7 @@ class TableLookupStep(_PairingStep):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         self._table = StateCache(context.state, node.number, b"t", has_rows=True)
-        self.kept = [self._table]
+        self.caches = [self._table]
         self.waiting = WaitingLookups(context.state, node.number)
 
     @property
@@ -389,7 +383,7 @@ class TableJoinStep(_PairingStep):
         self._sides = [
             StateCache(context.state, node.number, tag, has_rows=True) for tag in (b"l", b"r")
         ]
-        self.kept = [*self._sides]
+        self.caches = [*self._sides]
         self._how = node.spec.how
 
     async def _take(self, batch: Columns, index: int, side: int) -> None:
@@ -439,7 +433,7 @@ class StreamJoinStep(_PairingStep):
         self._sides = [Values(context, number, b"l"), Values(context, number, b"r")]
         self._ends = DueTimeIndex(context.state, number, b"e")
         """For each time, the values that can find no more partners then: side, key, position."""
-        self.kept = [self._ends]
+        self.caches = [self._ends]
         self._sends_unpaired = [spec.how in ("left", "outer"), spec.how == "outer"]
         self._late = Columns.empty()
 

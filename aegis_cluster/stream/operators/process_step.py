@@ -2,9 +2,6 @@
 
 A timer fires before the first record whose watermark has reached it. So the order of calls depends
 on the records alone, and not on where batches end.
-
-A record's `mark` is that watermark, and its `origin` is its source offset. A `DueTimeIndex` stores
-entries by their due times.
 """
 
 from __future__ import annotations
@@ -44,8 +41,7 @@ class ProcessStep(Step):
         self._states = StateCache(context.state, node.number, b"k")
         """For each key, its value, and the due times of its timers by name."""
         self._timers = DueTimeIndex(context.state, node.number, b"m")
-        # `kept` lists the caches that are flushed before each commit.
-        self.kept = [self._states, self._timers]
+        self.caches = [self._states, self._timers]
         self._mark = NO_TIME
         self._out = Columns.empty()
 

@@ -61,7 +61,6 @@ class SourceStep(Step):
         super().__init__(node, context)
         self._schemas = schemas
         self._time_of = time_reader(node.spec.timestamp)
-        # A reader converts the records of a CDC topic or an event store.
         self.reader: SpecialTopic | None = node.spec.reader
         # The roots are all source nodes that read this topic.
         roots = context.topology.roots(context.source.topic)
@@ -89,10 +88,11 @@ class SourceStep(Step):
             batch = await self.read(records, before, now_ms)
             await self.emit(batch.copied() if copies else batch)
         elif not self._is_timeless:
-            # `time.latest` is the highest plausible event time. Later ones come from a wrong clock.
+            # Times above the plausible ones come from a wrong clock.
             newest = max(records.timestamps)
             self._marks(
-                [newest] if newest <= self.context.time.latest else records.timestamps, before
+                [newest] if newest <= self.context.time.max_plausible else records.timestamps,
+                before,
             )
         for step in view_steps:
             await step.take_records(records)
@@ -140,8 +140,8 @@ class SourceStep(Step):
     def _marks(self, times: list[int], before: int) -> list[int]:
         """Move the watermark, and return its value after each record."""
         clock = self.context.time
-        if max(times) > clock.latest:
-            times = [time if time <= clock.latest else NO_TIME for time in times]
+        if max(times) > clock.max_plausible:
+            times = [time if time <= clock.max_plausible else NO_TIME for time in times]
             # Count the records that are dated too far ahead to move event time.
             self.context.output.ahead += times.count(NO_TIME)
         marks = [before := time if time > before else before for time in times]

@@ -66,7 +66,7 @@ class Step:
         """For each output, the steps that follow, with the number of their input."""
         self.delay = 0
         """The number of milliseconds by which its watermark is behind the task's."""
-        self.kept: list[StateCache] = []
+        self.caches: list[StateCache] = []
         """The caches of its state, in the order in which they are written."""
         self.shifts: list[int] = []
         """For each input, the milliseconds by which its watermarks are ahead of this step's."""
@@ -102,7 +102,7 @@ class Step:
 
     def flush(self) -> None:
         """Write cached state to the store."""
-        for cache in self.kept:
+        for cache in self.caches:
             cache.flush()
 
     def query(self, key: Any) -> Any:

@@ -1,13 +1,10 @@
-"""Stores the single values of windows and joins, so that they can be read in event-time order.
-
-A value's origin is the offset of the source record that it was made from.
-"""
+"""Stores the single values of windows and joins, so that they can be read in event-time order."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.stream.stores.state import TIME_BYTES, time_bytes, time_of
+from aegis_cluster.stream.stores.state import TIME_BYTES, sortable_bytes, time_of
 from aegis_cluster.wire.values import pack_record, unpack
 
 if TYPE_CHECKING:
@@ -32,7 +29,7 @@ class Values:
         """Return a name for a new value. Names sort by event time, then by order of arrival."""
         self._number = self._number + 1 if origin == self._origin else 0
         self._origin = origin
-        return time_bytes(time) + time_bytes(origin) + self._number.to_bytes(4, "big")
+        return sortable_bytes(time) + sortable_bytes(origin) + self._number.to_bytes(4, "big")
 
     def put(self, key: bytes, position: bytes, value: Any) -> None:
         """Add a value. Raises `UnsupportedPayload`."""
@@ -64,6 +61,6 @@ class Values:
         self, key: bytes, first: int, last: int, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
         before = self._prefix + key
-        low = before + time_bytes(first)
-        high = before + time_bytes(last + 1)
+        low = before + sortable_bytes(first)
+        high = before + sortable_bytes(last + 1)
         return self._context.state.scan(low, high, limit)

@@ -60,18 +60,15 @@ def batch_aggregator_of(aggregate: Any) -> BatchAggregator | None:
     """Return None for an aggregate that runs the application's code, as a subclass may, unless that
     is a pure function."""
     kind = type(aggregate)
-    # `Together` combines several named aggregates.
     if kind is Together:
         parts = [batch_aggregator_of(part) for part in aggregate.parts.values()]
         return None if None in parts else _together(aggregate, [part for part in parts if part])
-    # `_by` is the field name or function from which an aggregate gets its term.
     if kind not in _BATCH_FUNCTIONS or (callable(by := aggregate._by) and not is_pure(by)):  # noqa: SLF001
         return None
     terms, takes, add = _BATCH_FUNCTIONS[kind]
     rest = aggregate.initial, takes, add
     if callable(by):
         keys = keys_looked_up(by)
-        # `DictKeys` are fields that a function looks up, so values have to be decoded as dicts.
         fields = None if keys is None else DictKeys(keys)
         return BatchAggregator(fields, lambda values: terms(_results_of(by, values)), *rest)
     if by is not None:

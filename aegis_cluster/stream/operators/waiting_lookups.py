@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from aegis_cluster.stream.stores.state import NEVER, key_bytes, time_bytes
+from aegis_cluster.stream.stores.state import NEVER, key_bytes, sortable_bytes
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class WaitingLookups:
             yield record
 
     def _key(self, number: int) -> bytes:
-        return self._records + time_bytes(number)
+        return self._records + sortable_bytes(number)
 
     def _remove(self, number: int) -> tuple[int, WaitingRecord]:
         """Return a record, and the number of the one before it with its key."""

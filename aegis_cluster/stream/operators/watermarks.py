@@ -23,7 +23,7 @@ class TaskTime:
 
     def __init__(self, writers: Iterable[str], max_ahead_ms: int | None, *, by_clock: bool) -> None:
         self.watermark = NO_TIME
-        self.latest = NEVER
+        self.max_plausible = NEVER
         """The limit of event time. Later times are ignored, since they come from a wrong clock."""
         self.stored_ms = 0
         """The latest moment at which the cluster stored a record of the partition."""
@@ -39,9 +39,11 @@ class TaskTime:
         if self._max_ahead_ms is None:
             return False
         present_ms = now_ms if self.by_clock else max(stored_ms, self.stored_ms)
-        self.latest = present_ms + self._max_ahead_ms
-        self.writers |= {name: NO_TIME for name, mark in self.writers.items() if mark > self.latest}
-        if is_beyond := self.watermark > self.latest:
+        self.max_plausible = present_ms + self._max_ahead_ms
+        self.writers |= {
+            name: NO_TIME for name, mark in self.writers.items() if mark > self.max_plausible
+        }
+        if is_beyond := self.watermark > self.max_plausible:
             self.watermark = min(self.writers.values(), default=NO_TIME)
         return is_beyond
 
@@ -53,7 +55,9 @@ class TaskTime:
 
     def note(self, writer: str, mark: int) -> None:
         """Note the watermark of a writer."""
-        if self.writers.get(writer, NO_TIME) < mark <= self.latest and self.is_writer(writer):
+        if self.writers.get(writer, NO_TIME) < mark <= self.max_plausible and self.is_writer(
+            writer
+        ):
             self.writers[writer] = mark
             self.watermark = max(self.watermark, min(self.writers.values()))
 

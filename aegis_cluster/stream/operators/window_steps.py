@@ -7,9 +7,6 @@ the result is due; overlapping windows share them.
 
 The contents of a window do not depend on the order in which records arrived, as long as none is
 later than the grace allows.
-
-A record's `mark` is the watermark after it, and its `origin` is its source offset. Its term is the
-number that a built-in aggregate takes from it; terms are buffered and added in bulk.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from aegis_cluster.limits import STREAM_BATCH_TERMS_MAX, STREAM_TERMS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.errors import WindowTooLarge
-from aegis_cluster.stream.operators.guarded_aggregates import guarded
+from aegis_cluster.stream.operators.guarded_aggregates import with_copied_values
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.operators.stored_values import Values, origin_in
 from aegis_cluster.stream.operators.terms import Collected, batch_aggregator_of
@@ -40,8 +37,8 @@ from aegis_cluster.stream.stores.state import (
     StateCache,
     key_bytes,
     names_of,
+    sortable_bytes,
     split_key,
-    time_bytes,
     time_of,
 )
 from aegis_cluster.stream.windows import (
@@ -89,8 +86,7 @@ class WindowingStep(Step):
         self.adds_delay = spec.grace_ms
         self._grace: int = spec.grace_ms
         self._limit: int = spec.limit
-        # `guarded` copies the values that a user's aggregate gets and returns.
-        self._aggregate = guarded(spec.aggregate)
+        self._aggregate = with_copied_values(spec.aggregate)
         self._mark = context.state.closed_until(node.number, context.time.watermark)
         self._values = Values(context, node.number, b"v")
         self._out = Columns.empty()
@@ -276,7 +272,6 @@ class AlignedStep(WindowingStep):
         if isinstance(kind, Hopping):
             self._every = span_ms(kind.every, "every")
         self._slides = isinstance(kind, Sliding)
-        # A `Calendar` finds the bounds of windows that have an offset or a time zone.
         self._calendar: Calendar | None = None
         if isinstance(kind, Tumbling) and (kind.offset or kind.zone):
             self._calendar = Calendar(kind)
@@ -539,8 +534,7 @@ class SessionStep(WindowingStep):
         order."""
         self._ends = DueTimeIndex(context.state, node.number, b"e")
         """For each end plus grace, the keys and first times of the sessions."""
-        # `kept` lists the caches that are flushed before each commit.
-        self.kept = [self._sessions, self._ends]
+        self.caches = [self._sessions, self._ends]
 
     def _next_due(self) -> int:
         return self._ends.next_due
@@ -570,8 +564,8 @@ class SessionStep(WindowingStep):
         if all(time < s[0] for s in near) and self._due(time - self._gap) <= self._mark:
             self.context.count_partly_late(self.node)
         for session in near:
-            self._ends.delete(self._due(session[1]), name + time_bytes(session[0]))
-        self._ends.put(self._due(last), name + time_bytes(first), True)
+            self._ends.delete(self._due(session[1]), name + sortable_bytes(session[0]))
+        self._ends.put(self._due(last), name + sortable_bytes(first), True)
         others = [session for session in sessions if session not in near]
         self._sessions.put(name, sorted([*others, [first, last, count]]))
         return True

@@ -1,8 +1,6 @@
 """Holds the tasks that run in one worker, and what they have done since its last commit.
 
-That uncommitted work is the `commit_cycle`. A `BackfillTask` backfills new steps with old records,
-and a rebuild computes materialized tables again. A task is settled when it has sent all results up
-to a transaction boundary of its source.
+A task is settled when it has sent all results up to a transaction boundary of its source.
 """
 
 from __future__ import annotations
@@ -122,8 +120,6 @@ class ActiveTasks(dict[TopicPartition, Task]):
         logs = [] if info is None else [placed.log_id for placed in info.partitions]
         # The offsets that the task still has to backfill.
         left = self.offsets.to_fill(partition)
-        # `writers` are the upstream tasks, and `ordered` the topics that joins sort by append time.
-        # `may_page` lets views store their inputs in batches, a newer format.
         task: Task = (Task if left is None else partial(BackfillTask, left))(
             self.layout.topology,
             *partition,
@@ -169,10 +165,12 @@ class ActiveTasks(dict[TopicPartition, Task]):
         """The number of rows that each task has written to each `DatabaseSink`."""
         return {source: rows for source in self if (rows := self._writers[source].written)}
 
-    async def look_for_lost_rows(self, *, is_last: bool = False) -> None:
+    async def check_for_lost_rows(self, *, is_last: bool = False) -> None:
         if self.database_sinks.names:
             writers = [self._writers[source] for source in self]
-            await self.database_sinks.look(writers, self.engine.cluster.now(), is_last=is_last)
+            await self.database_sinks.check_for_lost_rows(
+                writers, self.engine.cluster.now(), is_last=is_last
+            )
 
     async def _spill(self, partition: TopicPartition) -> None:
         task = self[partition]
@@ -267,7 +265,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
         # Absorbed records add nothing to the commit's size. `held` ones were buffered for a join.
         self.commit_cycle.absorbed += task.absorbed(len(new))
         self.commit_cycle.add(task, new)
-        self.commit_cycle.records += max(len(new), len(task.held.taken) if task.held else 0)
+        self.commit_cycle.records += max(
+            len(new), len(task.join_buffer.taken) if task.join_buffer else 0
+        )
 
     def is_gathering(self, task: Task, offset: int) -> bool:
         """Whether the views of a task wait for more changes, because many keep coming. Each batch
@@ -275,19 +275,18 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
         offset: up to which the task has records.
         """
-        # `shown` begins with the offset up to which the task has sent all results.
-        if task.task_views is None or task.shown is None:
+        if task.view_set is None or task.shown is None:
             return False
         is_flowing = asyncio.get_running_loop().time() < self.read_at.get(task.source, 0) + QUIET_S
-        is_recent = self.now_ms() < task.task_views.updated_ms + GATHER_MS
+        is_recent = self.now_ms() < task.view_set.updated_ms + GATHER_MS
         return offset - task.shown[0] >= GATHERED_RECORDS_MIN and is_flowing and is_recent
 
     async def maintain_views(self, *, is_last: bool = False) -> None:
         """Let the tasks that have committed everything save the databases of their views."""
         for source, task in [*self.items()]:
             is_committed = source not in self.commit_cycle.changed and not task.state.changes
-            if task.task_views and is_committed and not isinstance(task, BackfillTask):
-                await task.task_views.maintain(is_last=is_last)
+            if task.view_set and is_committed and not isinstance(task, BackfillTask):
+                await task.view_set.maintain(is_last=is_last)
                 if task.state.changes:
                     self.commit_cycle.add(task)
 
@@ -343,7 +342,6 @@ class ActiveTasks(dict[TopicPartition, Task]):
         if not self.layout.deployment.fill.topics or subscriber.consumer.transactional.must_rewind:
             return None
         fills = []
-        # `coming` partitions are still being assigned.
         for partition in sorted(
             self.keys() & subscriber.consumer.buffer.paused - subscriber.consumer.buffer.coming
         ):
@@ -355,7 +353,6 @@ class ActiveTasks(dict[TopicPartition, Task]):
                 self[partition] = self._task(partition, self.stores.get(partition))
             elif not task.is_done:
                 fills.append(task)
-        # A stamp is the log append time that a task has reached.
         return min(fills, key=lambda fill: (fill.context.stamp, fill.time.watermark), default=None)
 
     def answer(self, query: StateQuery) -> Answer:
@@ -375,7 +372,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
 def _can_answer(task: Task, step: str | None) -> bool:
     """Whether a task's state is whole. A query is repeated until all tasks have answered."""
-    if task.task_views is not None and task.task_views.is_busy:
+    if task.view_set is not None and task.view_set.is_busy:
         return False
     if task.rebuild.is_active:
         return all(
@@ -384,7 +381,5 @@ def _can_answer(task: Task, step: str | None) -> bool:
             if isinstance(queried, QueriedStep) and step in (None, queried.node.name)
         )
     consistency = task.context.consistency
-    # `captured` are the task's CDC tables. It `is_postponed` while it reads on for the correction
-    # of a row that fails.
     is_settled = consistency.is_settled or not (task.captured or consistency.is_postponed)
     return is_settled and not isinstance(task, BackfillTask)

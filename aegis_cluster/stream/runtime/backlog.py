@@ -38,7 +38,6 @@ class Backlog:
         """
         engine = self._tasks.engine
         while self._topics:
-            # `logs` maps the topic's partitions to the ids of their logs.
             partitions = self._app.logs(self._topics[:1])
             self._left = self._left or {p: await stored_offsets(engine, p) for p in partitions}
             committed = {p: at.offset for p, at in (await self._app.positions()).items()}

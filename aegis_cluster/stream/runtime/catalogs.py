@@ -1,11 +1,6 @@
 """Checks a topology against the catalogs of its feeds, and gives these to its tasks.
 
 The rule it protects: a task has a catalog that is at least as new as the records which it gets.
-
-A feed is a CDC topic, and its catalog has the definitions of the captured tables. A `TableReadPlan`
-says how to read one of them. It is indirect if the rows come from partitions or inheritance
-children ("heirs"), or are keyed by a replica identity. `Shapes` infers the columns and keys of each
-step, and a `Refusal` is a reason why the topology cannot run.
 """
 
 from __future__ import annotations
@@ -55,7 +50,7 @@ async def check_catalogs(
     begun = engine.cluster.now()
     while True:
         with suppress(TopicNotFound):  # which `ensure_layout` explains
-            await catalogs.look()
+            await catalogs.read_all()
         refusals = catalogs.refusals
         if not refusals:
             return catalogs
@@ -171,7 +166,7 @@ class Catalogs:
         # upgrade.
         return versions.supports_feature(versions.DECLARED_TABLES, self._cluster.metadata.release)
 
-    async def look(self) -> None:
+    async def read_all(self) -> None:
         for feed in self._readers:
             await self._read(feed, 0, self._engine.deadline(None))
 
@@ -188,7 +183,6 @@ class Catalogs:
         if catalog is not known or self._is_released != self._is_finalized:
             self._catalogs[feed] = catalog
             await self._derive(deadline)
-        # `NEVER` is higher than any offset.
         return NEVER if found.since is None else found.since
 
     async def _derive(self, deadline: float) -> None:
@@ -298,7 +292,7 @@ class Catalogs:
         consistency = task.context.consistency
         # A refused task holds its results back.
         consistency.is_refused = bool((task.captured or task.views) and self._common_refusals)
-        if task.task_views:
+        if task.view_set:
             task.context.catalogs = {**self._catalogs}
             task.context.refusals = {
                 view: refusal.text for refusal in self.refusals for view in refusal.views

@@ -115,7 +115,7 @@ class CommitCycle:
         """The number of records that came too late for some of their results, by step."""
         self.ahead: Counter[str] = Counter()
         """The number of records that are dated too far ahead to move event time, by task."""
-        self.whole_keys: set[tuple[str, type]] = set()
+        self.whole_number_key_types: set[tuple[str, type]] = set()
         """The types that whole numbers had as keys, each with the name of its repartition."""
 
     @property
@@ -256,13 +256,12 @@ class CommitCycle:
 
     def _note_numbers(self, sent: OutputRecords, kinds: set[type]) -> None:
         if int in kinds:
-            self.whole_keys.add((sent.node.name, int))
+            self.whole_number_key_types.add((sent.node.name, int))
         if float in kinds and any(type(k) is float and k.is_integer() for k in sent.batch.keys):
-            self.whole_keys.add((sent.node.name, float))
+            self.whole_number_key_types.add((sent.node.name, float))
 
     def _mark(self, writer: str, marked: SentWatermark) -> None:
         topic = self._layout.topology.repartition_topic(marked.node)
-        # `ready` announces that the writer has sent all rows of that rebuild.
         if marked.ready is not None:
             name = ready_name(writer, marked.ready)
             if topic in self._layout.ordered:
@@ -286,7 +285,6 @@ class CommitCycle:
         limit = self._layout.message_bytes[topic]
         # The group of nulls is a key like others, so its changes have to stay in one partition.
         writer = self._layout.topology.nodes[sent.node.inputs[0].node]
-        # A `TableOutput` is the step that sends a materialized table's changes.
         has_null = isinstance(writer.spec, TableOutput) and None in sent.batch.keys
         has_headers = sent.node.spec.with_record and any(sent.batch.headers or ())
         parts = None if has_null or has_headers else result_columns(sent.batch)

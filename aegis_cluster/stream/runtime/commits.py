@@ -1,8 +1,4 @@
-"""Commits the results, state and positions of a worker's tasks in one transaction.
-
-The `commit_cycle` has the work since the last commit. `Zones` tracks which newer encodings, such as
-times with their zones, the state needs and the cluster's release allows.
-"""
+"""Commits the results, state and positions of a worker's tasks in one transaction."""
 
 from __future__ import annotations
 
@@ -223,7 +219,6 @@ class Committer:
                     topic, records, partition=number
                 )
         positions = self._subscriber.consumer.transactional
-        # `in_hand` has the offsets after the delivered records; `unmoved` includes committed ones.
         await tasks.offsets.send(transaction, tasks, positions.in_hand(unmoved=True))
         # These offsets record how far the database sinks have got.
         await tasks.offsets.send_written(transaction, tasks.rows_written)

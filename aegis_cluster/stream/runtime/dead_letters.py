@@ -68,8 +68,8 @@ def provenance_of(task: Task, records: Records, offset: int) -> list[Any] | None
 def original_of(task: Task, dead: FailedRecord, records: Records | None) -> Original:
     """Return the record at which a step failed. It is empty if the step failed because event time
     advanced."""
-    if dead.window is None and task.held and dead.offset in task.held.taken:
-        return repartitioned(task.held.taken[dead.offset][0])
+    if dead.window is None and task.join_buffer and dead.offset in task.join_buffer.taken:
+        return repartitioned(task.join_buffer.taken[dead.offset][0])
     if records is None or dead.window is not None or dead.offset not in records.offsets:
         return Original(Message())
     index = records.offsets.index(dead.offset)

@@ -71,8 +71,7 @@ class EndOfInput:
             if task is None or source not in self._ends or isinstance(task, BackfillTask):
                 continue
             if task.rebuild.is_active:
-                # `held.wanted` is nonzero while a join buffers records.
-                if position >= self._ends[source] and task.held and task.held.wanted:
+                if position >= self._ends[source] and task.join_buffer and task.join_buffer.wanted:
                     await task.release(at_once=True)  # no upstream task will advance
                     self._tasks.commit_cycle.add(task)
                 continue

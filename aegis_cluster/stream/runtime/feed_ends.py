@@ -1,4 +1,4 @@
-"""Asks where CDC topics (feeds) end, and whether their snapshots are complete.
+"""Asks where feeds end, and whether their snapshots are complete.
 
 A task sends the changes of its materialized ("live") tables only at a consistent point: a
 transaction boundary outside any snapshot. Doing so settles the task. Usually a record marks that
@@ -57,9 +57,7 @@ class FeedEnds:
             consistency = task.context.consistency
             # Tables may lag behind their source unless a stream joins them.
             may_lag = task.rebuild.may_lag and not isinstance(task, BackfillTask)
-            # `captured` and `tables` name the CDC tables that the task waits for. If a row fails
-            # before the offset `end`, the point `is_postponed`, since a later change may correct
-            # that row.
+            # If a row fails before the feed's end, a later change may still correct it.
             if consistency.captured and consistency.end is None:
                 consistency.end = (await stored_offsets(self._tasks.engine, source)).stop
             elif may_lag and not consistency.tables and not consistency.is_postponed:
@@ -78,14 +76,12 @@ class FeedEnds:
             # A slow view must leave time for the records that wait.
             took_s = self._cluster.now() - now if subscriber.consumer.buffer.has_more else 0.0
             self._ask_at = self._cluster.now() + max(ASK_EVERY_S, took_s)
-        # The `commit_cycle` has the work since the last commit.
         if now >= self._backlogs_at and not self._tasks.commit_cycle.changed:
             await self._find_ends()
             self._backlogs_at = self._cluster.now() + ASK_EVERY_S
 
     async def _find_ends(self) -> None:
         """Inform the tasks with failing rows how far to read before these count."""
-        # A `Backlog` finds the offset at which all present upstream work has arrived.
         self._backlogs = {
             task: self._backlogs.get(task) or Backlog(self._tasks, source)
             for source, task in self._tasks.items()
@@ -103,9 +99,7 @@ class FeedEnds:
         read: the offset up to which its partition was read.
         """
         consistency = task.context.consistency
-        # `is_reading`: a snapshot is under way. `is_merging`: the task skips points, to process
-        # several transactions as one batch.
-        was_reading = consistency.is_reading
+        was_reading = consistency.is_in_snapshot
         consistency.is_merging = False
         if read >= (consistency.end or 0):
             consistency.end = 0
@@ -113,8 +107,8 @@ class FeedEnds:
         if not consistency.is_at_consistent_point and (consistency.captured or was_reading):
             with suppress(AegisError):  # the next round retries
                 await self._ask(task, read)
-        # A point `is_reached` unless a rebuild (a recomputation of the tables) holds results back.
-        if consistency.is_reached or consistency.is_reading != was_reading:
+        # A rebuild may hold the results back, in which case the task is not at the point yet.
+        if consistency.is_at_point or consistency.is_in_snapshot != was_reading:
             if was_reading and self._tasks.layout.partitions[task.source.topic] > 1:
                 # Advance the log append time by which joins order this task's records.
                 task.reach(now_ms())  # other partitions may have got their rows later
@@ -133,21 +127,19 @@ class FeedEnds:
             feed = await ask_partition(
                 cluster, info, number, request, deadline, try_s=ASK_TIMEOUT_S
             )
-            # `writer` is the text that the connector has registered, which includes that offset.
             noted = consistent_at(feed.writer)
         if noted is None:
             if read >= (await stored_offsets(self._tasks.engine, task.source)).stop:
-                task.context.consistency.is_reading = False
+                task.context.consistency.is_in_snapshot = False
         elif task.position <= noted <= read and task.context.consistency.note(task.position):
             # Only once: a rebuild reads on when its task has nothing to commit.
             self._tasks.commit_cycle.add(task)
 
     def _warn(self, task: Task, now: float) -> None:
         consistency = task.context.consistency
-        is_waiting = consistency.is_reading or (
+        is_waiting = consistency.is_in_snapshot or (
             consistency.captured and not consistency.is_at_consistent_point
         )
-        # `load` is set while a rebuild reads the tables from the feed.
         if not (is_waiting and task.position) or task.rebuild.progress.load:
             self._warn_at.pop(task.source, None)
             return

@@ -2,10 +2,6 @@
 
 That is the whole feed while nothing has expired, or all from a snapshot on that the connector has
 noted (`cdc.snapshot_notes`). If that part is mostly history, a new snapshot costs less.
-
-A feed is a CDC topic, and its history is the changes that later ones have replaced. A
-`SnapshotNote` has the offsets at which a table's snapshot begins and ends, and a `RowsRequest` is a
-request for a snapshot.
 """
 
 from __future__ import annotations

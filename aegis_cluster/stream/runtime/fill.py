@@ -15,7 +15,7 @@ from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.errors import Corruption
 from aegis_cluster.stream.deployments.deployment import sink_name
 from aegis_cluster.stream.deployments.fill_paths import paths_of
-from aegis_cluster.stream.deployments.migration import COPIES, delete_steps
+from aegis_cluster.stream.deployments.migration import COPY_STEP_NUMBERS, delete_steps
 from aegis_cluster.stream.operators.source_step import SourceStep
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import NO_TIME, prefix_of
@@ -29,8 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Topology
     from aegis_cluster.wire.records import RecordColumns
 
-# `COPIES` is the range of step numbers that is reserved for the copies' state.
-_TIMES: Final = prefix_of(COPIES[-1], b"t")
+_TIMES: Final = prefix_of(COPY_STEP_NUMBERS[-1], b"t")
 """The key of the fill's own watermark, and of the time at which its last record was stored."""
 
 
@@ -57,7 +56,10 @@ class BackfillTask(Task):
         )
         kept = [node for node in topology.nodes if node.is_stateful and node.name not in fill.steps]
         self._closed = {n.number: self.state.closed_until(n.number, self._paused[1]) for n in kept}
-        self.state.numbers = {**self.state.numbers, **{n.number: COPIES[n.number] for n in kept}}
+        self.state.numbers = {
+            **self.state.numbers,
+            **{n.number: COPY_STEP_NUMBERS[n.number] for n in kept},
+        }
         # Materialized tables send nothing from these steps, and are not rebuilt meanwhile.
         self.context.consistency.filling = fill.steps
         self.rebuild.is_suspended = True
@@ -79,7 +81,6 @@ class BackfillTask(Task):
         for columns in stored:
             for batch in decodable(Block(self.source, columns)):
                 await self.process(batch, columns.appended_ms or 0, columns.appended_ms)
-                # The `cycle` collects the work for the next commit.
                 cycle.add(self, batch)
                 cycle.records += len(batch)
         if not left:
@@ -111,7 +112,7 @@ class BackfillTask(Task):
         self.state.put(_TIMES, pack([self.time.watermark, self.time.stored_ms]))
         self.state.changes = super().save()
         if self.is_done:
-            delete_steps(self.state, COPIES)
+            delete_steps(self.state, COPY_STEP_NUMBERS)
         changes = self.state.changes
         self.state.changes = {}
         return changes

@@ -63,8 +63,7 @@ def pending_by_topic(
         parts += [
             Pending(*dues).delayed(step.delay) for step in task.steps if (dues := step.due_times())
         ]
-        # `ends` are the steps that write to repartition topics.
-        for step in task.ends.steps:
+        for step in task.repartitions.steps:
             topic = task.context.topology.repartition_topic(step.node)
             if later := combined(known.get(topic) for known in (here, *others)):
                 parts.append(later.delayed(step.delay))

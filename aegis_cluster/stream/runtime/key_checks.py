@@ -117,7 +117,6 @@ class _KeyCheck(Step):
                 f" results in {self._sink}. Publish with keys, or put a key_by() before this step;"
                 ' key_by(lambda _: "all") gives one result for all records'
             )
-            # An origin is the offset of the source record.
             for key, origin in zip(batch.keys, batch.origins, strict=True):
                 if key is None:
                     self.context.failed(self.node, origin, error)

@@ -5,8 +5,6 @@ another one adds under the same key. Each output (the step that sends a table's 
 only its deletions, and notes the new key.
 
 The rule it protects: no output sends a row under a new key before all have committed that note.
-
-`Keys.shown` has the key columns of the rows that an output has sent.
 """
 
 from __future__ import annotations
@@ -62,8 +60,7 @@ class KeyMoves:
         return False
 
     async def _committed(self, task: TopicPartition, step: str) -> Keys:
-        # `CHECKPOINT_KEY` is the state key of a task's checkpoint. Its fourth field has a label
-        # with the name of each step, by the number that prefixes the step's state.
+        # The checkpoint's fourth field has each step's label, by the prefix of its state.
         saved = await self._app.last_value(task, CHECKPOINT_KEY)
         if saved:
             for number, label in unpack(saved)[3].items():

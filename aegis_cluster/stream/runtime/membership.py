@@ -3,8 +3,6 @@
 Each partition is processed by one worker at a time: a task starts when its state is restored, and
 the worker commits before it gives a partition back. However a worker ends, the next one continues
 at the last commit.
-
-A `commit_cycle` is the work of all tasks since the last commit.
 """
 
 from __future__ import annotations
@@ -132,7 +130,6 @@ class Membership:
         tasks = self._tasks
         topology = self._tasks.layout.topology
         if self._may_order():
-            # `ordered` are the repartition topics whose records joins sort by log append time.
             tasks.layout = replace(tasks.layout, ordered=topology.ordered)
             tasks.begin_cycle()
         subscriber = self._engine.subscribe(

@@ -34,7 +34,6 @@ def needed_fields(topology: Topology) -> dict[str, frozenset[str]]:
 
 def _of_source(topology: Topology, node: Node) -> NeededFields:
     source = node.spec
-    # A `model` is a declared type, and a `reader` converts CDC changes or events.
     if source.model is not None:  # it reads the stored bytes
         return frozenset()
     if source.reader is not None:
@@ -60,7 +59,6 @@ def _of_step(topology: Topology, node: Node) -> NeededFields:
     if isinstance(spec, Call):
         used = _of_function(spec.function, position=int(spec.with_key))
         if spec.key_field:
-            # `DictKeys` are fields whose values have to be decoded as dicts.
             used = DictKeys([spec.key_field])
         replaces_values = spec.apply is Columns.with_values
         return used if replaces_values else joined_fields([used, *_of_followers(topology, node)])

@@ -67,8 +67,7 @@ class WorkerWarnings:
         self._late += cycle.dropped
         self._ahead += cycle.ahead
         self._unmatched += cycle.counts["unmatched"]
-        # `whole_keys` has the types, int or float, that whole numbers had as keys.
-        for step, kind in cycle.whole_keys - self._whole_keys:
+        for step, kind in cycle.whole_number_key_types - self._whole_keys:
             self._whole_keys.add((step, kind))
             if {(step, int), (step, float)} <= self._whole_keys:
                 LOG.warning(

@@ -29,7 +29,7 @@ def delete_stale(task: Task) -> int:
     stale = task.rebuild.progress.stale
     former = task.rebuild.progress.former
     prefix = prefix_of(stale[-1], b"")
-    # `RESULTS_TAG` begins the keys that queries read, which sort last in a group-by's state.
+    # The keys that queries read sort last in a group-by's state.
     end = prefix + RESULTS_TAG if stale[-1] in former.values() else prefix_end(prefix)
     page = task.state.scan(prefix, end, STREAM_PAGE_ROWS)
     for key, _ in page:
@@ -45,7 +45,6 @@ async def send_rows(task: Task) -> int:
     context = task.context
     base = task.step(progress.bases[0])
     base.flush()
-    # `next` has the steps that follow, each with the index of its input (`side`).
     is_read = bool(base.next)  # views load its rows by themselves
     # One entry counts as `row_weight` rows.
     count = max(1, STREAM_PAGE_ROWS // base.row_weight)
@@ -129,8 +128,7 @@ def end_load(task: Task, load: Load) -> None:
 def is_at_consistent_point(task: Task) -> bool:
     """Whether the task's tables are in a state that it may show."""
     consistency = task.context.consistency
-    # `is_reading`: a snapshot is under way. `is_postponed`: a failed row awaits its correction.
-    is_waiting = consistency.is_reading or consistency.is_postponed or consistency.receiving
+    is_waiting = consistency.is_in_snapshot or consistency.is_postponed or consistency.receiving
     return consistency.is_at_consistent_point if consistency.captured else not is_waiting
 
 
@@ -140,8 +138,7 @@ async def become_ready(task: Task) -> None:
     progress.is_ready = True
     await task.settle()
     if is_at_consistent_point(task):
-        # `ends` write to the repartition topics, and the epoch identifies this rebuild.
-        task.ends.send_ready(progress.epoch)
+        task.repartitions.send_ready(progress.epoch)
     else:
         progress.is_ready = False
 

@@ -1,13 +1,8 @@
 """Drives the rebuilds of a worker's tasks; see `tables.rebuild`.
 
-A rebuild computes materialized tables again from their bases, the source tables. A `Load` first
-reads missing rows from the CDC topic (the feed). The rebuild ends at a transaction boundary
-(`is_at_consistent_point`), and is committed step by step like any other work, so another worker can
-go on with it. A task's partition is paused while it processes stored rows, or records that it had
-passed.
-
-The `commit_cycle` is the uncommitted work. The guard is a flag that keeps release 0.4 from
-starting.
+The rebuild ends at a transaction boundary (`is_at_consistent_point`), and is committed step by step
+like any other work, so another worker can go on with it. A task's partition is paused while it
+processes stored rows, or records that it had passed.
 """
 
 from __future__ import annotations
@@ -92,7 +87,6 @@ class Rebuilds:
         buffer = subscriber.consumer.buffer
         self._is_time = self._engine.cluster.now() >= self._look_at
         for task in active:
-            # `coming` partitions are still being assigned.
             position = None if task.source in buffer.coming else buffer.position(task.source)
             if position is not None and not self._tasks.commit_cycle.is_full:
                 is_busy |= await self._advance(task, subscriber, position)
@@ -118,7 +112,6 @@ class Rebuilds:
         if task.rebuild.is_pausing:
             subscriber.consumer.buffer.pause(task.source)  # a catalog may begin a load at any time
             self._tasks.touch(task.source)
-        # `stale` lists the steps whose old state has yet to be deleted.
         if progress.stale:
             cycle.records += work.delete_stale(task)
         elif is_undecided or (load is not None and load.since is None):
@@ -242,7 +235,6 @@ class Rebuilds:
             for task in tasks:
                 await work.end_rebuild(task)
                 self._tasks.commit_cycle.add(task)
-            # `is_repeat` is False for the first load.
             if any(task.rebuild.progress.is_repeat for task in tasks):
                 LOG.info("%s has rebuilt its tables of %s.", self._app.id, tasks[0].source.topic)
 

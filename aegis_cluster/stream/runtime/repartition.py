@@ -1,9 +1,4 @@
-"""Encodes the messages of repartition topics, and sends a task's watermarks and stamps to them.
-
-A writer is a task that sends to such a topic. Its stamp is the log append time of the source
-records that it has reached, by which joins order their input. A rebuild computes materialized
-tables again, and is identified by an epoch.
-"""
+"""Encodes the messages of repartition topics, and sends a task's watermarks and stamps to them."""
 
 from __future__ import annotations
 
@@ -147,7 +142,6 @@ class Repartitions:
     def send_ready(self, epoch: int) -> None:
         """Notify the tasks of later tables that they have all rows of this one."""
         context = self._context
-        # `before_tables` are the nodes that feed materialized tables.
         nodes = (s.node for s in self.steps if s.node.number in context.topology.before_tables)
         context.output.sent += [
             SentWatermark(node, NO_TIME, context.stamp, epoch) for node in nodes

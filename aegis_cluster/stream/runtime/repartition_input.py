@@ -1,8 +1,7 @@
 """Decodes the records that a task reads from a repartition topic; `repartition` has the format.
 
-The writers are the upstream tasks. A record's origin is its offset, and its stamp is the log append
-time of its source. Rows of tables carry the epoch of the rebuild (recomputation) that made them,
-and a writer says that it is ready once it has sent all rows of that rebuild.
+Rows of tables carry the epoch of the rebuild (recomputation) that made them, and a writer says that
+it is ready once it has sent all rows of that rebuild.
 """
 
 from __future__ import annotations

@@ -3,9 +3,7 @@
 Workers publish it to an internal topic every second. Old or missing information does no harm: idle
 partitions wait a little longer, and so do the joins that wait for them.
 
-A stamp is a log append time: a join buffers records until all sources have been read up to it. A
-mark is a watermark, and an `end` is a node at which a task writes to a repartition topic. In the
-messages, "standings" lists the watermark and idleness of each partition.
+In the messages, "standings" lists the watermark and idleness of each partition.
 """
 
 from __future__ import annotations
@@ -95,8 +93,9 @@ class WatermarkExchange:
         while True:
             times = [[*partition, *partition_time] for partition, partition_time in mine().items()]
             now_ms = self._tasks.now_ms()
-            # `held` has the records that a task buffers for a join.
-            wanted = max((t.wanted_at(now_ms) for t in self._tasks.values() if t.held), default=0)
+            wanted = max(
+                (t.wanted_at(now_ms) for t in self._tasks.values() if t.join_buffer), default=0
+            )
             pending = self._pending_to_share()
             if times or wanted or self.finished or pending:
                 news = {"worker": self._name, "standings": times, "wanted": wanted}
@@ -248,7 +247,7 @@ class EventTime:
     async def _move(self, task: Task, end: int | None, mark: int) -> None:
         if end is not None:
             # The ceiling is the watermark of the first record that the task still holds back.
-            task.ends.followed[end] = min(mark, task.context.consistency.ceiling)
+            task.repartitions.followed[end] = min(mark, task.context.consistency.ceiling)
         await self._move_on(task, mark if end is None else NO_TIME)
 
     def _moves(
@@ -269,7 +268,9 @@ class EventTime:
                 idle = dict.fromkeys(peer for peer in peers if times[peer].is_idle)
                 for source, mark in followed(marks, idle).items():
                     task = self._tasks.get(source) if source.topic == topic else None
-                    if task and (end is None or task.ends.followed.get(end, NO_TIME) < mark):
+                    if task and (
+                        end is None or task.repartitions.followed.get(end, NO_TIME) < mark
+                    ):
                         yield task, end, mark
 
     def _written_marks(self, end: int | None) -> dict[str, int]:

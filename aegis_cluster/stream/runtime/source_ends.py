@@ -1,9 +1,9 @@
 """Moves the stamps of sources that have nothing to read, so that joins do not wait for them.
 
-A stamp is the log append time up to which a source was read. Joins hold records back until all
-sources have passed their stamps, and workers share the stamp that they wait for on the `board`. The
-idea: once any record with some stamp is committed, everything that was stored before it lies before
-the present end of its partition. See `client.read.stored_order`.
+Joins hold records back until all sources have passed their stamps, and workers share the stamp that
+they wait for on the `board`. The idea: once any record with some stamp is committed, everything
+that was stored before it lies before the present end of its partition. See
+`client.read.stored_order`.
 """
 
 from __future__ import annotations
@@ -41,14 +41,16 @@ class JoinOrder:
 
     def due(self) -> list[Task]:
         """Return the tasks with held records that are due."""
-        return [task for task in self._tasks.values() if task.held and task.held.has_due]
+        return [
+            task for task in self._tasks.values() if task.join_buffer and task.join_buffer.has_due
+        ]
 
     async def release(self, task: Task) -> None:
         """Process more of a task's due records, unless the next commit is full."""
-        if task.held and not self._tasks.commit_cycle.is_full:
+        if task.join_buffer and not self._tasks.commit_cycle.is_full:
             await task.release()
             self._tasks.commit_cycle.add(task)
-            self._tasks.commit_cycle.records += len(task.held.taken)
+            self._tasks.commit_cycle.records += len(task.join_buffer.taken)
 
     async def pass_ends(self, subscriber: Subscriber) -> None:
         """Move the stamps of the sources that were read to their end."""
@@ -63,8 +65,11 @@ class JoinOrder:
             # A table that is loaded before the join begins (`load_first`) is complete now.
             tasks[partition].is_loading = False
             tasks.commit_cycle.add(tasks[partition])
-        # `awaited` is the slowest upstream task, with its progress.
-        waits = {task.name: task.held.awaited for task in tasks.values() if task.held}
+        waits = {
+            task.name: task.join_buffer.slowest_writer
+            for task in tasks.values()
+            if task.join_buffer
+        }
         awaited = {name: wait for name, wait in waits.items() if wait is not None}
         self._notices.log_waits(awaited, tasks.engine.cluster.now())
 

@@ -38,7 +38,6 @@ class SpillQueue:
                 self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - it is kept
                 weakref.finalize(self, self._file.close)
             for topic, partition, messages, records in outgoing:
-                # `Columns` is a batch of encoded records, and a row is (time, key, value, headers).
                 rows = records.rows() if records else (to_row(each, 0) for each in messages)
                 for (headers, has_keys), run in groupby(rows, lambda r: (r[3], r[1] is not None)):
                     times, keys, values, _ = zip(*run, strict=True)

@@ -14,7 +14,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX, STREAM_VIEW_BEHIND_BYTES
 from aegis_cluster.stream.deployments.layout import keys_have_moved
-from aegis_cluster.stream.stores.changelog import adopt, copied_here, restore
+from aegis_cluster.stream.stores.changelog import copied_here, restore, upgrade_state_file
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 
 if TYPE_CHECKING:
@@ -85,8 +85,7 @@ class StateFiles:
                 await call(discard_result, self.on_restore, name, progress)
 
         try:
-            # `adopt` upgrades a file of a release up to 0.3, if it is current.
-            await adopt(self.engine, changelog, store)
+            await upgrade_state_file(self.engine, changelog, store)
             await restore(cluster, changelog, store, report, timeout)
         except BaseException:
             store.close()

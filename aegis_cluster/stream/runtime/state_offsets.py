@@ -5,10 +5,6 @@ its offset with that state. The tasks of sources also commit theirs to the appli
 topic, because their state may lie behind a repartition topic.
 
 The rule it protects: state gets each record once, wherever the group's offsets were moved.
-
-The deployment is the stored topology. Its generation is its version, and its `floors` are the
-lowest offsets left to process after a reset, by log id. A fill is a backfill of new steps. A
-`Point` is an offset with a fingerprint of the record before it, which reveals a diverged log.
 """
 
 from __future__ import annotations

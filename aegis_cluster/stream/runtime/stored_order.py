@@ -23,7 +23,7 @@ from aegis_cluster.stream.stores.state import (
     TIME_BYTES,
     DueTimeIndex,
     prefix_of,
-    time_bytes,
+    sortable_bytes,
     time_of,
 )
 from aegis_cluster.wire.values import pack, unpack
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _NUMBER: Final = 0xFFFE
 """Takes the place of a step's number in keys, so that it stays when the topology changes."""
-RANKS: Final = prefix_of(_NUMBER, b"t")
+JOIN_BUFFER_KEY: Final = prefix_of(_NUMBER, b"t")
 
 
 class RecordRun(NamedTuple):
@@ -51,7 +51,7 @@ def is_stamped(key: object) -> bool:
 
 
 def holds_records(ranks: bytes) -> bool:
-    """Whether records wait for a writer, by a task's value for `RANKS`."""
+    """Whether records wait for a writer, by a task's value for `JOIN_BUFFER_KEY`."""
     newest, by_writer = unpack(ranks)
     return bool(newest and newest >= min(by_writer.values(), default=0))
 
@@ -65,7 +65,7 @@ class HeldRuns:
     def __init__(self, state: TaskState, writers: Iterable[str]) -> None:
         self._state = state
         self._records = DueTimeIndex(state, _NUMBER, b"h")
-        self._newest, saved = unpack(state.get(RANKS) or pack([0, {}]))
+        self._newest, saved = unpack(state.get(JOIN_BUFFER_KEY) or pack([0, {}]))
         self._ranks: dict[str, int] = {writer: saved.get(writer, 0) for writer in writers}
         """For each writer, the earliest rank that it may still send."""
         self._merge = TimestampMerge(self._records, self._ranks)
@@ -76,7 +76,7 @@ class HeldRuns:
     @staticmethod
     def is_in(state: TaskState) -> bool:
         """Whether a task has ever held records."""
-        return state.get(RANKS) is not None
+        return state.get(JOIN_BUFFER_KEY) is not None
 
     def note(self, writer: str, stamp: int, *, is_lookup: bool = False) -> int:
         """Note that a writer has come to a stamp, and return its rank."""
@@ -97,7 +97,7 @@ class HeldRuns:
     def add(self, writer: str, stamp: int, offset: int, value: bytes, *, is_lookup: bool) -> None:
         """Hold an encoded record."""
         rank = self.note(writer, stamp, is_lookup=is_lookup)
-        self._records.put(rank, writer.encode() + b"\0" + time_bytes(offset), value)
+        self._records.put(rank, writer.encode() + b"\0" + sortable_bytes(offset), value)
         self._newest = max(self._newest, rank)
 
     def take(self, limit: int | None) -> list[RecordRun]:
@@ -133,7 +133,7 @@ class HeldRuns:
         return 0 if self._records.next_due == NEVER else self._newest // 2 + 1
 
     @property
-    def awaited(self) -> tuple[str, int] | None:
+    def slowest_writer(self) -> tuple[str, int] | None:
         """The slowest writer and its rank, if records wait for it."""
         if not self.wanted or self.has_due:
             return None
@@ -143,4 +143,4 @@ class HeldRuns:
         """Write all changes to the store."""
         self._records.flush()
         if self._newest or any(self._ranks.values()):
-            self._state.put(RANKS, pack([self._newest, self._ranks]))
+            self._state.put(JOIN_BUFFER_KEY, pack([self._newest, self._ranks]))

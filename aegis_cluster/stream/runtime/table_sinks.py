@@ -7,9 +7,7 @@ rows along.
 The table of a view that rejects a row keeps its earlier rows, and is tried again by itself. Later
 results replace the waiting ones meanwhile, so a correction at the source ends the wait.
 
-A sink's changes wait in the task's state as numbered pages. The `commit_cycle` is the uncommitted
-work. A step is the operator that runs a sink in one task, and its position is the progress that
-the database stores with the rows.
+A sink's changes wait in the task's state as numbered pages.
 """
 
 from __future__ import annotations
@@ -128,7 +126,7 @@ class TableSinks:
         every = [step for task in tasks.values() for step in _writing(task)]
         # A failover may lose the rows of a task that writes no more.
         if is_last or self._now() >= self._look_at:
-            self._look_at = self._now() + positions.LOOK_S
+            self._look_at = self._now() + positions.LOSS_CHECK_INTERVAL_S
             self._to_check = {
                 s
                 for s in every
@@ -159,8 +157,7 @@ class TableSinks:
         if step.view is None or not step.is_rejected:
             return False
         with_news, without = self._pauses[step]
-        # `untried` names the sinks that have got changes since their rejection.
-        return self._now() < (with_news if step.node.name in step.view.untried else without)
+        return self._now() < (with_news if step.node.name in step.view.sinks_to_retry else without)
 
     async def _write_apart(self, steps: list[WriteTableStep]) -> bool:
         """As `_write`, but each table that has rejected a row gets a transaction of its own."""
@@ -201,7 +198,7 @@ class TableSinks:
                     steps = [step for step in steps if step is not failed]
         for step in steps:
             if step.view is not None and step.view.rejections.pop(step.node.name, ""):
-                step.view.untried.discard(step.node.name)
+                step.view.sinks_to_retry.discard(step.node.name)
                 LOG.info("Table %s follows its view again.", step.sink.table)
         return has_lost
 
@@ -210,9 +207,9 @@ class TableSinks:
         if not step.is_rejected:
             LOG.warning("%s Until then the table keeps its last rows.", error)
         step.view.rejections[step.node.name] = error
-        step.view.untried.discard(step.node.name)
+        step.view.sinks_to_retry.discard(step.node.name)
         retry_at = self._now() + PAUSE_PER_ATTEMPT * took_s
-        self._pauses[step] = retry_at, retry_at + positions.LOOK_S
+        self._pauses[step] = retry_at, retry_at + positions.LOSS_CHECK_INTERVAL_S
 
     async def _write(self, steps: list[WriteTableStep]) -> bool:
         """As `Databases.write`, but leave out a sink that has to wait for other workers."""
@@ -220,7 +217,6 @@ class TableSinks:
             is_live = step.node.number in step.context.topology.behind_tables
             step.may_empty = not (is_live and self._absent(step, steps))
         try:
-            # `member.confirm` asks the consumer group whether this worker still has a partition.
             return await self._databases.write(steps, self._tasks.member.confirm)
         except NeedsAllTasks as signal:
             (first,) = signal.args

@@ -11,9 +11,9 @@ records, by which the join sorts its input.
 State, watermark and position are saved together, so a task that starts from them continues as if it
 had never stopped.
 
-A feed is a CDC topic, whose catalog defines its tables. Live (materialized) tables send their
-changes only at its consistent points, the transaction boundaries outside snapshots. The saved
-labels describe each step's state; guards are extra labels that make older releases refuse it.
+Live (materialized) tables send their changes only at its consistent points, the transaction
+boundaries outside snapshots. The saved labels describe each step's state; guards are extra labels
+that make older releases refuse it.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.tables.captured import TableReadPlan
     from aegis_cluster.stream.topology import Node, Topology
     from aegis_cluster.stream.views.step import ViewStep
-    from aegis_cluster.stream.views.task_views import TaskViews
+    from aegis_cluster.stream.views.view_set import ViewSet
 
     _Replace = Callable[[list[int], list[Any]], Awaitable[tuple[list[int], list[Any]]]]
 
@@ -117,7 +117,7 @@ class Task:
         """Whether its records come before all others in joins, until its end is reached."""
         self.shown: tuple[int, list[Any] | None] | None = None
         """The offset up to which its steps have sent all results, and the source's commit there."""
-        self.task_views: TaskViews | None = None
+        self.view_set: ViewSet | None = None
         """The task's views and their inputs, if it has any."""
         self.is_behind_repartition = topic in topology.repartitions
         self._reads_changes = topology.is_read_as_changes(topic)
@@ -139,13 +139,13 @@ class Task:
         if deployment is not None:
             migrate(state, topology, topic, deployment)
         self.context = Context(topology, self.source, state, self.time, on_error)
-        self.context.has_pages = may_page or state.get(logged.HAS_PAGES) is not None
+        self.context.may_write_pages = may_page or state.get(logged.HAS_PAGES) is not None
         self.context.skips = deployment.skips if deployment else ()
         # A rebuild computes the live tables again from their current rows.
         self.rebuild = self.context.rebuild
         self._load()
         self._labels = labels_of(topology, topic, state.numbers)
-        self.held = (
+        self.join_buffer = (
             HeldRuns(state, writers) if topic in self._ordered or HeldRuns.is_in(state) else None
         )
         """The records that wait for slower writers."""
@@ -163,7 +163,7 @@ class Task:
 
     @property
     def views(self) -> list[ViewStep]:
-        return self.task_views.steps if self.task_views else []
+        return self.view_set.steps if self.view_set else []
 
     @property
     def view_failures(self) -> dict[str, str]:
@@ -197,14 +197,16 @@ class Task:
         if self._reads_changes and records.columns is not None:
             records = self.decoded(records)  # once for all sources
         if not self.context.consistency.tables:
-            # `merge` may skip the next consistent point, so that views get larger batches.
+            # Skipping a consistent point gives views larger batches.
             self.context.consistency.merge(records.offsets[-1] + 1)
         if self.context.consistency.tables:
             await self._process_feed(records, now_ms, appended_ms or 0)
         elif not self.is_behind_repartition:
             await self._process_sources(records, now_ms, appended_ms or 0)
-        elif self.held and self.source.topic in self._ordered and is_stamped(records.keys[0]):
-            hold_back(records, self.held, self.roots[0].node)
+        elif (
+            self.join_buffer and self.source.topic in self._ordered and is_stamped(records.keys[0])
+        ):
+            hold_back(records, self.join_buffer, self.roots[0].node)
             await self.release()
         else:  # from a worker that sends no stamps, and whose earlier records may be held
             await self.release(at_once=True)
@@ -218,15 +220,13 @@ class Task:
         parts = [records]
         count = len(records.offsets)
         if records.offsets[0] == 0 and not consistency.filling:  # it may have been created again
-            # `noted` is the offset of a consistent point that no record marks. A task is settled
-            # once it has sent all results.
-            consistency.noted = 0
+            consistency.unmarked_point = 0
             consistency.is_settled = False
             # Captured tables are the task's copies of the feed's tables.
             for table in self.captured:
                 await table.truncate()
         if records.columns is None:  # in the test driver, each batch is a transaction
-            consistency.noted = records.offsets[-1] + 1
+            consistency.unmarked_point = records.offsets[-1] + 1
         elif 0 < (point := last_point(self.decoded(records).values)) < count:
             parts = [part_of(records, 0, point), part_of(records, point, count)]
         for part in parts:
@@ -270,8 +270,7 @@ class Task:
         # Early steps use a catalog that the feed may not have reached, so results wait for `since`.
         is_early = any(step.is_early for step in self.captured)
         is_early |= bool(self.views)
-        # `is_moving`: the table's key has got other columns.
-        is_early |= any(output.keys.is_moving for output in self.outputs)
+        is_early |= any(output.keys.has_new_columns for output in self.outputs)
         read = [name for reader in self._readers.values() if reader for name in reader.parts]
         self.context.consistency.expect(since if is_early else 0, self.position, read)
 
@@ -285,8 +284,7 @@ class Task:
         self.context.origin = records.offsets[-1]
         before = self.time.watermark
         self.context.count("read", len(records.offsets))
-        # `ends` are the steps that write to repartition topics.
-        if self.ends.ordered:
+        if self.repartitions.ordered:
             # Half of any time is before all others, and keeps the records apart.
             self.reach(appended_ms // 2 if self.is_loading else appended_ms)
             self._wanted = self.context.stamp + 1
@@ -319,7 +317,7 @@ class Task:
                 await self.context.spill()
                 self.context.stamp += step.is_due  # a join takes all of one stamp into memory
         consistency = self.context.consistency
-        consistency.is_settled = consistency.is_reached
+        consistency.is_settled = consistency.is_at_point
         if consistency.is_settled and not self.rebuild.progress.is_active:
             self.shown = self.context.origin + 1, consistency.commit
 
@@ -336,7 +334,7 @@ class Task:
             await step.finish(self.context.watermark - step.delay)
             if step in self._lookups:
                 self._limit_time()
-        self.ends.send_marks(self.ends.timed)
+        self.repartitions.send_marks(self.repartitions.timed)
 
     # ---- rebuilds
 
@@ -388,14 +386,14 @@ class Task:
     @property
     def awaited(self) -> set[str]:
         """The writers for which its event time or its held records wait."""
-        return {*self.time.writers, *(self.held.writers if self.held else ())}
+        return {*self.time.writers, *(self.join_buffer.writers if self.join_buffer else ())}
 
     async def forget(self, writers: Iterable[str]) -> None:
         """Go on without writers whose partitions no longer exist."""
         for writer in writers:
             self.time.forget(writer)
-            if self.held:
-                self.held.forget(writer)
+            if self.join_buffer:
+                self.join_buffer.forget(writer)
         await self._finish()
 
     # ---- the order of joins
@@ -406,14 +404,14 @@ class Task:
         consistency = self.context.consistency
         if self.is_loading and consistency.captured and not consistency.is_settled:
             return False  # its snapshot has not ended
-        return bool(self.ends.ordered) and not (
+        return bool(self.repartitions.ordered) and not (
             self.is_behind_repartition or self.rebuild.is_pausing
         )
 
     @property
     def wanted(self) -> int:
         """The stamp that all sources have to reach before this task's records are joined."""
-        return self._wanted if self.held is None else self.held.wanted
+        return self._wanted if self.join_buffer is None else self.join_buffer.wanted
 
     def wanted_at(self, now_ms: int) -> int:
         """Return `wanted`, or a later stamp at which records give up waiting for their rows."""
@@ -426,12 +424,14 @@ class Task:
 
     async def release(self, *, at_once: bool = False) -> None:
         """Process some held records that are due; at_once: all. Raises `ProcessingFailed`."""
-        if self.held is None:
+        if self.join_buffer is None:
             return
-        for stamp, offsets, values in self.held.take(None if at_once else STREAM_RELEASE_RECORDS):
+        for stamp, offsets, values in self.join_buffer.take(
+            None if at_once else STREAM_RELEASE_RECORDS
+        ):
             self.reach(stamp)
             await self._process_repartitioned(offsets, values)
-        self.reach(self.held.stamp)
+        self.reach(self.join_buffer.stamp)
         if any(step.waiting.first_due <= self.context.stamp for step in self._lookups):
             await self._finish()
 
@@ -439,7 +439,7 @@ class Task:
 
     def take(self) -> Output:
         """Return the results since the last `take`."""
-        self.ends.send_progress()
+        self.repartitions.send_progress()
         output = self.context.output
         self.context.output = Output()
         return output
@@ -456,18 +456,16 @@ class Task:
         """Whether it holds results back that do not wait for event time."""
         feed = self.context.consistency
         is_unsettled = not feed.is_settled and (feed.captured or not feed.tables)
-        is_busy = self.rebuild.is_active or (self.held and self.held.has_due)
-        # `is_reading`: a snapshot is under way. `untried`: a sink that has rejected a row has new
-        # changes.
-        is_waiting = feed.is_reading or any(output.keys.is_waiting for output in self.outputs)
-        is_waiting |= any(view.is_outdated or view.untried for view in self.views)
+        is_busy = self.rebuild.is_active or (self.join_buffer and self.join_buffer.has_due)
+        is_waiting = feed.is_in_snapshot or any(output.keys.is_waiting for output in self.outputs)
+        is_waiting |= any(view.is_outdated or view.sinks_to_retry for view in self.views)
         return bool(is_waiting or is_unsettled or is_busy)
 
     @property
     def has_done_something(self) -> bool:
         """Whether there is anything to take or to save."""
         output = self.context.output
-        ends = self.ends
+        ends = self.repartitions
         return bool(output.sent or output.dead or self.state.changes or ends.new_marks(ends.steps))
 
     def save(self) -> dict[bytes, bytes | None]:
@@ -475,13 +473,13 @@ class Task:
         cannot be stored are failures, so a second `take` may be necessary."""
         for step in self._steps.values():
             step.flush()
-        if self.held is not None:
-            self.held.flush()
+        if self.join_buffer is not None:
+            self.join_buffer.flush()
         self.context.consistency.flush()
         position, watermark, stored_ms = self._progress()
         self.rebuild.progress.save(self.state)
         labels = self._labels | (DOWNGRADE_GUARD if self.rebuild.progress.is_active else {})
-        if self.task_views and self.context.has_pages:
+        if self.view_set and self.context.may_write_pages:
             labels |= logged.PAGES_GUARD
             self.state.replace(logged.HAS_PAGES, b"1")
         saved = [position, watermark, self.time.writers, labels, self.log]
@@ -541,18 +539,18 @@ class Task:
 
     def drop_databases(self) -> None:
         """Free what its views hold in memory."""
-        if self.task_views is not None:
-            self.task_views.close()
+        if self.view_set is not None:
+            self.view_set.close()
 
     def _build(self) -> None:
         self.drop_databases()
-        self.task_views = None
+        self.view_set = None
         self._steps = steps = self._wired()
         self.roots = [steps[root.number] for root in self.context.topology.roots(self.source.topic)]
         waiting = self._waiting_records
         self._added_steps = AddedSteps(self.roots[0], waiting) if waiting else None
         ends = [s for s in steps.values() if s.shifts and isinstance(s.node.spec, spec.Repartition)]
-        self.ends = Repartitions(self.context, ends, self._ordered)
+        self.repartitions = Repartitions(self.context, ends, self._ordered)
         self.table_sinks = [step for step in steps.values() if isinstance(step, WriteTableStep)]
         for sink in self.table_sinks:
             sink.kept_before = self._kept_rows.get(sink.node.name)
@@ -565,7 +563,7 @@ class Task:
         self._waiting = [s for s in steps.values() if isinstance(s, snapshots.AwaitTableStep)]
         self._lookups = [s for s in steps.values() if isinstance(s, join_steps.TableLookupStep)]
         counting = {step.counts_states for step in steps.values() if step.node.is_stateful}
-        self._counts_states = counting == {True} and self.held is None
+        self._counts_states = counting == {True} and self.join_buffer is None
         self._limit_time()
 
     def _wired(self) -> dict[int, Step]:
@@ -573,7 +571,7 @@ class Task:
         try:
             return wiring.wire(self._readers)
         finally:
-            self.task_views = wiring.task_views  # also after a failure, so that they get closed
+            self.view_set = wiring.view_set  # also after a failure, so that they get closed
 
 
 def _reads_clock(root: Node) -> bool:

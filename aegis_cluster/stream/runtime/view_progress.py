@@ -91,7 +91,6 @@ class ProgressPublisher:
 
         read: the offset up to which its partition was read, with the ends of transactions.
         """
-        # The `commit_cycle` has the work since the last commit.
         is_pending = task.source in self._tasks.commit_cycle.changed or Databases.unwritten([task])
         if task.shown is None or task.log is None or read is None or is_pending:
             return None
@@ -123,12 +122,9 @@ class ProgressPublisher:
         return shown
 
     def _held(self, view: ViewStep, before: ViewProgress, shown: ViewProgress) -> ViewProgress:
-        # `untried` names the sinks that have rejected a row, and have got changes since.
-        reached = None if view.is_outdated or view.untried else shown
+        reached = None if view.is_outdated or view.sinks_to_retry else shown
         if view.is_computed:
             requests = self._requests.setdefault(view, {})
-            # `requested` and `served` number the last request to the source, and the last one
-            # answered.
             requests[view.requested] = reached or requests.get(view.requested)
             served = [number for number in requests if number <= view.served]
             reached = [None, *filter(None, map(requests.pop, served))][-1]

@@ -1,8 +1,4 @@
-"""Compares each translated SQL view with its source database's answer, after its first load.
-
-A view's `origin` is its query in the source's dialect, which was translated for DuckDB. If the
-answers differ, the query gets an `objection`, and the source computes the view from then on.
-"""
+"""Compares each translated SQL view with its source database's answer, after its first load."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 
 LOG = logging.getLogger("aegis_cluster.stream.views.verify.first_load")
-LOOK_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 WAIT_S: Final = 600.0
 NAMED_ROWS: Final = 3
 
@@ -29,7 +25,7 @@ async def verify_first_loads(tasks: ActiveTasks) -> None:
     """Run until cancelled. What could not be verified is tried again at the next start."""
     tried: dict[str, object] = {}
     while True:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         for step in [step for _, task in tasks.items() for step in task.views]:
             # A view `is_computed` if the source runs its query.
             is_translated = step.node.spec.origin and step.plan and not step.is_computed

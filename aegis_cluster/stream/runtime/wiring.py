@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.runtime.key_checks import KeyChecks
     from aegis_cluster.stream.topology import Node
-    from aegis_cluster.stream.views.task_views import TaskViews
+    from aegis_cluster.stream.views.view_set import ViewSet
 
-# A spec describes an operator, and a step runs it. `specs` has those of materialized tables.
+# A spec describes an operator, and a step runs it.
 STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
     spec.Call: stateless.CallStep,
     spec.FlatMap: stateless.FlatMapStep,
@@ -81,7 +81,7 @@ class StepBuilder:
         self._ordered = ordered
         self._schemas = schemas
         self._key_checks = key_checks
-        self.task_views: TaskViews | None = None
+        self.view_set: ViewSet | None = None
         """The SQL views among the steps, if there are any."""
 
     def wire(self, readers: Mapping[int, SpecialTopic | None]) -> dict[int, Step]:
@@ -99,7 +99,6 @@ class StepBuilder:
                 root = Step if node.inputs else partial(SourceStep, schemas=self._schemas)
                 step = steps[node.number] = root(node, context)
                 if isinstance(step, SourceStep):
-                    # A reader converts the records of a CDC topic or an event store.
                     step.reader = readers.get(node.number, step.reader)
                 continue
             step = steps[node.number] = self._step_for(node, steps)
@@ -114,11 +113,11 @@ class StepBuilder:
 
     def _step_for(self, node: Node, earlier: Mapping[int, Step]) -> Step:
         context = self._context
-        if logged.is_of_views(context.topology, node, has_pages=context.has_pages):
-            from aegis_cluster.stream.views.task_views import TaskViews  # it needs the extra `sql`
+        if logged.is_of_views(context.topology, node, has_pages=context.may_write_pages):
+            from aegis_cluster.stream.views.view_set import ViewSet  # it needs the extra `sql`
 
-            self.task_views = self.task_views or TaskViews(context)
-            return self.task_views.step_for(node, earlier)
+            self.view_set = self.view_set or ViewSet(context)
+            return self.view_set.step_for(node, earlier)
         is_end = isinstance(node.spec, spec.Repartition)
         if is_end and context.topology.repartition_topic(node) in self._ordered:
             return stateless.SendInOrderStep(node, context)

@@ -117,10 +117,8 @@ class StreamWorker(BackgroundActivity):
         self._board = board = WatermarkExchange(tasks)
         self._time = EventTime(tasks, board)
         self._joins = JoinOrder(tasks, board, self._committer.notices)
-        # `FeedEnds` finds the transaction boundaries of idle feeds.
         self._feeds = FeedEnds(tasks, board.finished)
         self._rebuilds = Rebuilds(tasks)
-        # `KeyMoves` orders the results after a table's primary key has changed.
         self._key_moves = KeyMoves(tasks)
         self._query_router = QueryRouter(
             engine, layout.topology.questions_topic, folder.identity, self._answer
@@ -330,7 +328,7 @@ class StreamWorker(BackgroundActivity):
         return not any(
             task.has_more_to_do
             or isinstance(task, BackfillTask)
-            or (task.held and task.held.awaited)
+            or (task.join_buffer and task.join_buffer.slowest_writer)
             for task in tasks
         )
 
@@ -377,7 +375,7 @@ class StreamWorker(BackgroundActivity):
                     await self._committer.commit(is_last=True)
                     await self._table_sinks.write(is_last=True)
                     # Check whether a sink's database has lost rows.
-                    await self._tasks.look_for_lost_rows(is_last=True)
+                    await self._tasks.check_for_lost_rows(is_last=True)
                     # Let release 0.4 run the application again if all rebuilds have ended.
                     await self._rebuilds.lift_guard()
                     await self._shown.finish(subscriber)
@@ -423,7 +421,7 @@ class StreamWorker(BackgroundActivity):
             async with self._tasks.lock:
                 if member.broken is not None:
                     raise member.broken
-                await self._tasks.look_for_lost_rows()
+                await self._tasks.check_for_lost_rows()
                 if not (self._paused or subscriber.consumer.transactional.must_rewind):
                     await self._tasks.follow_catalogs()
                 is_paused = not await self._write_tables() or self._paused

@@ -107,7 +107,6 @@ class _Fenced(BatchWriter):
         if self.is_first:
             self.first = written
             self.is_first = False
-        # `done` is the index of the batch's next row; `refused` has rejected rows' errors by index.
         self.done = written - self.first
         while self.done in self.refused:
             self.done += 1
@@ -204,21 +203,22 @@ class DatabaseSinks:
         self.connectors = {
             id(sink): Connector(getattr(sink, "connect", "")) for sink in self.by_name.values()
         }
-        self._look_at = 0.0
+        self._check_at = 0.0
         self.has_lost = False
-        """Whether a task has found rows missing since the last `look`."""
+        """Whether a task has found rows missing since the last `check_for_lost_rows`."""
 
     def pause_s(self, error: Exception) -> float:
         self.outage = self.outage or Outage(self.application_id)
         return self.outage.pause_s(error)
 
-    async def look(self, writers: list[FencedWriter], now: float, *, is_last: bool = False) -> None:
+    async def check_for_lost_rows(
+        self, writers: list[FencedWriter], now: float, *, is_last: bool = False
+    ) -> None:
         """Notice lost rows also in tasks that write no more. Raises the errors of their `write`."""
         is_urgent = is_last or self.has_lost
         self.has_lost = False
-        is_due = is_urgent or now >= self._look_at
-        # `LOOK_S` is the interval between two checks for lost rows.
-        self._look_at = now + positions.LOOK_S if is_due else self._look_at
+        is_due = is_urgent or now >= self._check_at
+        self._check_at = now + positions.LOSS_CHECK_INTERVAL_S if is_due else self._check_at
         for name, sink in self.by_name.items():
             is_polled = is_due and (is_urgent or not self.connectors[id(sink)].is_file)
             some = [
@@ -227,9 +227,9 @@ class DatabaseSinks:
                 if writer.count(name) and (is_polled or name in writer.unchecked)
             ]
             if some and (is_due or not self.outage):
-                await self._mend(sink, await self._behind(sink, some))
+                await self._repair(sink, await self._behind(sink, some))
 
-    async def _mend(self, sink: DatabaseSink, writers: list[FencedWriter]) -> None:
+    async def _repair(self, sink: DatabaseSink, writers: list[FencedWriter]) -> None:
         """One error names the losses of all tasks, so that one restart is enough."""
         losses: list[AegisError] = []
         for writer in writers:

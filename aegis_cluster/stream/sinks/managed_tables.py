@@ -1,9 +1,6 @@
 """Changes the keys and columns of the tables that the sinks of views have created.
 
 The rule it protects: what a user has added to a table stays, and so do its readers' privileges.
-
-A view is a continuously updated SQL query, and its `TableSink` writes the result to a `target`
-database. `spelled` normalizes the case of a name as that database does.
 """
 
 from __future__ import annotations
@@ -125,7 +122,6 @@ def drop_columns(
         written = [*written, *sql_types.marked_columns(target, table)]
     spelled = {*map(target.spelled, kept)}
     gone = [name for name in dict.fromkeys(written) if target.spelled(name) not in spelled]
-    # `present` returns those of the columns that the table has.
     for column in target.present(table, gone) if gone else ():
         target.execute("SAVEPOINT aegis_column", ())
         try:

@@ -32,7 +32,6 @@ class Change(NamedTuple):
     @property
     def may_be_skipped(self) -> bool:
         context = self.step.context
-        # `skips` has the ids that an operator has given to `aegis stream skip`.
         return context.on_error != "stop" or self.failure_id in context.skips
 
 

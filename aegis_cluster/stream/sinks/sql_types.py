@@ -2,10 +2,6 @@
 
 The rule it protects: the sink changes only a type that it has guessed itself. A comment on the
 column has that guess.
-
-A `Field` describes the source column that a value comes from, and `widest` is the PostgreSQL type
-that holds all its values. If it `is_exact`, the column needs that field's very type. A `TypedText`
-is a string that carries its SQL type.
 """
 
 from __future__ import annotations
@@ -25,7 +21,7 @@ from aegis_cluster.databases.errors import ErrorCategory, classify, error_line, 
 from aegis_cluster.errors import SourceError
 from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.sinks.table_sink import as_json
-from aegis_cluster.stream.tables.column_types import AS_TEXT, Field, widest
+from aegis_cluster.stream.tables.column_types import TYPES_SENT_AS_TEXT, Field, widest_type
 from aegis_cluster.wire.types import TypedText, text_of
 
 if TYPE_CHECKING:
@@ -102,7 +98,7 @@ def converter(
     """
     names = [*dict.fromkeys(name for row in (*rows, more, sink.columns) for name in row)]
     types = {}
-    documents = {name for name, field in expected.items() if widest(field) == "jsonb"}
+    documents = {name for name, field in expected.items() if widest_type(field) == "jsonb"}
     if isinstance(target, PostgresTarget):
         _Table(target, sink, rows).fit(names, key, expected)
         types = target.types_of(sink.table)
@@ -122,7 +118,7 @@ def retype(
     if isinstance(target, PostgresTarget):
         types = target.types_of(sink.table)
         for column, field in fields.items():
-            kind = field.column.type if field.is_exact else widest(field)
+            kind = field.column.type if field.is_exact else widest_type(field)
             if types.get(column) == "text" and kind not in ("", "text"):
                 _Table(target, sink, []).narrow(column, kind)
 
@@ -277,7 +273,7 @@ def _kinds(values: list[Any], field: Field | None) -> set[str]:
     """Return the types of a column's values, or that of their captured column where they fit it."""
     if field is not None and field.is_exact:
         return {field.column.type}
-    declared = "" if field is None else widest(field)
+    declared = "" if field is None else widest_type(field)
     present = [value for value in values if value is not None]
     if field is None or declared in ("", "jsonb[]"):
         return set(map(_type_of, present))
@@ -298,8 +294,7 @@ def _fits(value: Any, declared: str, is_certain: bool) -> bool:
         return declared == "numeric" or abs(value) < 2**53
     if declared.endswith("[]") or declared == "jsonb":
         return is_certain
-    # `AS_TEXT` are the types whose values CDC delivers as text.
-    is_text = declared in ("uuid", *AS_TEXT)
+    is_text = declared in ("uuid", *TYPES_SENT_AS_TEXT)
     return is_text and (type(value) is TypedText or (is_certain and type(value) is str))
 
 

@@ -1,7 +1,4 @@
-"""Defines the sink that keeps a table of SQLite or PostgreSQL equal to a processor's table.
-
-`UNCHANGED` is the placeholder for a TOAST value that PostgreSQL has left out of a change.
-"""
+"""Defines the sink that keeps a table of SQLite or PostgreSQL equal to a processor's table."""
 
 from __future__ import annotations
 
@@ -69,7 +66,6 @@ class TableSink:
     migrate: bool = False
 
     def __post_init__(self) -> None:
-        # `place` is the database's path or URL.
         if (address := Address.of(self.database)) is None or address.place == ":memory:":
             text = f"The database of a TableSink is {ALLOWED}; for others, use a DatabaseSink."
             raise ConfigError(text, key="database")

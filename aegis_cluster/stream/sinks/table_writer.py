@@ -315,7 +315,6 @@ class TableWriter:
 
     def _is_unchecked(self, step: WriteTableStep) -> bool:
         """Whether the table of a view may have the key or the columns of an earlier query."""
-        # `may_migrate`: the sink may alter its table after an edit of the view's query.
         return step.may_migrate and self._migrated.get(step.sink.table) != step.shape
 
     def _drop_columns(self, step: WriteTableStep, *more: str) -> None:
@@ -395,7 +394,6 @@ class TableWriter:
         shape = step.shape
         names = sink.key or self._target.key_of(sink.table) or _default_names(len(shape.key or ()))
         expected = step.expected(names)
-        # `is_whole`: all columns are known. A field with a `connector` has a known SQL type.
         is_described = shape.is_whole or shape.value is not None
         unique = self._unique_key(step, names)
         if (
@@ -513,7 +511,6 @@ class TableWriter:
     def _finish(self, step: WriteTableStep) -> None:
         if step in self._rewrites:
             self._target.move_offset(self._key(step.sink), step.context.source.partition, step.end)
-        # `is_typed`: each value has the declared type of its column, as in an SQL view.
         if step in self._changed and step.shape.is_typed:
             sql_types.retype(self._target, step.sink, step.shape.fields)
         self._changed.discard(step)

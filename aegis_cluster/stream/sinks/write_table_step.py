@@ -16,9 +16,9 @@ from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, check_name, key_columns, row_of
-from aegis_cluster.stream.stores.state import key_bytes, time_bytes
+from aegis_cluster.stream.stores.state import key_bytes, sortable_bytes
 from aegis_cluster.stream.tables.base import entries
-from aegis_cluster.stream.tables.shapes import A_FUNCTION, Shapes
+from aegis_cluster.stream.tables.shapes import COMPUTED_KEY, Shapes
 from aegis_cluster.wire.values import pack, pack_record, plain_key, unpack
 
 if TYPE_CHECKING:
@@ -42,12 +42,12 @@ class StoredResult(Protocol):
     """The part of a view that a sink uses to write the view's rows.
 
     rejections: by the name of a sink, why its table shows an earlier result.
-    untried: those of these sinks that have got changes since.
+    sinks_to_retry: those of these sinks that have got changes since.
     """
 
     has_result: bool
     rejections: dict[str, str]
-    untried: set[str]
+    sinks_to_retry: set[str]
 
     def row_count(self) -> int: ...
     def stored_rows(self) -> Iterator[tuple[Any, Any]]: ...
@@ -67,8 +67,7 @@ class WriteTableStep(Step):
         self.sink: TableSink = node.spec.target
         self._prefix = context.state.prefix_of(node.number, b"o")
         saved = context.state.get(self._prefix)
-        # `_nulls` maps each column seen so far to None.
-        self.first, self.end, self._nulls = unpack(saved or pack([0, 0, {}]))
+        self.first, self.end, self._null_row = unpack(saved or pack([0, 0, {}]))
         self.written = -1
         self._changes: dict[bytes, bytes] = {}
         self._size = 0
@@ -89,8 +88,6 @@ class WriteTableStep(Step):
 
     @property
     def may_migrate(self) -> bool:
-        # `migrate` lets the sink alter its table, and `is_typed` says that all column types are
-        # known.
         return self.sink.migrate and self.can_rewrite and self.shape.is_typed
 
     @property
@@ -101,7 +98,7 @@ class WriteTableStep(Step):
     @property
     def columns(self) -> list[str]:
         """The names of all columns that its rows have had."""
-        return [*self._nulls]
+        return [*self._null_row]
 
     def may_be_incomplete(self, row: dict[str, Any]) -> bool:
         """Whether a row is of a window that has begun before the input does."""
@@ -123,7 +120,7 @@ class WriteTableStep(Step):
 
     async def process(self, batch: Columns, index: int) -> None:
         if self.view is not None and self.is_rejected:
-            self.view.untried.add(self.node.name)
+            self.view.sinks_to_retry.add(self.node.name)
         for at, (key, value) in enumerate(
             zip(map(self._key_of, batch.keys), batch.values, strict=True)
         ):
@@ -140,8 +137,7 @@ class WriteTableStep(Step):
         if type(key) is not tuple:
             return key
         first, *others = self.shape.key or (None, None)
-        # `A_FUNCTION` names a key that a function computes, whose tuple is a composite key.
-        is_array = first is not None and not others and first.column.name != A_FUNCTION
+        is_array = first is not None and not others and first.column.name != COMPUTED_KEY
         return (key,) if is_array else key
 
     def _row_of(self, key: Any, value: Any, window: dict[str, Any]) -> dict[str, Any] | None:
@@ -158,12 +154,12 @@ class WriteTableStep(Step):
         return dict(zip(WINDOW_COLUMNS, bounds, strict=True))
 
     def _add(self, key: Any, row: dict[str, Any] | None, window: dict[str, Any]) -> None:
-        new = [name for name in row or () if name not in self._nulls]
+        new = [name for name in row or () if name not in self._null_row]
         for name in new:
             check_name("column", name)
         entry = key_bytes(key) + (pack([*window.values()]) if window else b"")
         change = self._changes[entry] = pack_record([key, row])
-        self._nulls |= dict.fromkeys(new)
+        self._null_row |= dict.fromkeys(new)
         self._size += len(change)
         self.context.count("written", 1)
 
@@ -173,17 +169,17 @@ class WriteTableStep(Step):
             return
         state = self.context.state
         for number in range(self.first, self.written):
-            state.delete(self._prefix + time_bytes(number))
+            state.delete(self._prefix + sortable_bytes(number))
         if self._changes:
-            state.put(self._prefix + time_bytes(self.end), pack([*self._changes.values()]))
+            state.put(self._prefix + sortable_bytes(self.end), pack([*self._changes.values()]))
             self.end += 1
         self.first = max(self.first, self.written)
         self._changes = {}
         self._size = 0
-        state.put(self._prefix, pack([self.first, self.end, self._nulls]))
+        state.put(self._prefix, pack([self.first, self.end, self._null_row]))
 
     def page(self, number: int) -> bytes:
-        return self.context.state.get(self._prefix + time_bytes(number)) or b""
+        return self.context.state.get(self._prefix + sortable_bytes(number)) or b""
 
     def drop_replaced_changes(self) -> bool:
         """Delete the unwritten changes that later ones replace. Returns whether there were any.
@@ -198,7 +194,7 @@ class WriteTableStep(Step):
             keys = [key_bytes(unpack(change)[0]) for change in changes]
             kept = [change for key, change in zip(keys, changes, strict=True) if key not in later]
             later.update(keys)
-            if len(kept) < len(changes) and number >= time_bytes(self.written):
+            if len(kept) < len(changes) and number >= sortable_bytes(self.written):
                 has_dropped = True
                 state.replace(self._prefix + number, pack(kept) if kept else None)
         return has_dropped
@@ -222,4 +218,4 @@ class WriteTableStep(Step):
         if self.may_migrate:
             names = self.shape.fields
             return [(key, row and {name: row.get(name) for name in names}) for key, row in changes]
-        return [(key, None if row is None else self._nulls | row) for key, row in changes]
+        return [(key, None if row is None else self._null_row | row) for key, row in changes]

@@ -78,8 +78,7 @@ async def restore(
     now = now_ms()
     info = await cluster.topic(changelog.topic, deadline)
     is_unsaved = not (store.checkpoint or store.is_empty)  # as the file of an idle task is
-    # `known_ms` is a time at which the file had seen all deletions.
-    if is_unsaved or abs(now - store.known_ms) > info.settings.tombstone_retention_ms // 2:
+    if is_unsaved or abs(now - store.deletions_seen_ms) > info.settings.tombstone_retention_ms // 2:
         store.clear(now)
     elif reason := await _mismatch(cluster, info, changelog.partition, store, deadline):
         store.warn(reason)
@@ -119,7 +118,9 @@ async def restore(
     await call(discard_result, on_progress, Progress(end - begin, end - begin))
 
 
-async def adopt(engine: StreamingEngine, changelog: TopicPartition, store: SqliteStore) -> None:
+async def upgrade_state_file(
+    engine: StreamingEngine, changelog: TopicPartition, store: SqliteStore
+) -> None:
     """Give a file of a release up to 0.3 a fingerprint, if its progress is the changelog's last.
     That has the offset and the times of the last record, which another history does not repeat."""
     if store.fingerprint:

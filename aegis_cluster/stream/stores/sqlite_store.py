@@ -90,7 +90,7 @@ class SqliteStore:
 
     identity: names the changelog that the file copies; a file with another identity is replaced.
     checkpoint: the file contains all of the changelog before this offset.
-    known_ms: a time at which the file had seen all deletions in the changelog.
+    deletions_seen_ms: a time at which the file had seen all deletions in the changelog.
     fingerprint: of the record before the checkpoint; 0 in a file that a release up to 0.3 has
         written last.
     behind_bytes: how much memory committed rows may take before they are written.
@@ -106,7 +106,7 @@ class SqliteStore:
         self._committed_bytes = 0
         self._behind_bytes = behind_bytes
         self._in_transaction = False
-        self.checkpoint = self.known_ms = self.fingerprint = 0
+        self.checkpoint = self.deletions_seen_ms = self.fingerprint = 0
         try:
             owners.make_folders(path.parent)
             self._open(f"{identity} {system.boot_id() or _THIS_RUN}")
@@ -126,7 +126,7 @@ class SqliteStore:
             opened = self._opened()
             self._make(identity)
         self.checkpoint = int(opened.get("checkpoint", 0))
-        self.known_ms = int(opened.get("known", 0))
+        self.deletions_seen_ms = int(opened.get("known", 0))
         if int(opened.get("fingerprinted", 0)) == self.checkpoint:
             self.fingerprint = int(opened.get("fingerprint", 0))
 
@@ -327,7 +327,7 @@ class SqliteStore:
             self.fingerprint = fingerprint
             self._note_checkpoint()
         if known_ms is not None:
-            self.known_ms = known_ms
+            self.deletions_seen_ms = known_ms
             self._note("known", known_ms)
         self._end()
 

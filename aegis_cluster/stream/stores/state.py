@@ -10,8 +10,6 @@ A step keeps its number when its index in the topology changes: the task saves t
 (the settings that its state depends on) of the step under each number. A step without a name from
 the user is identified by its index only. Such steps are found again only if no other step without a
 name is new. So no step ever continues with the state of another, and no state is silently lost.
-
-A step is an operator (node) of the topology. Its label is its name and shape.
 """
 
 from __future__ import annotations
@@ -195,13 +193,13 @@ def prefix_of(number: int, tag: bytes) -> bytes:
     return number.to_bytes(2, "big") + tag
 
 
-def time_bytes(time: int) -> bytes:
+def sortable_bytes(time: int) -> bytes:
     """Encode a time in eight bytes that sort as the times do, negative ones included."""
     return (time + _OFFSET).to_bytes(TIME_BYTES, "big")
 
 
 def time_of(data: bytes) -> int:
-    """Decode a time from `time_bytes`."""
+    """Decode a time from `sortable_bytes`."""
     return int.from_bytes(data, "big") - _OFFSET
 
 
@@ -337,15 +335,15 @@ class DueTimeIndex:
         self.next_due = NO_TIME
         """Nothing is due before this time; `NEVER`: nothing is due at all. It is a plain field
         because it is read for each record."""
-        self._look_further()
+        self._load_next_due()
 
-    def _look_further(self) -> None:
+    def _load_next_due(self) -> None:
         """Read the next due times from the store."""
         low = self._prefix
         end = prefix_end(self._prefix)
         size = len(self._prefix)
         for _ in range(_TIMES_READ):
-            first_beyond = self._state.scan(low + time_bytes(self._far), end, 1)
+            first_beyond = self._state.scan(low + sortable_bytes(self._far), end, 1)
             if not first_beyond:
                 self._far = NEVER
                 break
@@ -373,7 +371,7 @@ class DueTimeIndex:
     def dues(self) -> list[int]:
         """All times at which something may be due, in order."""
         while self._far != NEVER:
-            self._look_further()
+            self._load_next_due()
         return sorted(self._dues)
 
     def bounds(self) -> tuple[int, int] | None:
@@ -383,7 +381,7 @@ class DueTimeIndex:
         end = prefix_end(self._prefix)
 
         def is_past_all(time: int) -> bool:
-            return not self._state.scan(self._prefix + time_bytes(time), end, 1)
+            return not self._state.scan(self._prefix + sortable_bytes(time), end, 1)
 
         last = max(self._dues, default=self.next_due)
         if self._far != NEVER and not is_past_all(self._far):
@@ -437,7 +435,7 @@ class DueTimeIndex:
         taken: list[tuple[int, bytes, Any]] = []
         while self.next_due <= time:
             if not self._order or self._order[0] >= self._far:
-                self._look_further()
+                self._load_next_due()
                 continue
             due = heappop(self._order)
             self._find_next()
@@ -461,7 +459,7 @@ class DueTimeIndex:
         return {key[size:]: unpack(data) for key, data in rows} | slot.fresh
 
     def _key(self, due: int, name: bytes) -> bytes:
-        return self._prefix + time_bytes(due) + name
+        return self._prefix + sortable_bytes(due) + name
 
     def flush(self) -> list[tuple[int, bytes, UnsupportedPayload]]:
         """Write changes to the store. Values that cannot be stored are removed, because their last

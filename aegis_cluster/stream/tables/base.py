@@ -5,8 +5,7 @@ A live table is maintained incrementally from a database's changes. Between two 
 order without its user. So a row that fails is left out and kept. Its failure counts only if it
 fails again at the next consistent point.
 
-A row's route is its foreign key or group key, and a side is the index of an input. During a
-rebuild, queries read the old results from `intact` steps, or from their `former` state.
+During a rebuild, queries read the old results from `intact` steps, or from their `former` state.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from aegis_cluster.client.user_functions import call, copy_result, result_as_boo
 from aegis_cluster.errors import StorageFailed, UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.columns import Columns
-from aegis_cluster.stream.common.ordering import canonical
+from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.stores.state import (
     key_bytes,
@@ -75,8 +74,8 @@ class LiveStep(Step):
         self._keys: list[Any] = []
         self._values: list[Any] = []
         self._time = self._handled = 0
-        self._failed = self._prefix(b"!")
-        self._has_failed = has_entries(self._state, self._failed)
+        self._failed_prefix = self._prefix(b"!")
+        self._has_failed = has_entries(self._state, self._failed_prefix)
 
     def _prefix(self, tag: bytes) -> bytes:
         return self._state.prefix_of(self.node.number, tag)
@@ -113,10 +112,9 @@ class LiveStep(Step):
 
     async def finish(self, mark: int) -> None:
         await self._compute()
-        # `is_reached`: the task is at a consistent point, and may send results.
-        if self._has_failed and self.context.consistency.is_reached:
+        if self._has_failed and self.context.consistency.is_at_point:
             await self._retry()
-        if self.context.consistency.is_reached:
+        if self.context.consistency.is_at_point:
             await self._settle()
         await self._send()
 
@@ -173,14 +171,14 @@ class LiveStep(Step):
             row = None
             failure = error
         self._add(key, row)
-        await self._page()
+        await self._spill_if_due()
         return failure
 
     def _add(self, key: Any, row: Any) -> None:
         self._keys.append(key)
         self._values.append(row)
 
-    async def _page(self) -> None:
+    async def _spill_if_due(self) -> None:
         """Count one row of a loop that may be long. After a page, let go of what it has made."""
         self._handled += 1
         if self._handled % STREAM_PAGE_ROWS == 0:
@@ -208,18 +206,18 @@ class LiveStep(Step):
         if isinstance(error, StorageFailed):
             raise error
         try:
-            self._state.put(self._failed + bytes([side]) + key_bytes(key), pack_record(row))
+            self._state.put(self._failed_prefix + bytes([side]) + key_bytes(key), pack_record(row))
             self._has_failed = True
         except UnsupportedPayload:
             self.context.failed(self.node, self.context.origin, error, row=(key, row))
 
     def _forget_failure(self, side: int, name: bytes) -> None:
-        if self._state.get(key := self._failed + bytes([side]) + name) is not None:
+        if self._state.get(key := self._failed_prefix + bytes([side]) + name) is not None:
             self._state.delete(key)
 
     async def _retry(self) -> None:
         for side in range(_RESULT + 1):
-            for name, data in entries(self._state, self._failed + bytes([side])):
+            for name, data in entries(self._state, self._failed_prefix + bytes([side])):
                 key = split_key(name)[0]
                 row = unpack(data)
                 is_result = side == _RESULT
@@ -232,13 +230,12 @@ class LiveStep(Step):
                         return
                     self._forget_failure(side, name)
                     self.context.failed(self.node, self.context.origin, error, row=(key, row))
-                await self._page()
+                await self._spill_if_due()
         self._has_failed = False
 
     def _postpone(self) -> bool:
         """Pass over this consistent point, if later changes may be on their way."""
         consistency = self.context.consistency
-        # `origin` is the last offset read, and `end` is where the known input ends.
         consistency.is_postponed = self.context.origin + 1 < (consistency.end or 0)
         consistency.is_settled &= not consistency.is_postponed
         return consistency.is_postponed
@@ -271,7 +268,7 @@ class QueriedStep(LiveStep):
         return self._rows if former is None else prefix_of(former, RESULTS_TAG)
 
     def query(self, key: Any) -> Any:
-        stored = self._load(self._queried + key_bytes(canonical(key)))
+        stored = self._load(self._queried + key_bytes(canonical_key(key)))
         return None if stored is None else self._shown(stored)
 
     async def rows_from(self, low: bytes, count: int) -> list[tuple[bytes, Any]]:

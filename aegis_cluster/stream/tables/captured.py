@@ -3,11 +3,6 @@
 Most tables are one table of the feed, whose records have the primary key. Others are *indirect*:
 their rows come from several parts, or their records have the key of a replica identity. Then the
 step also stores each row's *origin*, which is its part and the key of its records.
-
-The feed is the database's CDC topic, and its catalog has the table definitions. Parts are
-partitions or inheritance children. A consistent point is a transaction boundary outside any
-snapshot. Long values are those in TOAST storage, which an update may send as `UNCHANGED`.
-A row's `name` in the state store is its encoded primary key.
 """
 
 from __future__ import annotations
@@ -21,7 +16,7 @@ import msgspec
 from aegis_cluster.errors import ProcessingFailed, SourceError, UnsupportedPayload
 from aegis_cluster.schemas.key_changes import is_key_change
 from aegis_cluster.stream.common.declared import text_types, with_types
-from aegis_cluster.stream.common.ordering import canonical
+from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.stores.state import NEVER, key_bytes, split_key
 from aegis_cluster.stream.tables.base import QueriedStep, entries, has_entries
 from aegis_cluster.stream.tables.consistency import is_among
@@ -69,8 +64,8 @@ class CapturedStep(QueriedStep):
         self._deleted_at = self._saved_at = self._load(self._prefix(b"d"))
         """The position of the last delete."""
         self._origins = self._prefix(b"o")
-        self._unplaced = self._prefix(b"u")
-        self._has_unplaced = has_entries(self._state, self._unplaced)
+        self._keyless_prefix = self._prefix(b"u")
+        self._has_unplaced = has_entries(self._state, self._keyless_prefix)
         """Whether rows are unplaced: their primary key is incomplete, or another row has it."""
         reading, is_early = self._load(self._prefix(b"g")) or (None, False)
         self._reading: TableReadPlan | None = reading and TableReadPlan(*reading)
@@ -157,7 +152,6 @@ class CapturedStep(QueriedStep):
                 await (self._empty(table) if is_indirect else self.truncate())
             elif upsert is None:
                 continue
-            # `_has_failed`: the base class keeps rows that have failed, to retry them.
             elif is_indirect or self._has_failed or not is_whole:
                 await self._store_waiting()
                 is_insert = change["op"] == "insert"
@@ -202,7 +196,7 @@ class CapturedStep(QueriedStep):
         in_key = _key_in(record_key)
         self.key_names = [*in_key]
         values = [*map(image.get, in_key, in_key.values())]
-        return canonical(values[0] if len(values) == 1 else values), row
+        return canonical_key(values[0] if len(values) == 1 else values), row
 
     async def _store_waiting(self) -> None:
         """Store the changes that need no earlier row, all together."""
@@ -251,7 +245,7 @@ class CapturedStep(QueriedStep):
             return self._load(self._rows + key_bytes(record_key))
         origin = key_bytes(part) + key_bytes(record_key)
         name = self._state.get(self._origins + origin)
-        return self._load(self._unplaced + origin if name is None else self._rows + name)
+        return self._load(self._keyless_prefix + origin if name is None else self._rows + name)
 
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
         if _lacks_values(row):
@@ -265,23 +259,26 @@ class CapturedStep(QueriedStep):
 
     async def truncate(self) -> None:
         """Delete all rows."""
-        for prefix in (self._failed + b"\0", self._rows, self._origins, self._unplaced):
+        for prefix in (
+            self._failed_prefix + b"\0",
+            self._rows,
+            self._origins,
+            self._keyless_prefix,
+        ):
             for name, _ in entries(self._state, prefix):
                 if prefix == self._rows:
                     self._replace([name], [None])
                 else:
                     self._state.delete(prefix + name)
-                if prefix not in (self._origins, self._unplaced):
+                if prefix not in (self._origins, self._keyless_prefix):
                     self._add(split_key(name)[0], None)
-                # `_page` counts a row, and now and then moves results out of memory.
-                await self._page()
+                await self._spill_if_due()
         self._begin(key_names=self.key_names, columns=self._columns if self._is_indirect else None)
 
     async def _settle(self) -> None:
         if self.is_early:
             self._remember(self._reading, is_early=False)
         problem = await self._place_all() if self._has_unplaced else ""
-        # `_postpone` skips this point if later changes may solve the problem.
         if (problem := problem or self._problem) and not self._postpone():
             text = f"Table {self.node.spec.table} of feed {self.node.spec.feed} {problem}."
             raise ProcessingFailed(text, step=self.node.name)
@@ -304,7 +301,7 @@ class CapturedStep(QueriedStep):
                 self._is_mixed |= is_older
                 if is_older or was_mixed or self._is_indirect:
                     self._add(split_key(name)[0], self._shown(row))
-                await self._page()
+                await self._spill_if_due()
 
     def _shown(self, stored: Any) -> Any:
         row = stored
@@ -364,7 +361,7 @@ class CapturedStep(QueriedStep):
             row = unpack(data)
             if any(type(row.get(column)) in (str, list) for column in columns):
                 self._add(split_key(name)[0], self._shown(row))
-            await self._page()
+            await self._spill_if_due()
 
     # ---- indirect tables
 
@@ -373,34 +370,36 @@ class CapturedStep(QueriedStep):
         consistent point. Then the later one waits, and its key is returned."""
         assert self._reading is not None
         values = [] if row is None else [row.get(name) for name in self._reading.key]
-        key = canonical(values[0] if len(values) == 1 else values)
+        key = canonical_key(values[0] if len(values) == 1 else values)
         is_whole = bool(values) and None not in values and UNCHANGED not in values
         name = key_bytes(key) if is_whole else None
         old = self._state.get(self._origins + origin)
         if old is not None and old != name:
             self._state.delete(self._origins + origin)
             await self._take(0, split_key(old)[0], None)
-        if self._has_unplaced and self._state.get(self._unplaced + origin) is not None:
-            self._state.delete(self._unplaced + origin)
+        if self._has_unplaced and self._state.get(self._keyless_prefix + origin) is not None:
+            self._state.delete(self._keyless_prefix + origin)
         if name is not None and (old == name or self._stored(name) is None):
             if old != name:
                 self._state.put(self._origins + origin, name)
             await self._take(0, key, row)
         elif row is not None:
-            self._state.put(self._unplaced + origin, pack_record(row))
+            self._state.put(self._keyless_prefix + origin, pack_record(row))
             self._has_unplaced = True
             return key
         return None
 
     def _stored(self, name: bytes) -> bytes | None:
-        return self._state.get(self._rows + name) or self._state.get(self._failed + b"\0" + name)
+        return self._state.get(self._rows + name) or self._state.get(
+            self._failed_prefix + b"\0" + name
+        )
 
     async def _place_all(self) -> str:
         """Give the waiting rows their keys. Returns the problem of one that cannot have it."""
-        for origin, data in entries(self._state, self._unplaced):
+        for origin, data in entries(self._state, self._keyless_prefix):
             key = await self._place(origin, unpack(data))
-            await self._page()
-            if self._state.get(self._unplaced + origin) is not None:
+            await self._spill_if_due()
+            if self._state.get(self._keyless_prefix + origin) is not None:
                 return (
                     f"has a row in {split_key(origin)[0]} whose key {key!r:.80} is null, or is that"
                     " of another row. Correct it, or read each part as a table of its own"
@@ -411,22 +410,24 @@ class CapturedStep(QueriedStep):
     async def _unplace_all(self) -> None:
         """Let all rows wait for other keys."""
         part = key_bytes(self.table)
-        for prefix in [self._origins] if self._is_indirect else [self._failed + b"\0", self._rows]:
+        for prefix in (
+            [self._origins] if self._is_indirect else [self._failed_prefix + b"\0", self._rows]
+        ):
             for rest, value in entries(self._state, prefix):
                 origin, name = (rest, value) if self._is_indirect else (part + rest, rest)
                 if (data := self._stored(name)) is not None:
-                    self._state.put(self._unplaced + origin, data)
+                    self._state.put(self._keyless_prefix + origin, data)
                     self._has_unplaced = True
                 await self._take(0, split_key(name)[0], None)
                 self._state.delete(prefix + rest)
-                await self._page()
+                await self._spill_if_due()
 
     async def _empty(self, part: str) -> None:
         """Delete the rows of one part."""
-        for prefix in (self._origins, self._unplaced):
+        for prefix in (self._origins, self._keyless_prefix):
             for rest, _ in entries(self._state, prefix + key_bytes(part)):
                 await self._place(key_bytes(part) + rest, None)
-                await self._page()
+                await self._spill_if_due()
 
 
 def _lacks_values(row: Any) -> bool:

@@ -15,7 +15,7 @@ _NUMERIC = "numeric"
 _TEXT = "text"
 _LOCAL = "timestamp without time zone"
 _INSTANT = "timestamp with time zone"
-AS_TEXT: Final = ("interval", "inet", "cidr", "macaddr", "time with time zone")
+TYPES_SENT_AS_TEXT: Final = ("interval", "inet", "cidr", "macaddr", "time with time zone")
 """Types of every PostgreSQL whose values change events have as text."""
 _WIDEST: Final = {
     POSTGRES: {
@@ -23,7 +23,8 @@ _WIDEST: Final = {
         **dict.fromkeys(("real", _FLOAT), _FLOAT),
         **dict.fromkeys((_TEXT, "character varying", "character", "enum", "citext", "name"), _TEXT),
         **dict.fromkeys(("json", "jsonb"), "jsonb"),
-        **{name: name for name in (_NUMERIC, "boolean", "bytea", "uuid", "date", *AS_TEXT)},
+        **{name: name for name in (_NUMERIC, "boolean", "bytea", "uuid", "date")},
+        **{name: name for name in TYPES_SENT_AS_TEXT},
         **{name: name for name in (_LOCAL, _INSTANT, "time without time zone")},
     },
     MYSQL: {
@@ -43,7 +44,7 @@ _AFFINITIES: Final = (
 """SQLite goes by parts of a type's name, in this order. Other types may have any values."""
 _KINDS: Final = {
     **dict.fromkeys((_BIG, _FLOAT, _NUMERIC), "number"),
-    **dict.fromkeys((_TEXT, "uuid", *AS_TEXT), "text"),
+    **dict.fromkeys((_TEXT, "uuid", *TYPES_SENT_AS_TEXT), "text"),
 }
 """Keys of the same kind can be equal. Each other type is a kind of its own."""
 
@@ -68,14 +69,13 @@ class Field(NamedTuple):
     def may_be_tuple(self) -> bool:
         """Whether it may be a whole composite key."""
         is_unknown = not (self.connector or self.column.name == "rowid")
-        # `base` is the name of the type without its size.
         return is_unknown or self.column.is_array or self.column.base.startswith("json")
 
     def __str__(self) -> str:
         return f"{self.column.name} {self.column.type}".strip()
 
 
-def widest(field: Field) -> str:
+def widest_type(field: Field) -> str:
     """Return a type of PostgreSQL for a field's values, which stays when its column is widened.
     Empty: only the values show the type."""
     base = field.column.base
@@ -87,7 +87,7 @@ def widest(field: Field) -> str:
 
 def of_total(field: Field, *, is_mean: bool) -> str:
     """Return the type of a field's sum or mean; empty if it is not known."""
-    kind = widest(field)
+    kind = widest_type(field)
     if kind == _BIG and is_mean:
         return _FLOAT
     return kind if kind in (_BIG, _FLOAT, _NUMERIC, "interval") else ""
@@ -96,7 +96,7 @@ def of_total(field: Field, *, is_mean: bool) -> str:
 def mismatch(first: Field, other: Field) -> str:
     """Return why two fields' values differ where their database would find them equal, or "" if
     they need not."""
-    kinds = [_KINDS.get(kind, kind) for kind in map(widest, (first, other))]
+    kinds = [_KINDS.get(kind, kind) for kind in map(widest_type, (first, other))]
     if "" in kinds or "jsonb" in kinds:
         return ""
     if kinds[0] != kinds[1]:

@@ -3,8 +3,6 @@
 A consistent point is a transaction boundary at which no snapshot of the task's tables is under way.
 The connector marks these points; see `cdc.consistency`. Any other topic is consistent after each
 batch.
-
-A step is an operator of the task's topology, and a view is a table that a SQL query defines.
 """
 
 from __future__ import annotations
@@ -41,17 +39,16 @@ class ConsistencyTracker:
         self.captured = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
         self.tables = [*self.captured]
         """Patterns of the tables that have to be complete; none if nothing waits for a feed."""
-        # An `AwaitTable` step buffers changes until the table that they look up is complete.
         if any(isinstance(spec, AwaitTable) for spec in specs):
             readers = filter(None, (root.spec.reader for root in topology.roots(topic)))
             self.tables += [part for reader in readers for part in reader.parts]
         saved = unpack(state.get(_KEY) or pack([None, 0, False, False]))
         self.incomplete: list[str] | None = saved[0]
         """The tables that are being read at this point; None: the feed has not marked it."""
-        self.noted: int = saved[1]
+        self.unmarked_point: int = saved[1]
         """The offset of the last point that the connector has noted outside the records."""
         self.has_marks: bool = saved[2]
-        self.is_reading: bool = saved[3]
+        self.is_in_snapshot: bool = saved[3]
         """Whether a snapshot is under way."""
         self.has_snapshot_rows = False
         self.is_settled = not any(isinstance(spec, TableSpec) for spec in specs)
@@ -89,7 +86,7 @@ class ConsistencyTracker:
         """The watermark that may not be passed while records wait for a snapshot."""
 
     @property
-    def is_reached(self) -> bool:
+    def is_at_point(self) -> bool:
         """Whether the steps may show their changes."""
         # A rebuild, which computes the tables again, may hold all results back.
         return self.is_at_consistent_point and not self._rebuild.holds_steps
@@ -118,13 +115,13 @@ class ConsistencyTracker:
         self.has_snapshot_rows = "r" in map(attrgetter("op"), changes)
         if changes:
             self.incomplete = _mark_of(changes[-1])
-        if end == self.noted:
+        if end == self.unmarked_point:
             self.incomplete = []
         if self.incomplete is not None:
-            self.is_reading = not self.is_at_consistent_point
+            self.is_in_snapshot = not self.is_at_consistent_point
             self.has_marks = True
         else:  # a connector of a release up to 0.3 never says that its snapshot has ended
-            self.is_reading = self.has_snapshot_rows or (self.is_reading and self.has_marks)
+            self.is_in_snapshot = self.has_snapshot_rows or (self.is_in_snapshot and self.has_marks)
         if changes and self._has_views and self.incomplete is not None:
             self.commit = _commit_of(changes[-1])
 
@@ -142,16 +139,16 @@ class ConsistencyTracker:
     def note(self, offset: int) -> bool:
         """Note that the feed is consistent here, though no change says so. Returns whether that is
         new."""
-        is_new = (self.noted, self.incomplete) != (offset, [])
-        self.noted = offset
+        is_new = (self.unmarked_point, self.incomplete) != (offset, [])
+        self.unmarked_point = offset
         self.take((), offset)
         return is_new
 
     def forget(self) -> None:
         """Note that the task goes on at another offset."""
         self.incomplete = None
-        self.noted = 0
-        self.is_reading = False
+        self.unmarked_point = 0
+        self.is_in_snapshot = False
         self.is_settled = False
 
     def expect(self, offset: int, position: int, tables: Iterable[str]) -> None:
@@ -167,11 +164,11 @@ class ConsistencyTracker:
             self.read_to = position
             self.is_settled = False
             if self.incomplete is not None:
-                self.is_reading = not self.is_at_consistent_point
+                self.is_in_snapshot = not self.is_at_consistent_point
 
     def flush(self) -> None:
         if self.tables:
-            saved = [self.incomplete, self.noted, self.has_marks, self.is_reading]
+            saved = [self.incomplete, self.unmarked_point, self.has_marks, self.is_in_snapshot]
             self._state.put(_KEY, pack(saved))
         if self.commit is not None:
             self._state.put(_COMMIT, pack(self.commit))

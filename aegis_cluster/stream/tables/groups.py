@@ -1,8 +1,4 @@
-"""Aggregates the rows of a table by group, and follows their updates and deletes.
-
-A row's `route` is its group key, and its terms are the values that it contributes to the
-aggregates. A `name` is an encoded key. While the table is rebuilt, `former` has its old results.
-"""
+"""Aggregates the rows of a table by group, and follows their updates and deletes."""
 
 from __future__ import annotations
 
@@ -11,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.stream.aggregates import Together
-from aegis_cluster.stream.operators.guarded_aggregates import guarded
+from aegis_cluster.stream.operators.guarded_aggregates import with_copied_values
 from aegis_cluster.stream.stores.state import key_bytes, split_key
 from aegis_cluster.stream.tables.accumulators import accumulator_for
 from aegis_cluster.stream.tables.base import QueriedStep, entries
@@ -41,7 +37,6 @@ class GroupStep(QueriedStep):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         aggregate = node.spec.aggregate
-        # `Together` combines several named aggregates.
         parts = aggregate.parts if isinstance(aggregate, Together) else {None: aggregate}
         results = {
             name: accumulator_for(part, self._state, self._prefix(b"i") + number.to_bytes(2))
@@ -49,9 +44,8 @@ class GroupStep(QueriedStep):
         }
         self._names = [*parts]
         self._built_in = {name: each for name, each in results.items() if each is not None}
-        # `guarded` copies the values that a user's aggregate gets and returns.
         self._custom = {
-            name: guarded(part) for name, part in parts.items() if results[name] is None
+            name: with_copied_values(part) for name, part in parts.items() if results[name] is None
         }
         self._terms = self._prefix(b"r")
         self._members = self._prefix(b"m")

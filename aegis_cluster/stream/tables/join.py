@@ -1,7 +1,6 @@
 """Joins two tables by a foreign key, or by their keys.
 
-A `name` is an encoded key. A left row's `route` is its foreign key, and its partner is the right
-row with that key. An input `is_routed` if it was repartitioned by the foreign key.
+An input `is_routed` if it was repartitioned by the foreign key.
 """
 
 from __future__ import annotations
@@ -51,7 +50,6 @@ class JoinStep(LiveStep):
         if self._state.replace(self._right + name, data) == data:
             return
         if self._is_by_key:
-            # `_changed` has the keys whose results the base class computes and sends next.
             self._changed[name] = key
         else:
             self._changed_right[name] = None

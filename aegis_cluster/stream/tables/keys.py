@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.user_functions import call_sync, is_async, keep_result
 from aegis_cluster.stream.common.message_keys import message_key
-from aegis_cluster.stream.common.ordering import canonical, has_null
+from aegis_cluster.stream.common.ordering import canonical_key, has_null
 from aegis_cluster.wire.models.kinds import field_getter
 
 if TYPE_CHECKING:
@@ -44,14 +44,13 @@ def described(fields: Sequence[By]) -> str:
 
 def as_message_key(key: Any) -> Any:
     """Return a key as a topic has it, so that the foreign key 7 finds the message's key "7"."""
-    # `canonical` gives equal keys, such as 1 and 1.0, one form.
-    return None if has_null(key := canonical(key)) else message_key(key)
+    return None if has_null(key := canonical_key(key)) else message_key(key)
 
 
 def route_reader(
     fields: Sequence[By],
     key_names: Sequence[str],
-    match: Callable[[Any], Any] = canonical,
+    match: Callable[[Any], Any] = canonical_key,
     *,
     with_key: bool = False,
 ) -> Callable[[Any, Any], Any]:

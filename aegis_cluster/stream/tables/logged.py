@@ -1,8 +1,4 @@
-"""Says which steps keep their rows for views, in the pages of `views.input_log`.
-
-A view is a continuously updated SQL query. Its input rows are stored in the task's state as a log
-of batches ("pages"). They come from a plain topic, or from a captured table in a CDC feed.
-"""
+"""Says which steps keep their rows for views, in the pages of `views.input_log`."""
 
 from __future__ import annotations
 
@@ -41,7 +37,6 @@ def views_of(topology: Topology, node: Node) -> list[Node]:
 def view_before(topology: Topology, sink: Node) -> Node | None:
     """Return the view whose rows a sink gets as they are."""
     output = topology.nodes[sink.inputs[0].node]
-    # A `TableOutput` sends a table's changes, after its filters and maps (`transforms`).
     if not isinstance(output.spec, TableOutput) or output.spec.inputs[0].transforms:
         return None
     view = topology.nodes[output.inputs[0].node]

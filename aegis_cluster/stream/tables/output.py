@@ -1,7 +1,7 @@
 """Holds back the changes of a table until its source is consistent, and then sends them all.
 
 The source is consistent at a transaction boundary. Changes also wait during a rebuild or a backfill
-(`filling`). A `name` is an encoded key, and the `lineage` names the steps that the rows come from.
+(`filling`).
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Keys(NamedTuple):
         return cls() if data is None else cls(*unpack(data))
 
     @property
-    def is_moving(self) -> bool:
+    def has_new_columns(self) -> bool:
         return self.shown != self.coming
 
 
@@ -91,15 +91,13 @@ class OutputStep(LiveStep):
         epoch = pack(progress.epoch) if progress.epoch else None
         is_new_epoch = self._state.replace(self._prefix(b"e"), epoch) != epoch
         if is_old or (is_new_epoch and progress.is_active):  # release 0.4 adds outputs without one
-            for prefix in (self._failed + b"\0", self._waiting, self._sent):
+            for prefix in (self._failed_prefix + b"\0", self._waiting, self._sent):
                 for name, _ in entries(self._state, prefix):
-                    # `resent` names the outputs that have to send all rows again.
                     if prefix == self._sent and self.node.name in progress.resent:
                         self._state.put(prefix + name, _UNKNOWN)
                     await self._take(0, split_key(name)[0], None)
                     self.flush()
-                    # `_page` counts a row, and now and then moves results out of memory.
-                    await self._page()
+                    await self._spill_if_due()
 
     async def process(self, batch: Columns, index: int) -> None:
         if not self._is_checked:
@@ -148,7 +146,7 @@ class OutputStep(LiveStep):
         is_held |= any(self.node.number in later for later in self.context.awaiting_views.values())
         if is_held or self.node.name in self.context.consistency.filling:
             return
-        if self.keys.is_moving:
+        if self.keys.has_new_columns:
             await self._show_deleted()
             self._note(Keys(self.keys.coming, self.keys.coming, is_waiting=True))
         if self.keys.is_waiting:
@@ -177,4 +175,4 @@ class OutputStep(LiveStep):
             # A tombstone would delete the row that has taken over its message key.
             if digest or not (self._is_for_topic and self._state.get(self._owner_entry(key))):
                 self._add(key, unpack(row))
-        await self._page()
+        await self._spill_if_due()

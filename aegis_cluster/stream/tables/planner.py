@@ -1,8 +1,7 @@
 """Adds the steps to a topology that depend on its sources' partitions and on its deployment.
 
-Live tables are maintained incrementally, usually from a feed (a CDC topic). A `Route` step keys
-their rows by foreign key or group, and `Collect` brings joined rows back to their own keys. A
-port (`NodeOutput`) is one output of a node, and an input's `lineage` names its upstream steps.
+A `Route` step keys their rows by foreign key or group, and `Collect` brings joined rows back to
+their own keys.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.tables import specs
 from aegis_cluster.stream.tables.specs import Input
-from aegis_cluster.stream.topology import BY_KEYS, SINGLE, Node, NodeOutput, Topology
+from aegis_cluster.stream.topology import BY_KEYS, SINGLE_PARTITION, Node, NodeOutput, Topology
 
 FEED_WAIT_MS: Final = 5_000
 
@@ -49,7 +48,7 @@ class _Copy:
 
     def repartition(self, *inputs: NodeOutput, is_single: bool = False) -> list[NodeOutput]:
         self._repartitions += 1
-        name = f"{SINGLE if is_single else BY_KEYS}-{self._repartitions}"
+        name = f"{SINGLE_PARTITION if is_single else BY_KEYS}-{self._repartitions}"
         port = self.add(name, spec.Repartition(is_single), *inputs)
         return [NodeOutput(port.node, output) for output in range(len(inputs))]
 
@@ -105,7 +104,6 @@ def _gather(copy: _Copy, node: Node, inputs: list[NodeOutput], *, is_scattered: 
     if is_scattered:
         inputs = copy.repartition(*_routes(copy, node, inputs), is_single=True)
     for side, port in enumerate(inputs):
-        # A `CapturedTable` stores a feed's table already. Other inputs get a step that stores them.
         if not isinstance(copy.nodes[port.node].spec, specs.CapturedTable):
             inputs[side] = copy.add(f"{node.name}/rows-{side}", specs.ViewInput(), port)
     copy.keep(node, inputs)
@@ -116,7 +114,7 @@ def _routes(copy: _Copy, node: Node, inputs: list[NodeOutput]) -> list[NodeOutpu
     for side, (port, given) in enumerate(zip(inputs, node.spec.inputs, strict=True)):
         is_live = isinstance(copy.nodes[port.node].spec, specs.TableSpec)
         if is_live and "" not in copy.topics([port]):  # later tasks know nothing of the feed
-            # A `TableOutput` sends changes only at the source's transaction boundaries.
+            # Changes may move on only at the source's transaction boundaries.
             port = copy.add(f"{node.name}/input-{side}", specs.TableOutput((Input("rows"),)), port)
         route = specs.Route((given._replace(lineage=""),))
         routes.append(copy.add(f"{node.name}/route-{side}", route, port))
@@ -158,7 +156,6 @@ def with_feed_waits(topology: Topology, partitions: Mapping[str, int]) -> Topolo
     """Let changes wait for rows of their own feed. A connector appends to its partitions at the
     same time, so a row may be stored after a change that was committed later."""
     nodes = [*topology.nodes]
-    # `ordered` are the repartition topics whose records joins sort by log append time.
     ordered_steps = {node.number for topic in topology.ordered for node in topology.steps(topic)}
     for lookup in (lookup for lookups in _waits(topology).values() for lookup in lookups):
         left, right = (topics_before(topology, port) for port in lookup.inputs)
@@ -193,8 +190,7 @@ def with_snapshot_steps(topology: Topology, stored: Collection[str], *, may_add:
                 name = f"{lookups[0].name}/wait"
                 is_live = any(_captured(topology, lookup) for lookup in lookups)
                 if is_live or is_wanted(name, lookups):
-                    # `AwaitTable` buffers changes while a snapshot reads the table that they look
-                    # up.
+                    # Changes must wait while a snapshot reads the table that they look up.
                     inputs[side] = copy.add(name, specs.AwaitTable(is_live=is_live), port)
         port = copy.keep(node, inputs)
         if _is_stream_of_changes(node):
@@ -203,7 +199,7 @@ def with_snapshot_steps(topology: Topology, stored: Collection[str], *, may_add:
             name = name.replace(":", "_")
             name += "+" * sum(other.name.startswith(name) for other in copy.nodes)
             if is_wanted(name, _aggregates_of(topology, node)):
-                # `SeenKeys` turns the rows that a snapshot repeats into updates.
+                # Rows that a snapshot repeats have to become updates.
                 copy.numbers[node.number] = copy.add(name, specs.SeenKeys(), port).node
     return copy.topology
 

@@ -2,7 +2,7 @@
 
 A rebuild gives up the state of all derived steps, and sends the current rows of the *bases* through
 them: those of captured tables, and of tables of topics. A captured table that lacks rows is
-*loaded* from its CDC topic (its feed) first. Outputs, the steps that send a table's changes,
+*loaded* from its feed first. Outputs, the steps that send a table's changes,
 remember what they have sent, and hold everything back.
 
 A source's task is *ready* once it has caught up, and any other once all its writers (upstream
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 PROGRESS: Final = b"\xff\xffrebuild"
 DOWNGRADE_GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
 """An extra entry in a task's saved list of steps ("labels"), so that release 0.4 refuses it."""
-# `PAGES_GUARD` is a similar entry, for the format in which SQL views store their inputs.
 DOWNGRADE_GUARDS: Final = {*DOWNGRADE_GUARD, *PAGES_GUARD}
 """The numbers among a task's labels that are no steps."""
 

@@ -3,9 +3,6 @@
 When a row gets another foreign key, two tasks have joined it, and their results arrive in any
 order. So the new foreign key is also sent straight to where the results are collected. It arrives
 there first, because no task sees the row before that transaction is committed.
-
-A row's route is its group key or foreign key, and its partner is the row that the foreign key
-refers to.
 """
 
 from __future__ import annotations
@@ -36,7 +33,6 @@ class RouteStep(LiveStep):
 
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
         if self._inputs[0].route is None:
-            # `_add` queues a result for the next step.
             self._add(key, row)
             return
         new = None if row is None else key_bytes(route)

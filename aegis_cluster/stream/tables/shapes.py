@@ -1,10 +1,7 @@
 """Infers and checks the columns and keys ("shapes") of the tables in a topology.
 
-Inference starts at the catalogs, the table definitions of the CDC topics (feeds). There, a table's
-`parts` are the tables that store its rows, such as partitions, and an `obstacle` says why one
-cannot be captured. The `parts` of a reader are its patterns of table names. What a function makes
-of a row is not known. Behind one, a field that has the name of a column is only *likely* to be that
-column. So certain mistakes are refused, and likely ones get warnings.
+What a function makes of a row is not known. Behind one, a field that has the name of a column is
+only *likely* to be that column. So certain mistakes are refused, and likely ones get warnings.
 
 `logged` finds the SQL views that read a table.
 """
@@ -30,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.tables.captured import TableReadPlan
     from aegis_cluster.stream.topology import Node, Topology
 
-A_FUNCTION: Final = "a function"
+COMPUTED_KEY: Final = "a function"
 """The name of a field that a function computes."""
 
 
@@ -189,7 +186,6 @@ class Shapes:
             subject = "" if part is table else f"has rows in {part.full_name}, which "
             if part.obstacle and not (may_lack_rows and part.obstacle == ONLY_SIGNALS):
                 yield subject + part.obstacle
-            # `record_key` has the columns by which the feed's records are keyed.
             elif not part.record_key:
                 yield (
                     f"{subject}has no primary key, or a DEFERRABLE one. Add one, or read it with"
@@ -210,7 +206,7 @@ class Shapes:
     def _field(self, node: Node, shape: Shape, by: Any, *, in_key: bool = True) -> Field:
         """Return the field that an argument names, and refuse one that no row has."""
         if not isinstance(by, str):
-            return Field(Column(A_FUNCTION))
+            return Field(Column(COMPUTED_KEY))
         is_known = shape.is_whole or shape.value is not None
         key = (shape.key or ()) if in_key and not shape.source else ()
         fields = {
@@ -316,7 +312,7 @@ class Shapes:
             return Shape()
         try:
             # Let DuckDB bind the query, which gives the columns of its result.
-            results, way = database.bound(view, tuple(table.columns for table in tables))
+            results, way = database.bind_view(view, tuple(table.columns for table in tables))
         except database.ViewError as error:
             text = f"View {node.name} is wrong. {error}."
             self.refusals.append(Refusal(text, view.feeds[0], (node.name,)))
@@ -361,7 +357,6 @@ class Shapes:
     def _grouped(self, node: Node, rows: Shape) -> Shape:
         key = tuple(self._field(node, rows, by) for by in node.spec.by)
         aggregate = node.spec.aggregate
-        # `Together` combines several named aggregates.
         if not isinstance(aggregate, Together):
             return Shape(key=key, value=self._result(node, rows, "value", aggregate))
         fields = {
@@ -393,8 +388,9 @@ class Shapes:
 def _of_view(view: specs.View, results: Sequence[Field]) -> Shape:
     fields = {result.column.name: result for result in results}
     key = tuple(fields[name] for name in view.key if name in fields)
-    # `ROW` names the generated key of a view that has none.
-    return Shape(fields, True, key or (Field(Column(specs.ROW, "text"), POSTGRES),), is_typed=True)
+    return Shape(
+        fields, True, key or (Field(Column(specs.GENERATED_KEY, "text"), POSTGRES),), is_typed=True
+    )
 
 
 def steps_with_types(topology: Topology, readings: Mapping[int, TableReadPlan]) -> list[str]:

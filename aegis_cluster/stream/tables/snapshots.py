@@ -1,7 +1,7 @@
 """Protects streams of changes from snapshots, which read tables in any order.
 
-The changes come from a CDC topic (a feed). A lookup in a materialized table (`is_live`) also waits
-for the end of each source transaction, which `consistency.is_reached` reports.
+The changes come from a feed. A lookup in a materialized table (`is_live`) also waits
+for the end of each source transaction, which `consistency.is_at_point` reports.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.stores.state import NEVER, prefix_end, time_bytes
+from aegis_cluster.stream.stores.state import NEVER, prefix_end, sortable_bytes
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
@@ -38,19 +38,17 @@ class AwaitTableStep(Step):
     async def process(self, batch: Columns, index: int) -> None:
         state = self.context.state
         consistency = self.context.consistency
-        # `is_reading`: the connector's snapshot is under way.
-        in_snapshot = consistency.is_reading or consistency.has_snapshot_rows
+        in_snapshot = consistency.is_in_snapshot or consistency.has_snapshot_rows
         if not (in_snapshot or self.node.spec.is_live or self.ceiling < NEVER):
             await self.emit(batch)
             return
         first = unpack(state.get(self._counter) or pack(0))
         state.put(self._counter, pack(first + len(batch)))
-        # `marks` are the records' watermarks, and `origins` their source offsets.
         records = zip(batch.keys, batch.values, batch.times, batch.marks, strict=True)
         for at, record in enumerate(records):
             try:
                 state.put(
-                    self._queue + time_bytes(first + at),
+                    self._queue + sortable_bytes(first + at),
                     pack_record([*record, *batch.metadata(at)]),
                 )
             except UnsupportedPayload as error:
@@ -60,7 +58,9 @@ class AwaitTableStep(Step):
     @property
     def is_due(self) -> bool:
         consistency = self.context.consistency
-        is_free = consistency.is_reached if self.node.spec.is_live else not consistency.is_reading
+        is_free = (
+            consistency.is_at_point if self.node.spec.is_live else not consistency.is_in_snapshot
+        )
         return is_free and self.ceiling < NEVER
 
     async def release(self) -> None:

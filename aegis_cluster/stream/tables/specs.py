@@ -1,6 +1,6 @@
 """Describes the steps of live tables as plain values, for the nodes of a topology.
 
-A live table is maintained incrementally, usually from a feed: the CDC topic of a database. Its
+A live table is maintained incrementally, usually from a feed. Its
 consistent points are the transaction boundaries outside snapshots. A step's `shape` describes the
 settings on which its state depends.
 """
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.aggregates import Aggregator
 
 
-ROW: Final = "_row"
+GENERATED_KEY: Final = "_row"
 """The name of the key of a view that has no key among its columns."""
 NO_TABLE: Final = "aegis_no_table"
 """The input of a view that reads no captured table, so that it still has a task."""

@@ -1,8 +1,7 @@
 """Chooses the relations for the aggregates of one `SELECT`, and joins their results.
 
-A relation is an incrementally maintained part of a query. `RunningAggregates` keeps running totals,
-and `RecomputedGroups` computes each changed group again. A total is exact if a removed row can be
-taken back without rounding. A `SyntaxTree` is a node of DuckDB's syntax tree.
+`RunningAggregates` keeps running totals, and `RecomputedGroups` computes each changed group again.
+A total is exact if a removed row can be taken back without rounding.
 """
 
 from __future__ import annotations
@@ -45,8 +44,9 @@ def aggregates(
         ]
         key = input_columns(keys)
         grouping = {"group_expressions": key, "group_sets": [[*range(keys)]] if keys else []}
-        # `checked` creates a relation's tables, and lets DuckDB bind its statements.
-        return compiler.checked(RecomputedGroups(source, keys, [*key, *calls], grouping, reasons))
+        return compiler.create_and_bind(
+            RecomputedGroups(source, keys, [*key, *calls], grouping, reasons)
+        )
     parts: dict[
         int | None, dict[int, IncrementalAggregate]
     ] = {}  # by the column whose distinct values count
@@ -54,7 +54,9 @@ def aggregates(
         distinct = _column_of(call["arguments"][0]["expression"]) if call["distinct"] else None
         parts.setdefault(distinct, {})[place] = total
     if parts.keys() <= {None}:
-        return compiler.checked(RunningAggregates(compiler.tables, source, range(keys), exact))
+        return compiler.create_and_bind(
+            RunningAggregates(compiler.tables, source, range(keys), exact)
+        )
     computed = [_part(compiler, source, keys, column, part) for column, part in parts.items()]
     return _joined(compiler, computed, keys, len(calls))
 
@@ -69,11 +71,13 @@ def _part(
     """Return some totals, named by their positions among the calls."""
     selected = [*totals.values()]
     if distinct is not None:
-        source = compiler.checked(
+        source = compiler.create_and_bind(
             RunningAggregates(compiler.tables, source, [*range(keys), distinct])
         )
         selected = [total._replace(value=f"c{keys}") for total in selected]
-    relation = compiler.checked(RunningAggregates(compiler.tables, source, range(keys), selected))
+    relation = compiler.create_and_bind(
+        RunningAggregates(compiler.tables, source, range(keys), selected)
+    )
     return NamedRelation(
         relation,
         [*(f"k{position}" for position in range(keys)), *(f"a{position}" for position in totals)],

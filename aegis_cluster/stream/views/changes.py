@@ -1,9 +1,6 @@
 """Turns the changes of a captured table into columns for its log.
 
 A row stays the JSON that its feed has. Only a change that lacks long values is read in Python.
-
-The feed is the database's CDC topic, and the log stores a view's input. Long values are TOAST
-values, which an update may leave out. Tags name the types that JSON lacks.
 """
 
 from __future__ import annotations
@@ -52,7 +49,6 @@ Change = dict[str, Any]
 def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
     """Return the changes of all tables, with `op` and `position` in the place of `origin`; and the
     offset and the error of each record that is no change."""
-    # A `RawEnvelope` is a Debezium-style change event whose row is still JSON.
     values = RawChanges.of(records).values
     keys = records.columns.keys
     envelopes = [value for value in values if type(value) is RawEnvelope]
@@ -215,7 +211,6 @@ def change_of(
 
 
 def _plain(name: str, value: Any, documents: Collection[str]) -> Any:
-    # `UNCHANGED` stands for a long value that was left out.
     if value is None or value is UNCHANGED or type(value) is JsonText:
         return value
     if name in documents or type(value) is dict:
@@ -223,7 +218,6 @@ def _plain(name: str, value: Any, documents: Collection[str]) -> Any:
     if type(value) is list:
         of_items = [name] if f"{name}[]" in documents else []
         return [_plain(name, item, of_items) for item in value]
-    # A `TypedText` is a string that carries its SQL type.
     return str(value) if type(value) is TypedText else value
 
 

@@ -1,7 +1,7 @@
 """Checks the views over topics at a start, by the messages that these topics have.
 
 A topic's columns are inferred ("learned") from its messages, and `settle` fixes them. Those of
-captured tables come from the catalogs, the table definitions of CDC topics.
+captured tables come from the catalogs.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.common.reading import read_some, stored_offsets
-from aegis_cluster.stream.views.database import ViewError, bound
+from aegis_cluster.stream.views.database import ViewError, bind_view
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.messages import TopicInput, of_records
 
@@ -45,9 +45,7 @@ async def way_of(
         if len(columns) < len(inputs):
             return ""
         try:
-            # `bound` lets DuckDB bind the query without rows. Its `way` says how the view is
-            # updated.
-            return (await in_thread_to_end(partial(bound, view, columns))).way
+            return (await in_thread_to_end(partial(bind_view, view, columns))).way
         except ViewError as error:
             problem = error
     if empty := [topic.topic for topic in topics.values() if topic.is_empty]:
@@ -59,7 +57,6 @@ async def _learn(engine: StreamingEngine, topic: TopicInput, most: int | None) -
     info = await engine.cluster.topic(topic.topic, engine.deadline(None))
     for number in range(len(info.partitions)):
         partition = TopicPartition(topic.topic, number)
-        # `settled` ends at the last stable offset, before any open transaction.
         left = await stored_offsets(engine, partition, settled=True)
         left = left if most is None else left[-most:]
         while left:

@@ -32,7 +32,6 @@ _OF_ONE_VALUE: Final = {"ago": f"{_NOW} - ({{}})", "age": f"age({_NOW}::DATE, {{
 
 def uses_in(query: SyntaxTree) -> list[SyntaxTree]:
     """Return the expressions that read the clock, the innermost first."""
-    # A `SyntaxTree` is a node of DuckDB's syntax tree.
     return [node for node in nodes_in(query) if _form(node)][::-1]
 
 

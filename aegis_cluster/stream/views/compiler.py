@@ -4,9 +4,6 @@ A `SELECT` becomes a `JoinRelation` for its FROM and WHERE, and relations of `gr
 What this does not cover becomes a `RecomputedQuery`. DuckDB has the last word on each part: unless
 it binds all its statements, with the types of the original, that part becomes a `RecomputedQuery`
 too.
-
-A relation is a part of a query with its own table in DuckDB. A `RecomputedQuery` is computed again
-after each change.
 """
 
 from __future__ import annotations
@@ -51,7 +48,7 @@ class Compiler:
         self.tables.run(f"CREATE TEMPORARY VIEW {quoted(name)} AS {rows}")
         return name
 
-    def checked(self, relation: Relation) -> Relation:
+    def create_and_bind(self, relation: Relation) -> Relation:
         relation.create()
         return relation
 
@@ -77,7 +74,7 @@ class Compiler:
             reason = "names or functions that cannot be moved to another part of the query"
         inputs = (self._sources[table["table_name"]].relation for table in tables_in(query))
         return NamedRelation(
-            self.checked(RecomputedQuery(self.tables, text, inputs, reason)), names
+            self.create_and_bind(RecomputedQuery(self.tables, text, inputs, reason)), names
         )
 
     def _following(self, query: SyntaxTree) -> Relation:
@@ -92,11 +89,11 @@ class Compiler:
         if syntax.modifier(query, "LIMIT"):
             raise Unsupported("LIMIT after UNION")
         parts = [self.source(child).relation for child in query["children"]]
-        union = self.checked(Union(self.tables, parts))
+        union = self.create_and_bind(Union(self.tables, parts))
         if query["setop_all"]:
             return union
         # Without aggregates, `RunningAggregates` keeps the distinct rows.
-        return self.checked(RunningAggregates(self.tables, union, range(union.width)))
+        return self.create_and_bind(RunningAggregates(self.tables, union, range(union.width)))
 
     def _read_definitions(self, query: SyntaxTree) -> None:
         """Replace the names of a query's WITH by those of their relations."""
@@ -135,7 +132,7 @@ class Compiler:
             raise Unsupported("a subquery in the arguments of a table function")
         text = syntax.sql_of(query)
         return NamedRelation(
-            self.checked(RecomputedQuery(self.tables, text, ())), self.tables.names(text)
+            self.create_and_bind(RecomputedQuery(self.tables, text, ())), self.tables.names(text)
         )
 
     def _binds(self, query: SyntaxTree) -> bool:

@@ -28,7 +28,7 @@ from aegis_cluster.stream.views.failures import FileFailed, explained
 from aegis_cluster.stream.views.failures import ViewError as ViewError
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.query_plan import PlanState, QueryPlan
-from aegis_cluster.stream.views.relations import GROUP_ROWS, Relation, Tables
+from aegis_cluster.stream.views.relations import ROW_GROUP_SIZE, Relation, Tables
 from aegis_cluster.stream.views.sources import ArrowSlot, SharedTable, TableState
 from aegis_cluster.stream.views.values import InputColumn, OutputColumn, literal
 
@@ -70,7 +70,7 @@ class BoundView(NamedTuple):
 
 
 @lru_cache(maxsize=256)
-def bound(view: View, columns: tuple[tuple[InputColumn, ...], ...]) -> BoundView:
+def bind_view(view: View, columns: tuple[tuple[InputColumn, ...], ...]) -> BoundView:
     """Check a view without any rows. Raises `ViewError`.
 
     columns: those of each input.
@@ -139,7 +139,7 @@ class ViewDatabase:
         # Runs the statements that belong to no single view or input.
         self._own = Tables(self._connection, "")
         if self._path is not None:
-            options = f"ROW_GROUP_SIZE {GROUP_ROWS}, RECOVERY_MODE 'no_wal_writes'"
+            options = f"ROW_GROUP_SIZE {ROW_GROUP_SIZE}, RECOVERY_MODE 'no_wal_writes'"
             self._own.run(
                 "PRAGMA disable_checkpoint_on_shutdown; SET checkpoint_threshold = '1000TB';"
                 f" ATTACH {literal(str(self._path))} AS tables ({options}); USE tables"
@@ -195,7 +195,6 @@ class ViewDatabase:
             with explained():
                 tables = Tables(self._connection, prefix)
                 state = self._saved.tables.get(prefix)
-                # A `SharedTable` has the rows of one input for all views.
                 self._tables[prefix] = SharedTable(tables, self._slot, given, state)
         self._tables[prefix].input = given
         return self._tables[prefix]

@@ -1,7 +1,4 @@
-"""Names what a view in DuckDB's dialect uses that means something else to its source database.
-
-A feed is the CDC topic of that database, and its catalog has the table definitions.
-"""
+"""Names what a view in DuckDB's dialect uses that means something else to its source database."""
 
 from __future__ import annotations
 
@@ -131,7 +128,6 @@ def _of_column(column: Column, connector: str, *, is_ordered: bool) -> Iterator[
     # In PostgreSQL, a collation seldom decides what is equal.
     if column.collation and (is_ordered or connector != POSTGRES):
         yield f"the collation {column.collation} of {column.name} (texts compare by code point)"
-    # `base` is the name of the type without its size.
     if column.base == ("timestamp" if connector == MYSQL else "timestamp with time zone"):
         yield f"the time zone of {column.name} (it is UTC)"
     if (connector, column.base) == (POSTGRES, "character"):

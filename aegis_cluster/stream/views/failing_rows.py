@@ -1,8 +1,4 @@
-"""Finds the rows at which the query of a view fails, which DuckDB's errors do not name.
-
-Each input row has the sequence number of its last change, and a side is the index of an input.
-`OF_THE_MACHINE` are errors of memory or files, which no row causes.
-"""
+"""Finds the rows at which the query of a view fails, which DuckDB's errors do not name."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ import duckdb
 from aegis_cluster.query.trees import error_message_of
 from aegis_cluster.stream.views import syntax
 from aegis_cluster.stream.views.compiler import point_to
-from aegis_cluster.stream.views.failures import OF_THE_MACHINE
+from aegis_cluster.stream.views.failures import RESOURCE_ERRORS
 from aegis_cluster.stream.views.relations import renamed
 
 if TYPE_CHECKING:
@@ -52,10 +48,8 @@ class _Query:
 
     def __init__(self, plan: QueryPlan) -> None:
         self._plan = plan
-        # `queries` has those of the views that this one reads, and lastly its own.
         queries = {name: syntax.query_of(text) for name, text in plan.view.queries}
-        # `named` has each input's name in the queries, and its rows.
-        for side, (path, _) in enumerate(plan.named):
+        for side, (path, _) in enumerate(plan.named_inputs):
             for query in queries.values():
                 point_to(query, path, f"#input{side}")
         self._definitions = []
@@ -70,7 +64,7 @@ class _Query:
         parts: the sequence numbers of the rows to use, for some inputs.
         """
         inputs = []
-        for side, (_, source) in enumerate(self._plan.named):
+        for side, (_, source) in enumerate(self._plan.named_inputs):
             rows = source.relation.rows()
             if (numbers := parts.get(side)) is not None:
                 within = f"sequence >= {numbers.start} AND sequence < {numbers.stop}"
@@ -81,7 +75,7 @@ class _Query:
         try:
             self._plan.tables.run(f"WITH {definitions} SELECT max(hash(*COLUMNS(*))) FROM {last}")
         except duckdb.Error as error:
-            if isinstance(error, OF_THE_MACHINE):
+            if isinstance(error, RESOURCE_ERRORS):
                 raise
             return error_message_of(error)
         return None

@@ -14,7 +14,7 @@ from aegis_cluster.errors import StorageFailed
 from aegis_cluster.query.trees import error_message_of
 
 # The errors of memory and files, which no row or query causes.
-OF_THE_MACHINE: Final = (
+RESOURCE_ERRORS: Final = (
     duckdb.OutOfMemoryException,
     duckdb.IOException,
     duckdb.FatalException,
@@ -51,7 +51,7 @@ def explained(kind: type[ViewError] = ViewError) -> Iterator[None]:
         yield
     except duckdb.OutOfMemoryException as error:
         raise StorageFailed("A view needs more memory than it has. Raise view_memory.") from error
-    except (*OF_THE_MACHINE, OSError) as error:
+    except (*RESOURCE_ERRORS, OSError) as error:
         raise FileFailed(
             f"The files of a view cannot be used: {error_message_of(error)}"
         ) from error

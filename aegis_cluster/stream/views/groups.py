@@ -2,9 +2,6 @@
 
 Some columns of their input are the key of the group. They store it as `k0`, `k1`, ….
 
-A `Relation` is a part of a query with its own table in DuckDB. Its delta has the rows that the last
-change has removed or added, with a weight `w` of -1 or 1.
-
 This is incremental view maintenance with weighted deltas. For example, a median cannot be updated
 from a delta alone, so its query runs again over the rows of the changed groups:
 
@@ -92,7 +89,6 @@ class RecomputedGroups(Relation):
         source = self._source
         stale = _in_groups(self.name, self._keys, f"({renamed(source.delta, self._keys)})")
         rows = _in_groups(source.rows(), numbered("c", len(self._keys)), source.delta)
-        # A `Change` has queries for the outdated rows, and for their replacements.
         return Change(stale, self._over(f"({rows})"))
 
 

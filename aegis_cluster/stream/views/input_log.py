@@ -6,8 +6,6 @@ Compaction drops the changes that later ones have replaced.
 
 The rule it protects: a file continues only from a position that this very log has had, and after
 which no change was dropped.
-
-A consistent point is a transaction boundary of the source database.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from aegis_cluster.limits import KIB, MIB
-from aegis_cluster.stream.stores.state import prefix_end, time_bytes
+from aegis_cluster.stream.stores.state import prefix_end, sortable_bytes
 from aegis_cluster.stream.tables.logged import LOG_HEADER, LOG_PAGES
 
 if TYPE_CHECKING:
@@ -194,14 +192,13 @@ class InputLog:
             self._put(Page.of(rest))
 
     def _put(self, page: Page) -> None:
-        # `time_bytes` encodes any integer so that keys sort by it.
-        self._state.put(self._pages + time_bytes(page.end), page.encoded())
+        self._state.put(self._pages + sortable_bytes(page.end), page.encoded())
         self.header.rows += page.rows
         self.header.size += page.size
 
     def _rewrite(self, pages: Sequence[Page], changes: Any, previous: bytes = _NO_DIGEST) -> None:
         for page in pages:
-            self._state.delete(self._pages + time_bytes(page.end))
+            self._state.delete(self._pages + sortable_bytes(page.end))
             self.header.rows -= page.rows
             self.header.size -= page.size
         for part in in_pages(changes):
@@ -225,7 +222,7 @@ class InputLog:
         count = 1
         while end is None or start < end:
             found = self._state.scan(
-                self._pages + time_bytes(start + 1), prefix_end(self._pages), count
+                self._pages + sortable_bytes(start + 1), prefix_end(self._pages), count
             )
             for _, stored in found:
                 page = Page.decoded(stored)

@@ -1,13 +1,11 @@
 """Implements the steps that keep the inputs of views, each in an `InputLog`.
 
-Release 0.5 stores each row by itself. Until the cluster's upgrade is finalized (`has_pages`) these
-steps still do that, and their logs are temporary. Afterwards they move such rows into their logs,
-once.
+Release 0.5 stores each row by itself. Until the cluster's upgrade is finalized (`may_write_pages`)
+these steps still do that, and their logs are temporary. Afterwards they move such rows into their
+logs, once.
 
-A log has an input's changes in compressed batches ("pages"). A captured table comes from a feed, a
-CDC topic whose catalog defines its tables. The table is indirect if its rows come from several
-parts, such as partitions, or are keyed by a replica identity. A row's origin is then its part and
-record key. A `mark` is a step's watermark.
+The table is indirect if its rows come from several parts, such as partitions, or are keyed by a
+replica identity. A row's origin is then its part and record key.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from aegis_cluster.cdc.envelope import encode_row_key
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.limits import KIB, STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.columns import Columns
-from aegis_cluster.stream.common.ordering import canonical
+from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.stores.state import key_bytes, key_order, split_key
 from aegis_cluster.stream.tables.base import RESULTS_TAG, entries
@@ -59,7 +57,7 @@ _PLAIN_KEYS: Final = ("SMALLINT", "INTEGER", "BIGINT", "VARCHAR")
 
 
 class LogReaders(Protocol):
-    """The part of `TaskViews` that these steps use."""
+    """The part of `ViewSet` that these steps use."""
 
     @property
     def scratch(self) -> ScratchStore: ...
@@ -83,7 +81,7 @@ class LoggedStep(Step):
     @cached_property
     def log(self) -> InputLog:
         state = self.context.state
-        store = state if self.context.has_pages else self._views.scratch
+        store = state if self.context.may_write_pages else self._views.scratch
         return InputLog(store, state.prefix_of(self.node.number, b""))
 
     def discard_log(self) -> None:
@@ -102,7 +100,7 @@ class LoggedStep(Step):
                 self.log.add(stored)
                 await self.context.spill()
             self.log.flush()
-        if self.context.has_pages:
+        if self.context.may_write_pages:
             await self._delete_rows()
 
     def flush(self) -> None:
@@ -112,7 +110,6 @@ class LoggedStep(Step):
 
     def _stored_rows(self) -> Iterator[Any]:
         """Yield the rows that are stored one by one, as parts of its log."""
-        # `RESULTS_TAG` is the key prefix of the rows that are stored one by one.
         rows = entries(self.context.state, self._tagged(RESULTS_TAG))
         while page := [*islice(rows, STREAM_PAGE_ROWS)]:
             keys = [split_key(name)[0] for name, _ in page]
@@ -173,7 +170,6 @@ def _named(key: Any, names: Sequence[str]) -> dict[str, Any]:
 class UnusedInputStep(LoggedStep):
     """Takes the place of a `ViewInputStep` whose view reads the log of a topic in its own task."""
 
-    # `needs_rows` asks for decoded rows, and `needs_records` for the stored records.
     needs_rows = False
 
     async def finish(self, mark: int) -> None:
@@ -207,7 +203,6 @@ class MessagesStep(LoggedStep):
     def _log_batches(self) -> None:
         if not self._batches:
             return
-        # `next` has the steps that follow.
         if self.next and self.log.header.unsent is None:
             self.log.header.unsent = self.log.end
         self.log.add(messages.of_records(self.context.source.partition, self._batches))
@@ -215,7 +210,6 @@ class MessagesStep(LoggedStep):
         self._batch_bytes = 0
 
     async def finish(self, mark: int) -> None:
-        # `is_merging`: more records follow at once.
         if not self.context.consistency.is_merging:
             self._log_batches()
             await self._send_pages(mark)
@@ -255,7 +249,7 @@ class LoggedTableStep(LoggedStep, CapturedStep):
     def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
         super().__init__(node, context, views)
         self.source = ViewSource(node.spec.feed, node.spec.table)
-        self.needs_rows = not (context.has_pages and needs_only_log(context.topology, node))
+        self.needs_rows = not (context.may_write_pages and needs_only_log(context.topology, node))
 
     # ---- changes
 
@@ -318,13 +312,11 @@ class LoggedTableStep(LoggedStep, CapturedStep):
     def _rows_by_origin(self) -> Iterator[tuple[str, Any, bytes]]:
         """Yield the part, the record's key and the stored form of each row."""
         if not self._is_indirect:
-            # `_failed` is the key prefix of the rows that have failed, and wait for a retry.
-            for prefix in (self._rows, self._failed + b"\0"):
+            for prefix in (self._rows, self._failed_prefix + b"\0"):
                 for name, data in entries(self._state, prefix):
                     yield self.table, split_key(name)[0], data
             return
-        # `_unplaced` rows wait for a primary key that they lack, or that another row has.
-        for prefix in (self._origins, self._unplaced):
+        for prefix in (self._origins, self._keyless_prefix):
             for origin, value in entries(self._state, prefix):
                 part, rest = split_key(origin)
                 if stored := self._stored(value) if prefix == self._origins else value:
@@ -333,7 +325,7 @@ class LoggedTableStep(LoggedStep, CapturedStep):
     async def _delete_rows(self) -> None:
         # The `LOG_ONLY` entry says that the table's rows are only in its log.
         if not self.needs_rows and self._state.replace(self._tagged(LOG_ONLY), b"1") is None:
-            for prefix in (self._rows, self._failed, self._origins, self._unplaced):
+            for prefix in (self._rows, self._failed_prefix, self._origins, self._keyless_prefix):
                 await self._delete(prefix)
             self._has_failed = False
             self._has_unplaced = False
@@ -351,7 +343,7 @@ class LoggedTableStep(LoggedStep, CapturedStep):
     def query(self, key: Any) -> Any:
         if not self._has_only_log:
             return super().query(key)
-        key = canonical(key)
+        key = canonical_key(key)
         names = self._key_columns()
         kinds = self._kinds()
         is_plain = all(kinds.get(name, "BIGINT") in _PLAIN_KEYS for name in names)
@@ -389,5 +381,5 @@ class LoggedTableStep(LoggedStep, CapturedStep):
             row = changes.row_of(change)
             in_key = json.loads(change["key"])
             key = [row.get(name, in_key.get(name)) for name in names or in_key]
-            rows[canonical(key[0] if len(key) == 1 else key)] = self._shown(row)
+            rows[canonical_key(key[0] if len(key) == 1 else key)] = self._shown(row)
         return {key: rows[key] for key in sorted(rows, key=key_bytes)}

@@ -1,8 +1,4 @@
-"""Converts the pages of a captured table's log to the columns that views read.
-
-A page is a batch of changes, whose rows are JSON. `part` names the table or partition of a row, and
-a misfit is a value that does not fit its column's type.
-"""
+"""Converts the pages of a captured table's log to the columns that views read."""
 
 from __future__ import annotations
 
@@ -44,7 +40,6 @@ class TableInput(NamedTuple):
     @classmethod
     def of(cls, source: ViewSource, catalogs: Mapping[str, Catalog]) -> TableInput | None:
         """Return all columns of a table; None unless a catalog has it."""
-        # A catalog has the table definitions of a CDC topic.
         catalog = catalogs.get(source.topic)
         if catalog is None or len(found := catalog.named(source.table)) != 1:
             return None
@@ -52,7 +47,6 @@ class TableInput(NamedTuple):
 
     def needed_by(self, view: View) -> TableInput:
         """Return the columns that a view may read."""
-        # `has_star`: the query also takes columns that it does not name.
         if view.has_star:
             return self
         names = {name.lower() for name in view.names}

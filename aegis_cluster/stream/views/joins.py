@@ -7,9 +7,7 @@ computed again. A change in any other table counts as a change of the rows that 
 Most readers need neither these ids nor a table. Then the outdated results are computed too, from
 the rows as they were.
 
-An item is one use of a relation in the query, and a link is an equality between two items. A
-relation's delta has the rows that the last change has removed or added, with a weight `w` of -1 or
-1.
+An item is one use of a relation in the query, and a link is an equality between two items.
 
 For example, when orders change in a join with users, the new results come from a statement of this
 form, which runs the original join over only the affected orders:

@@ -3,8 +3,7 @@
 These columns follow from all messages. One that does not fit them raises `Mismatch`, and the
 topic's table is then loaded again.
 
-To learn is to infer columns from messages, and `settle` fixes the columns inferred so far. A page
-is a stored batch of messages, and a feed is a CDC topic.
+To learn is to infer columns from messages, and `settle` fixes the columns inferred so far.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from aegis_cluster.query.records import PartitionRecords, Records
 from aegis_cluster.query.remarks import NulledValues
 from aegis_cluster.query.rows import BinaryColumn, Rows
 from aegis_cluster.query.shapes import Mismatch
-from aegis_cluster.query.table import OF_RECORDS, TopicTable
+from aegis_cluster.query.table import RECORD_COLUMNS, TopicTable
 from aegis_cluster.query.wanted import WantedColumns, types_by_topic
 from aegis_cluster.schemas.payloads import Payloads
 from aegis_cluster.stream.other_sources import StoredMessage
@@ -145,26 +144,24 @@ class TopicInput:
 
     @contextmanager
     def _noting_example(self, messages: Any) -> Iterator[None]:
-        # `knowledge` changes whenever the inferred columns do.
-        known = self._table.knowledge
+        known = self._table.columns_version
         try:
             yield
         finally:
-            if self._table.knowledge != known and "sequence" in messages.column_names:
+            if self._table.columns_version != known and "sequence" in messages.column_names:
                 numbers = messages["sequence"]
                 self.examples.append((numbers[0].as_py(), numbers[-1].as_py()))
 
     def settle(self) -> None:
         self._table.begin()
         names = {name.lower() for name in self._view.names}
-        # `OF_RECORDS` are the columns that every record has: partition, offset, time and key.
         fields = [
             field
             for field in self._table.schema
             if self._table.may_read(field.name)
             if self._view.has_star
             or field.name in {*names, "offset"}
-            or field.name not in (*OF_RECORDS, *self._event_columns)
+            or field.name not in (*RECORD_COLUMNS, *self._event_columns)
         ]
         self._schema = pa.schema(fields)
         types = syntax.parser().from_arrow(self._schema.empty_table()).types

@@ -1,8 +1,7 @@
 """Keeps the result of one view in DuckDB, from the changes of the tables that all views share.
 
 The query is split into relations, each with a table and a delta: the rows that the last change has
-removed or added. A view has `parsers` if it was translated from its source database's dialect. A
-misfit is a value that does not fit its column's type.
+removed or added.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.query.trees import error_message_of, nodes_in
 from aegis_cluster.stream.common import verbatim
-from aegis_cluster.stream.tables.specs import ROW
+from aegis_cluster.stream.tables.specs import GENERATED_KEY
 from aegis_cluster.stream.views import clock, syntax
 from aegis_cluster.stream.views.compiler import Compiler, point_to
 from aegis_cluster.stream.views.dialects import macros
-from aegis_cluster.stream.views.failures import OF_THE_MACHINE, QueryFailed, ViewError, explained
+from aegis_cluster.stream.views.failures import RESOURCE_ERRORS, QueryFailed, ViewError, explained
 from aegis_cluster.stream.views.relations import Relation, Tables, in_order
 from aegis_cluster.stream.views.scopes import NamedRelation
 from aegis_cluster.stream.views.sources import ClockRow, SourceRows
@@ -75,7 +74,7 @@ class QueryPlan:
     prefix: that of the names of its tables.
     inputs: for each source, its table and the columns that the view reads.
     checksum: of the result's header and rows; None while it has none.
-    previous: the checksum before the last delta; None if the result was computed anew.
+    previous_checksum: the checksum before the last delta; None if the result was computed anew.
     """
 
     def __init__(
@@ -91,7 +90,7 @@ class QueryPlan:
         self._inputs = inputs
         self.tables = Tables(connection, prefix)
         self.checksum: int | None = None
-        self.previous: int | None = None
+        self.previous_checksum: int | None = None
         self._now_ms = 0
         with explained():
             if view.parsers is not None:
@@ -107,9 +106,10 @@ class QueryPlan:
             if name not in names:
                 others = hint_with_choices(name, names).removesuffix(".")
                 raise ViewError(f"It has no column {name!r} for its key; {others}")
-        # `ROW` names the generated key of a view that has none.
-        if not self.view.key and ROW in names:
-            raise ViewError(f"Its key is called {ROW}; rename that column, or give it as key=")
+        if not self.view.key and GENERATED_KEY in names:
+            raise ViewError(
+                f"Its key is called {GENERATED_KEY}; rename that column, or give it as key="
+            )
 
     @property
     def notes(self) -> list[str]:
@@ -134,15 +134,15 @@ class QueryPlan:
             reason = "COLLATE"  # it holds across the parts of a query, but not across tables
         compiler = Compiler(self.tables, only_whole=reason)
         self.sources = [SourceRows(self.tables, *each) for each in self._inputs]
-        self.named: list[tuple[Sequence[str], NamedRelation]] = [
+        self.named_inputs: list[tuple[Sequence[str], NamedRelation]] = [
             (source.path, NamedRelation(rows, [column.name or "#none" for column in rows.wanted]))
             for source, rows in zip(self.view.sources, self.sources, strict=True)
         ]
         self._clock = ClockRow(self.tables) if self.view.refresh_ms else None
         if self._clock is not None:
             self._clock.move(self._now_ms)
-            self.named.append(([clock.TABLE], NamedRelation(self._clock, [clock.COLUMN])))
-        for path, source in self.named:
+            self.named_inputs.append(([clock.TABLE], NamedRelation(self._clock, [clock.COLUMN])))
+        for path, source in self.named_inputs:
             name = compiler.define(".".join(path), source)
             for query in queries.values():
                 point_to(query, path, name)
@@ -175,7 +175,6 @@ class QueryPlan:
         kinds = [*map(str, types)]
         for number, parse in self.view.parsers or ():
             self.results[number] = OutputColumn(names[number], "numeric", parse)
-            # `ANY_DECIMAL` marks decimals without a fixed scale.
             kinds[number] = ANY_DECIMAL if kinds[number] == "VARCHAR" else kinds[number]
         is_translated = self.view.parsers is not None
         for number, name in enumerate(names):
@@ -240,8 +239,7 @@ class QueryPlan:
                 # The query itself may never look at the value at which a part has failed.
                 # For a translated view, the source database runs the query instead.
                 is_final = self._has_failed or self.view.parsers is not None
-                # `OF_THE_MACHINE` are errors of memory or files, which no row causes.
-                if is_final or isinstance(error, OF_THE_MACHINE):
+                if is_final or isinstance(error, RESOURCE_ERRORS):
                     raise
                 self._compile_again(_A_FAILING_VALUE)
                 self.follow()
@@ -256,10 +254,10 @@ class QueryPlan:
 
     def follow(self) -> None:
         """As `refresh`, but raise DuckDB's first error."""
-        self.previous = self.checksum if self.can_follow else None
+        self.previous_checksum = self.checksum if self.can_follow else None
         self.checksum = None
         self._result.write()
-        if self.previous is None:
+        if self.previous_checksum is None:
             for relation in (*self.sources, *self.relations):
                 relation.fill()
             added = self._sum_of(f"(SELECT *, 1 AS w FROM {self._result.rows()})")
@@ -273,7 +271,7 @@ class QueryPlan:
                 if relation is not self._result:  # no other one reads it, so it can wait
                     relation.write()
         added = self._sum_of(self._result.delta) if self._result in changed else 0
-        self.checksum = (self.previous + added) % _MODULUS
+        self.checksum = (self.previous_checksum + added) % _MODULUS
 
     def _sum_of(self, rows: str) -> int:
         digest = f"md5_number_lower({self._texts})"  # similar texts often have the same `hash`
@@ -283,7 +281,7 @@ class QueryPlan:
 
     def collect_rows(self) -> None:
         """Let `changes` yield all rows of the result."""
-        self.previous = None
+        self.previous_checksum = None
         with explained():
             self._result.write()
             self.tables.store(self._result.delta, f"SELECT *, 1 AS w FROM {self._result.rows()}")
@@ -293,7 +291,7 @@ class QueryPlan:
         names = [result.name for result in self.results]
         selected = ", ".join(map(OutputColumn.selected, self.results, self._result.columns))
         query = f"SELECT w, encode({self._texts}), {selected} FROM {self._result.delta}"
-        if self.previous is not None:
+        if self.previous_checksum is not None:
             key = [f"c{names.index(name)}" for name in self.view.key]
             order = [*key, *(f"{column}::VARCHAR" for column in key), "w"]  # 1 month = 30 days
             query += f" ORDER BY {', '.join(order)}"

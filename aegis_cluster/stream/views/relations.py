@@ -22,7 +22,7 @@ from aegis_cluster.stream.views.syntax import quoted
 if TYPE_CHECKING:
     from duckdb import Statement
 
-GROUP_ROWS: Final = 16_384
+ROW_GROUP_SIZE: Final = 16_384
 """The rows of a row group. A lookup reads one group for each key. DuckDB keeps 256 KiB in memory
 for each group with deleted rows."""
 UNSORTED_ROWS: Final = 8_000

@@ -1,8 +1,4 @@
-"""Stores the rows of a view, passes their changes on, and publishes them in the view's topic.
-
-A page is a batch of results, each with a weight of 1 if it is added, or -1 if it is removed. The
-header lists the view's columns.
-"""
+"""Stores the rows of a view, passes their changes on, and publishes them in the view's topic."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ from hashlib import blake2b
 from itertools import chain, groupby, islice
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.stream.common.ordering import canonical
+from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.stores.changelog import record_key
 from aegis_cluster.stream.stores.state import key_bytes, split_key
 from aegis_cluster.stream.tables.base import QueriedStep, entries
@@ -38,7 +34,7 @@ class ResultStep(QueriedStep):
     duplicates. Its methods raise `ViewError` before they store anything.
 
     rejections: the errors of the sinks that have rejected a row.
-    untried: those of these sinks that have got changes since.
+    sinks_to_retry: those of these sinks that have got changes since.
     checksum: that of the `QueryPlan` whose result it has stored; None: unknown.
     """
 
@@ -48,15 +44,16 @@ class ResultStep(QueriedStep):
         self._records: list[tuple[bytes, bytes | None]] = []
         """The records for the view's topic."""
         self.rejections: dict[str, str] = {}
-        self.untried: set[str] = set()
+        self.sinks_to_retry: set[str] = set()
         self.has_result = self._state.get(self._prefix(_PUBLISHED_HEADER)) is not None
         checksum, count = self._load(self._prefix(_SUMMARY)) or (None, None)
         self._count: int | None = count
         self.checksum: int | None = checksum and int.from_bytes(checksum)
 
     def flush(self) -> None:
-        # `has_pages`: the cluster's upgrade is finalized, so state may have the newer formats.
-        if self.context.has_pages and self.has_result:  # release 0.5 would let it become wrong
+        if (
+            self.context.may_write_pages and self.has_result
+        ):  # release 0.5 would let it become wrong
             checksum = None if self.checksum is None else self.checksum.to_bytes(8)
             self._state.replace(self._prefix(_SUMMARY), pack([checksum, self._count]))
 
@@ -90,8 +87,7 @@ class ResultStep(QueriedStep):
                     if seen.get(name := key_bytes(key)) is not None:
                         raise self._twice(key)
                     seen.put(name, b"")
-                # `_page` counts a row, and now and then moves results out of memory.
-                await self._page()
+                await self._spill_if_due()
             self.checksum = None
             self.has_result = True
             is_new = self._state.replace(self._prefix(_PUBLISHED_HEADER), header) != header
@@ -154,9 +150,8 @@ class ResultStep(QueriedStep):
             # Queue the change for the next steps.
             self._add(key, None if result is None else result.row)
         if is_changed or is_unpublished:
-            # `texts` is the row as a JSON array of strings.
             self._records.append((record_key(name), None if result is None else result.texts))
-        await self._page()
+        await self._spill_if_due()
 
     async def _send(self) -> None:
         records = self._records
@@ -171,8 +166,7 @@ class ResultStep(QueriedStep):
     def _key_of(self, result: ResultRow) -> Any:
         values = [result.row[name] for name in self._key]
         try:
-            # `canonical` gives equal keys, such as 1 and 1.0, one form.
-            return canonical(values[0] if len(values) == 1 else values)
+            return canonical_key(values[0] if len(values) == 1 else values)
         except TypeError:
             raise ViewError(
                 f"Its key ({', '.join(self._key)}) has a JSON object, a struct or a map, which"

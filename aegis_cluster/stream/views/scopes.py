@@ -2,9 +2,8 @@
 
 Leaving out an equality costs only time, so whatever is in doubt is left out.
 
-A relation is an incrementally maintained part of a query, and a `SyntaxTree` is a node of DuckDB's
-syntax tree. A table is preserved if no outer join can leave it out. An item is one use of a
-relation, in FROM or as a subquery.
+A table is preserved if no outer join can leave it out. An item is one use of a relation, in FROM or
+as a subquery.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ class RelationCompiler(Protocol):
     def source(self, query: SyntaxTree) -> NamedRelation:
         """Compile a query. Raises `duckdb.Error` if it is wrong."""
 
-    def checked(self, relation: Relation) -> Relation:
+    def create_and_bind(self, relation: Relation) -> Relation:
         """Create the tables of a relation, and bind its statements. Raises `duckdb.Error`."""
 
     def of_table(self, table: SyntaxTree) -> NamedRelation:
@@ -310,7 +309,11 @@ class SelectAnalysis:
     def _subquery(self, expression: SyntaxTree, scope: Scope) -> None:
         query = expression["subquery"]["node"]
         if (source := self._sources.of_subquery(query)) is None:
-            if query["type"] != "SELECT_NODE" or query["cte_map"]["map"] or has_sets(query):
+            if (
+                query["type"] != "SELECT_NODE"
+                or query["cte_map"]["map"]
+                or has_grouping_sets(query)
+            ):
                 raise Unsupported("a correlated subquery with WITH, UNION or ROLLUP")
             self.is_repeatable &= expression["subquery_type"] != "SCALAR" and _is_plain(query)
             self._clauses(query, self._from(query, scope)[0])
@@ -346,7 +349,7 @@ def halves(table: SyntaxTree) -> list[SyntaxTree]:
     return found
 
 
-def has_sets(query: SyntaxTree) -> bool:
+def has_grouping_sets(query: SyntaxTree) -> bool:
     """Whether a query has grouping sets, as with `ROLLUP`."""
     return query["group_sets"] not in ([], [[*range(len(query["group_expressions"]))]])
 

@@ -1,9 +1,7 @@
 """Turns one `SELECT` into relations: its joins first, then its aggregates, windows and limits.
 
-A relation is an incrementally maintained part of a query. `RunningAggregates` keeps running totals
-or distinct rows, `RecomputedGroups` computes each changed group again, `TopRows` keeps the first
-rows, and `RecomputedQuery` is computed again entirely. `halves` splits full joins into one-sided
-ones.
+`RunningAggregates` keeps running totals or distinct rows, `RecomputedGroups` computes each changed
+group again, `TopRows` keeps the first rows, and `RecomputedQuery` is computed again entirely.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from aegis_cluster.stream.views.scopes import (
     RelationCompiler,
     SelectAnalysis,
     halves,
-    has_sets,
+    has_grouping_sets,
 )
 from aegis_cluster.stream.views.syntax import Unsupported
 from aegis_cluster.stream.views.top import TopRows, wanted_rows
@@ -68,8 +66,6 @@ class Select:
         self._query = query
         self._compiler = compiler
         self._tables = compiler.tables
-        # A `SelectAnalysis` finds the query's tables (items), and the columns that `*` stands for
-        # (`shown`).
         names = SelectAnalysis(deepcopy(query), compiler)
         self._scope = names.scope
         self._shown = names.shown
@@ -94,8 +90,9 @@ class Select:
         joined = self._joined(self._selected)
         if not modifiers:
             return joined
-        # `checked` creates a relation's tables, and lets DuckDB bind its statements.
-        return self._compiler.checked(RunningAggregates(self._tables, joined, range(joined.width)))
+        return self._compiler.create_and_bind(
+            RunningAggregates(self._tables, joined, range(joined.width))
+        )
 
     # ---- spelling the query out
 
@@ -120,7 +117,7 @@ class Select:
                 raise Unsupported("* or a position within an expression")
         if syntax.bare_names(rest) & aliases - self._column_names():
             raise Unsupported("a whole row as one value")
-        if has_sets(self._query):
+        if has_grouping_sets(self._query):
             raise Unsupported("GROUPING SETS, ROLLUP or CUBE")
 
     def _column_names(self) -> set[str]:
@@ -181,7 +178,7 @@ class Select:
             )
             for half in halves(self._query["from_table"])
         ]
-        return self._compiler.checked(Union(self._tables, parts)) if others else first
+        return self._compiler.create_and_bind(Union(self._tables, parts)) if others else first
 
     def _one_join(self, query: SyntaxTree) -> Relation:
         width = len(query["select_list"])
@@ -191,8 +188,8 @@ class Select:
         ids = [syntax.column(item.id_name) for item in reader.preserved]
         text = syntax.sql_of({**query, "select_list": [*query["select_list"], *ids]})
         if not reader.scope.items and not reader.others():
-            return self._compiler.checked(RecomputedQuery(self._tables, text, ()))
-        return self._compiler.checked(JoinRelation(self._tables, text, width, reader))
+            return self._compiler.create_and_bind(RecomputedQuery(self._tables, text, ()))
+        return self._compiler.create_and_bind(JoinRelation(self._tables, text, width, reader))
 
     def _from_below(self, expression: SyntaxTree) -> SyntaxTree:
         return syntax.column(input_name(self._below.add(expression)))
@@ -292,9 +289,13 @@ class Select:
             *order, limit = clauses["modifiers"]
             wanted = wanted_rows(limit, self._tables.types(f"FROM {source.name}"))
             if wanted is not None:
-                source = self._compiler.checked(TopRows(source, next(iter(order), None), wanted))
+                source = self._compiler.create_and_bind(
+                    TopRows(source, next(iter(order), None), wanted)
+                )
                 names = []
-        return self._compiler.checked(RecomputedGroups(source, keys, selected, clauses, names))
+        return self._compiler.create_and_bind(
+            RecomputedGroups(source, keys, selected, clauses, names)
+        )
 
 
 def _has_unnest(expressions: Sequence[SyntaxTree]) -> bool:

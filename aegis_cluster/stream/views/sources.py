@@ -17,7 +17,7 @@ import pyarrow as pa
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.views.input_log import LogPosition
 from aegis_cluster.stream.views.inputs import identified, part_number, with_part_numbers
-from aegis_cluster.stream.views.relations import GROUP_ROWS, Relation, Tables
+from aegis_cluster.stream.views.relations import ROW_GROUP_SIZE, Relation, Tables
 
 if TYPE_CHECKING:
     from duckdb import Statement
@@ -72,8 +72,6 @@ class TableState(msgspec.Struct):
     counts: list[int]
 
 
-# A `Relation` is a part of a query with its own table in DuckDB. Its delta has the rows that the
-# last change has removed or added, with a weight `w` of -1 or 1.
 class SharedTable(Relation):
     """The rows of a captured table or a topic.
 
@@ -202,8 +200,7 @@ class SharedTable(Relation):
         if self._added:
             names = ", ".join([*self.columns, "misfits, sequence, part, number, name, id"])
             rows = f"SELECT {names} FROM {self.pairs} WHERE NOT is_deleted"
-            # `GROUP_ROWS` is the size of a row group in DuckDB.
-            order = f" ORDER BY {self.sorted_by or 'number'}" * (self._added > GROUP_ROWS)
+            order = f" ORDER BY {self.sorted_by or 'number'}" * (self._added > ROW_GROUP_SIZE)
             self.tables.run(f"INSERT INTO {self.name} {rows}{order}")
 
     def _sort_rows(self) -> None:
@@ -219,7 +216,7 @@ class SharedTable(Relation):
 
     def _key_ranges(self) -> list[tuple[int, int]]:
         """Return the first and the last `number` of ranges that have about equally many rows."""
-        ranges = isqrt(self.size // GROUP_ROWS) or 1
+        ranges = isqrt(self.size // ROW_GROUP_SIZE) or 1
         step = self.size // (ranges * _SAMPLES_PER_RANGE) + 1
         query = f"SELECT number FROM {self.name} WHERE rowid % {step} = 0 ORDER BY number"
         sample = [number for (number,) in self.tables.ask(query)]

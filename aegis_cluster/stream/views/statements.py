@@ -1,7 +1,4 @@
-"""Reads what can be known of a view from its text alone: its tables, its key, its mistakes.
-
-A feed is the CDC topic of a database, whose tables a query names as `feed.table`.
-"""
+"""Reads what can be known of a view from its text alone: its tables, its key, its mistakes."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ from aegis_cluster.query.trees import nodes_in, point_at, tables_in
 from aegis_cluster.query.wanted import types_by_topic
 from aegis_cluster.stream.tables.specs import View, ViewSource
 from aegis_cluster.stream.views import clock, syntax
-from aegis_cluster.stream.views.scopes import has_sets
+from aegis_cluster.stream.views.scopes import has_grouping_sets
 
 if TYPE_CHECKING:
     from aegis_cluster.query.trees import SyntaxTree
@@ -149,8 +146,7 @@ def _problem(query: SyntaxTree, table_functions: Collection[str]) -> str:
 
 
 def _key(query: SyntaxTree) -> tuple[str, ...]:
-    # `has_sets`: it has grouping sets, as with ROLLUP.
-    if query["type"] != "SELECT_NODE" or has_sets(query):
+    if query["type"] != "SELECT_NODE" or has_grouping_sets(query):
         return ()
     selected = query["select_list"]
     for part in syntax.expressions_in(selected):

@@ -2,9 +2,6 @@
 
 A view that fails keeps its last rows, while the other steps go on. It is computed again when its
 tables change.
-
-A feed is a CDC topic, and its catalog has the table definitions. `_settle` runs at each transaction
-boundary of the source. A topic's examples are the messages from which its columns were inferred.
 """
 
 from __future__ import annotations
@@ -41,7 +38,7 @@ attempt took. So the other views keep most of the time."""
 
 
 class SharedViews(Protocol):
-    """The part of `TaskViews` that a view uses."""
+    """The part of `ViewSet` that a view uses."""
 
     @property
     def workspace(self) -> Workspace: ...
@@ -120,7 +117,6 @@ class ViewStep(ResultStep):
     @property
     def error(self) -> str:
         """Why it shows an earlier result; empty if it has not failed."""
-        # `rejections` has the errors of the sinks that have rejected a row.
         return self._failure.text if self._failure else min(self.rejections.values(), default="")
 
     @property
@@ -155,7 +151,6 @@ class ViewStep(ResultStep):
     @property
     def is_worth_replaying(self) -> bool:
         """Whether a delta from the stored result would follow."""
-        # `applied` is the position in a log to which the stored result belongs.
         has_news = any(
             log_step.log.header.applied.sequence < log_step.log.end for log_step in self.inputs
         )
@@ -201,8 +196,7 @@ class ViewStep(ResultStep):
         await self._views.in_thread(plan.refresh)
         if plan.checksum == self.checksum:
             return
-        # `previous` is the checksum of the result before the last delta.
-        if plan.previous is not None and plan.previous == self.checksum:
+        if plan.previous_checksum is not None and plan.previous_checksum == self.checksum:
             await self._change_rows(plan.changes)
         else:
             await self._views.in_thread(plan.collect_rows)
@@ -275,7 +269,6 @@ class ViewStep(ResultStep):
 
         examples: those that the database has saved.
         """
-        # `refusals` says why views do not fit the catalogs.
         if problem := self.context.refusals.get(self.node.name):
             return ViewReading(
                 None, problem=problem.removeprefix(f"View {self.node.name} is wrong. ")

@@ -3,9 +3,6 @@
 It stores more rows than are wanted, and always all up to its last one. A changed row behind that
 one does not matter. So the input is sorted again only once too many stored rows have gone.
 
-A relation is a part of a query with its own table. Its delta has the rows that the last change has
-removed or added, with a weight `w` of -1 or 1.
-
 For `ORDER BY total DESC LIMIT 10`, the stored rows are chosen by a statement of this form, where
 `"#1"` is the column `total` and the other terms decide ties:
 
@@ -76,7 +73,6 @@ class TopRows(Relation):
             size = self.tables.store(fresh, self.everything())
             self._has_all = True
         self._has_all &= size < self._capacity
-        # A `Change` has queries for the outdated rows, and for their replacements.
         return Change(f"FROM {self.name}", f"FROM {fresh}")
 
     def _known(self) -> str:

@@ -97,7 +97,7 @@ class TableSenderStep(LiveStep):
             self._state.delete(prefix + name)
             if name.startswith(SENT_ROWS):
                 self._add(split_key(name.removeprefix(SENT_ROWS))[0], None)
-            await self._page()
+            await self._spill_if_due()
 
     async def _send_value(self, value: bytes) -> None:
         self._add(str(self.context.source.partition), value)
@@ -116,7 +116,7 @@ class ViewInputStep(LoggedStep):
         self.source = view.spec.sources[view.inputs.index(NodeOutput(node.number))]
 
     async def process(self, batch: Columns, index: int) -> None:
-        if not self.context.has_pages and bytes in map(type, batch.values):
+        if not self.context.may_write_pages and bytes in map(type, batch.values):
             self._views.store_pages()  # the sender has started after the upgrade was finalized
         await self.prepare()
         records = zip(batch.keys, batch.values, strict=True)
@@ -126,7 +126,7 @@ class ViewInputStep(LoggedStep):
                     self._receive(sender, value)
             else:
                 self.log.add(self._as_changes(*zip(*run, strict=True)))
-        if not self.context.has_pages:
+        if not self.context.may_write_pages:
             names = [self._tagged(RESULTS_TAG) + key_bytes(key) for key in batch.keys]
             rows = [None if row is None else pack_record(row) for row in batch.values]
             self.context.state.replace_many(names, rows)

@@ -1,8 +1,4 @@
-"""Converts between the values of feeds and those of DuckDB, by their declared types.
-
-A feed is a CDC topic, whose rows are JSON with tags for the types that JSON lacks.
-`UNCHANGED_PLACEHOLDER` stands for a long (TOAST) value that a change has left out.
-"""
+"""Converts between the values of feeds and those of DuckDB, by their declared types."""
 
 from __future__ import annotations
 
@@ -14,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.cdc.values import exact_document
+from aegis_cluster.cdc.values import parse_exact_json
 from aegis_cluster.schemas.catalog import MYSQL, POSTGRES, SQLITE
-from aegis_cluster.stream.tables.column_types import Field, widest
+from aegis_cluster.stream.tables.column_types import Field, widest_type
 from aegis_cluster.wire.types import UNCHANGED_PLACEHOLDER
 
 if TYPE_CHECKING:
@@ -70,8 +66,7 @@ class InputColumn(NamedTuple):
 
     @classmethod
     def of(cls, connector: str, column: Column) -> InputColumn:
-        # `widest` is the PostgreSQL type that holds all values of a column.
-        general = widest(Field(column, connector)).removesuffix("[]")
+        general = widest_type(Field(column, connector)).removesuffix("[]")
         kind = _OWN[connector].get(column.base) or _DUCKDB.get(general, "VARCHAR")
         if general == "numeric" and connector != SQLITE and (size := _DIGITS.search(column.type)):
             digits = int(size[1])
@@ -212,8 +207,7 @@ class OutputColumn(NamedTuple):
     @classmethod
     def of(cls, name: str, kind: Any) -> OutputColumn:
         if str(kind) == "JSON":
-            # `exact_document` parses JSON without rounding its numbers.
-            return cls(name, "jsonb", exact_document, "{}::VARCHAR")
+            return cls(name, "jsonb", parse_exact_json, "{}::VARCHAR")
         if kind.id == "list":
             item = cls.of(name, kind.children[0][1])
             if not item.declared.endswith(("jsonb", "[]")):  # other lists become documents
@@ -223,7 +217,7 @@ class OutputColumn(NamedTuple):
         if kind.id not in _AS_THEY_ARE:
             return cls(name, *_FROM_TEXT.get(kind.id, ("text", str)), "{}::VARCHAR")
         if _NOT_BY_ARROW.search(str(kind)):
-            return cls(name, "jsonb", exact_document, "to_json({})::VARCHAR")
+            return cls(name, "jsonb", parse_exact_json, "to_json({})::VARCHAR")
         return cls(name, _AS_THEY_ARE[kind.id])
 
     def selected(self, column: str) -> str:

@@ -36,7 +36,7 @@ INTERVALS: Final = {
     "mysql.snapshots": {"REST_S": 0.02},
     "postgres.chunks": {"ALTER_S": 0.05},
     "postgres.reader": {"GUARD_S": 0.1},
-    "postgres.table_watch": {"LOOK_S": 0.2},
+    "postgres.table_watch": {"CATALOG_INTERVAL_S": 0.2},
     "sqlite.source": {"IDLE_S": 0.03, "QUIET_S": 0.05, "TRIM_S": 0.2},
 }
 """Intervals of connectors by module, shortened so that a run takes seconds rather than minutes."""

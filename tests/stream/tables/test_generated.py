@@ -78,7 +78,7 @@ def test_results_stay_right_through_kills(tmp_path, seed, partitions, nodes):
 
 @pytest.mark.release
 @pytest.mark.usefixtures("quiet")
-@pytest.mark.parametrize("mistake", [replacing(ConsistencyTracker, "is_reached", True)])
+@pytest.mark.parametrize("mistake", [replacing(ConsistencyTracker, "is_at_point", True)])
 def test_the_judge_finds_results_from_within_a_transaction(mistake, tmp_path_factory):
     def run():
         simulate(0, tmp_path_factory.mktemp("run"), nodes=1)

@@ -46,9 +46,9 @@ class FedView:
             if table.end < end:
                 table.apply(end)
         self.plan.refresh()
-        if is_whole := self.plan.previous is None:
+        if is_whole := self.plan.previous_checksum is None:
             self.plan.collect_rows()
-        elif self.plan.previous == self.plan.checksum:
+        elif self.plan.previous_checksum == self.plan.checksum:
             return False, []
         return is_whole, [result for page in self.plan.changes() for result in page]
 

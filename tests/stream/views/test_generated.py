@@ -32,8 +32,8 @@ def test_on_simulated_nodes(tmp_path, seed, partitions, nodes, changes):
     [
         replacing(
             ConsistencyTracker,
-            "is_reached",
-            property(lambda consistency: not consistency.is_reading),
+            "is_at_point",
+            property(lambda consistency: not consistency.is_in_snapshot),
         )
     ],
 )

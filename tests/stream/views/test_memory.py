@@ -27,7 +27,7 @@ def counts(fed):
 
 
 def test_a_sort_in_several_ranges_keeps_each_row(tmp_path, monkeypatch):
-    monkeypatch.setattr("aegis_cluster.stream.views.sources.GROUP_ROWS", 10)
+    monkeypatch.setattr("aegis_cluster.stream.views.sources.ROW_GROUP_SIZE", 10)
     monkeypatch.setattr(relations, "UNSORTED_ROWS", 0)
     keys = [-(2**63), 2**63 - 1, *range(-300, 300), *map(key_of, range(398))]
     table = TableInput((InputColumn("x", "INTEGER"),))
@@ -43,7 +43,7 @@ def test_a_sort_in_several_ranges_keeps_each_row(tmp_path, monkeypatch):
 @pytest.mark.release
 def test_a_table_with_deletions_all_over_it_is_sorted_again(tmp_path, monkeypatch):
     # Each group with a deletion holds the same memory, so small groups stand for a large table.
-    monkeypatch.setattr("aegis_cluster.stream.views.database.GROUP_ROWS", GROUP_ROWS)
+    monkeypatch.setattr("aegis_cluster.stream.views.database.ROW_GROUP_SIZE", GROUP_ROWS)
     table = TableInput((InputColumn("x", "INTEGER"),))
     view = view_of("v", QUERY, {})
     with closing(FedView(view, [table, table], tmp_path / "v.duckdb", 64 * MIB)) as fed:

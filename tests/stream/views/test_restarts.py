@@ -13,7 +13,7 @@ from aegis_cluster.stream import MaterializedView, Sum, TableSink, changes
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.table_sinks import Databases
 from aegis_cluster.stream.sinks.table_writer import TableWriter
-from aegis_cluster.stream.views import input_log, relations, task_views
+from aegis_cluster.stream.views import input_log, relations, view_set
 from aegis_cluster.stream.views.results import ResultStep
 from aegis_cluster.stream.views.sources import SharedTable
 from chaos.cdc.databases import read_tables, run
@@ -90,12 +90,12 @@ def test_a_restart_replays_only_what_the_file_lacks(shop, work, event, staged):
 
 
 STEPS_OF_A_CHANGE = [
-    (task_views.TaskViews, "catch_up"),
+    (view_set.ViewSet, "catch_up"),
     (Committer, "_send"),
     (Committer, "_transact"),
     (Committer, "commit"),
     (Databases, "write"),
-    (task_views.TaskViews, "_save"),
+    (view_set.ViewSet, "_save"),
 ]
 
 
@@ -124,7 +124,7 @@ def test_a_view_is_right_after_a_kill_at_each_step_of_a_change(shop, monkeypatch
         shop.run(MaterializedView(shop.engine, "v").wait())
         return worker
 
-    monkeypatch.setattr(task_views, "SAVE_EVERY_MS", 0)
+    monkeypatch.setattr(view_set, "SAVE_EVERY_MS", 0)
     database = f"sqlite:{shop.directory}/shop.db"
     run(database, "UPDATE orders SET total = 100 WHERE user_id = 0")
     connector = CDCEngine(shop.engine, SQLiteSource(shop.directory / "shop.db"))
@@ -257,7 +257,7 @@ def test_a_table_serves_queries_and_other_steps_too(shop):
 
 
 def test_a_transaction_of_several_batches_is_one_commit(shop, monkeypatch):
-    monkeypatch.setattr(task_views, "STAGED_ROWS_MAX", 5)
+    monkeypatch.setattr(view_set, "STAGED_ROWS_MAX", 5)
     capture(shop)
     shop.process(viewing(shop, REVENUE))
     capture(shop, "UPDATE orders SET total = 1 WHERE user_id < 2")
@@ -267,7 +267,7 @@ def test_a_transaction_of_several_batches_is_one_commit(shop, monkeypatch):
 def test_endless_updates_leave_log_and_file_level(shop, monkeypatch):
     monkeypatch.setattr(input_log, "GARBAGE_BYTES", 5_000)
     monkeypatch.setattr(relations, "UNSORTED_ROWS", 50)
-    monkeypatch.setattr(task_views, "SAVE_EVERY_MS", 0)
+    monkeypatch.setattr(view_set, "SAVE_EVERY_MS", 0)
     capture(shop)
     running = shop.start(viewing(shop, REVENUE))
     sizes = []

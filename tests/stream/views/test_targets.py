@@ -60,7 +60,7 @@ def target_of(kind, folder):
 
 @pytest.fixture
 def site(request, tmp_path, monkeypatch):
-    monkeypatch.setattr(positions, "LOOK_S", 0.3)
+    monkeypatch.setattr(positions, "LOSS_CHECK_INTERVAL_S", 0.3)
     source = f"sqlite:{tmp_path}/site.db"
     run(
         source,

@@ -11,7 +11,7 @@ from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.stream.operators.source_step import SourceStep, part_of
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.task import Task
-from aegis_cluster.stream.views import input_log, task_views
+from aegis_cluster.stream.views import input_log, view_set
 from aegis_cluster.stream.views.input_log import InputLog
 from aegis_cluster.stream.views.transfers import TableSenderStep, ViewInputStep
 from tests.stream.views.test_running import capture, reported, sent_by, shop, viewing
@@ -93,7 +93,7 @@ def test_a_log_that_was_compacted_before_it_was_sent_is_sent_whole(shop, monkeyp
 
 def test_the_logs_of_the_senders_are_compacted(shop, monkeypatch):
     monkeypatch.setattr(input_log, "GARBAGE_BYTES", 1_000)
-    monkeypatch.setattr(task_views, "SAVE_EVERY_MS", 0)
+    monkeypatch.setattr(view_set, "SAVE_EVERY_MS", 0)
     write(shop)
     running = shop.start(viewing(shop, TOTAL))
     write(shop, *["UPDATE orders SET total = total + 1"] * 5)

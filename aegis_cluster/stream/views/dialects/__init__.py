@@ -5,4 +5,7 @@ database then translates the query for DuckDB, if all its parts are on an allow-
 the guards with which a translation fails at a value for which it is not known to be right.
 
 Any other view, and one whose translation has failed, is a `recomputation` by the source itself.
+
+A query is *unfollowed* if it reads something that is not captured, and *varying* if time alone
+changes its result. A *model* is a `Term` of which only the type counts.
 """

@@ -1,8 +1,4 @@
-"""Turns the source's answer into the rows of a view, and into their texts for its topic.
-
-The answer is the result of the view's query in its source database. A `ResultRow` has a weight of 1
-for an added row and -1 for a removed one, and a page is a batch of them.
-"""
+"""Turns the source's answer into the rows of a view, and into their texts for its topic."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Makes the spec of a view in the dialect that its author has chosen.
-
-A view's `origin` is its query in the source database's dialect. The query's `outline` has its
-tables, columns and key, and is `varying` if time alone changes the result.
-"""
+"""Makes the spec of a view in the dialect that its author has chosen."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from textwrap import dedent
 from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.cdc.configuration import source_at
 from aegis_cluster.errors import ConfigError, SourceError
-from aegis_cluster.stream.tables.specs import NO_TABLE, ROW, View, ViewSource
+from aegis_cluster.stream.tables.specs import GENERATED_KEY, NO_TABLE, View, ViewSource
 from aegis_cluster.stream.views.definitions import ViewDefinition, ViewName, mentioned, with_views
 from aegis_cluster.stream.views.dialects.source_query import REFRESH_MS, SourceQuery, session_class
 from aegis_cluster.stream.views.lexemes import lexemes_in
@@ -90,10 +86,8 @@ def _source_view(
     outline = query.outline
     key = outline.key if key is None else tuple(key)
     _check_names(name, [column.name for column in outline.columns], key)
-    # `NO_TABLE` is a placeholder input, so that a view without tables still has a task.
     sources = tuple(ViewSource(feed, table) for table in outline.tables or [NO_TABLE])
     edition = json.dumps(["source", query.text, key, sources])
-    # `detail` identifies the view's state, so that an edit has it computed again.
     return View(
         detail=blake2b(edition.encode(), digest_size=8).hexdigest(),
         queries=((name, query.text),),
@@ -124,8 +118,7 @@ def _check_names(view: str, names: Sequence[str], key: Sequence[str]) -> None:
         problem = (
             f"has no column {missing[0]!r} for its key; {hint_with_choices(missing[0], names)}"
         )
-    # `ROW` names the generated key of a view that has none.
-    elif not names or (not key and ROW in names):
-        problem = f"needs a column, and none that is called {ROW}."
+    elif not names or (not key and GENERATED_KEY in names):
+        problem = f"needs a column, and none that is called {GENERATED_KEY}."
     if problem:
         raise ConfigError(f"View {view} {problem}", key="sql")

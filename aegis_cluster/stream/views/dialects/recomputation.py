@@ -2,9 +2,6 @@
 
 The rule it protects: the queries of all views together keep a source busy for at most `DUTY` of the
 time. After a query, its view pauses for its share of the rest.
-
-The source is the captured database, and a feed is its CDC topic. A query is `unfollowed` if it
-reads something that is not captured.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ DUTY: Final = 0.2
 PAUSE_PART_S: Final = 1.0
 QUERIES_MAX: Final = 3
 """So many queries run on one source at the same time."""
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """The interval between polls (looks) of the source, for changes that no feed reports."""
 COUNTS_DELAY_MS: Final = 11_000
 """PostgreSQL counts the writes of a connection at the latest ten seconds after it became idle."""
@@ -66,11 +63,10 @@ class SourceLoad:
             left_s -= share_s
             yield share_s * views
 
-    def look(self, ask: Callable[[SourceSession], Any]) -> Any:
+    def with_session(self, ask: Callable[[SourceSession], Any]) -> Any:
         """Use the one connection that stays open. Raises `SourceError`, `SourceUnavailable`."""
         kind = session_class(self._address)
-        # `explained` converts the driver's errors.
-        with self._lock, kind.explained():
+        with self._lock, kind.translating_errors():
             self._session = self._session or kind(self._address)
             try:
                 return ask(self._session)
@@ -182,22 +178,24 @@ class Recomputation:
 
     def _work(self) -> None:
         while not self._closed.is_set():
-            self._news.wait(LOOK_S)
+            self._news.wait(POLL_INTERVAL_S)
             self._news.clear()
             try:
-                self._look()
+                self._recompute_if_due()
                 self._is_unreachable = False
             except AegisError as error:
                 if not self._is_unreachable:
                     LOG.warning("View %s waits for its source. %s", self._name, error)
                 self._is_unreachable = True
-                self._closed.wait(LOOK_S)
+                self._closed.wait(POLL_INTERVAL_S)
         self._load.close()
 
-    def _look(self) -> None:
+    def _recompute_if_due(self) -> None:
         begun_ms = now_ms()
         confirmed = self._query.confirmed
-        polled = self._load.look(self._poll) if self._query.outline.unfollowed else self._polled
+        polled = (
+            self._load.with_session(self._poll) if self._query.outline.unfollowed else self._polled
+        )
         is_due = self.requested > self._served or begun_ms >= self._again_at_ms
         is_due = is_due or polled.counts != self._polled.counts or self._has_writer_ended()
         # The counts come late, so any commit on the server matters to somebody who waits.
@@ -231,7 +229,7 @@ class Recomputation:
     def _has_writer_ended(self) -> bool:
         tables = self._query.outline.tables
         return bool(self._writers) and not self._writers <= (
-            self._load.look(lambda session: session.writers(tables)) or frozenset()
+            self._load.with_session(lambda session: session.writers(tables)) or frozenset()
         )
 
     def _run(self, begun_ms: int) -> None:
@@ -252,7 +250,7 @@ class Recomputation:
 
     def _await_replica(self, replica: SourceSession) -> bool:
         """Wait until it has all that the source has committed. Returns False after `close`."""
-        position = self._load.look(lambda session: session.log_position())
+        position = self._load.with_session(lambda session: session.log_position())
         deadline = system.monotonic() + REPLICA_WAIT_S
         while not replica.has_replayed(position):
             if system.monotonic() > deadline:
@@ -267,7 +265,10 @@ class Recomputation:
         kind = session_class(self._query.address)
         interval = self._refresh_ms or REFRESH_MS * bool(self._query.outline.varying)
         again_at_ms = (now_ms() // interval + 1) * interval if interval else float("inf")
-        with kind.explained(), closing(kind(self._query.replica or self._query.address)) as session:
+        with (
+            kind.translating_errors(),
+            closing(kind(self._query.replica or self._query.address)) as session,
+        ):
             if self._query.replica and not self._await_replica(session):
                 return None
             self._session = session
@@ -280,5 +281,5 @@ class Recomputation:
                 self._session = None
         self._writers = writers or frozenset()
         is_in_doubt = writers is None and is_new
-        self._again_at_ms = now_ms() + 1000 * LOOK_S if is_in_doubt else again_at_ms
+        self._again_at_ms = now_ms() + 1000 * POLL_INTERVAL_S if is_in_doubt else again_at_ms
         return AnswerRows(answer, self._key)

@@ -1,7 +1,4 @@
-"""Defines what views need of a source database: to describe a query, and to answer it.
-
-A feed is that database's CDC topic, and its catalog has the table definitions.
-"""
+"""Defines what views need of a source database: to describe a query, and to answer it."""
 
 from __future__ import annotations
 
@@ -96,8 +93,8 @@ class SourceAnswer(NamedTuple):
 class SourceSession(ABC):
     """A connection with the settings that the database gives to any client. It changes nothing.
 
-    Its methods block. Within `explained`, they raise `SourceError` if the database refuses a query,
-    and `SourceUnavailable` if it does not answer.
+    Its methods block. Within `translating_errors`, they raise `SourceError` if the database refuses
+    a query, and `SourceUnavailable` if it does not answer.
     """
 
     # The kind of database.
@@ -180,7 +177,7 @@ class SourceSession(ABC):
 
     @classmethod
     @contextmanager
-    def explained(cls) -> Iterator[None]:
+    def translating_errors(cls) -> Iterator[None]:
         try:
             yield
         except Exception as error:

@@ -1,8 +1,7 @@
 """Decides how a materialized view in the SQL dialect of its source database is maintained.
 
 Either the source computes the view, or a translation of the query into DuckDB's SQL is maintained
-incrementally. The `outline` has the query's tables and columns; `unfollowed` names something the
-query reads that is not captured.
+incrementally.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.databases.address import Address
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import ONLY_SIGNALS
-from aegis_cluster.stream.views.database import ViewError, bound
+from aegis_cluster.stream.views.database import ViewError, bind_view
 from aegis_cluster.stream.views.dialects.macros import expanded_size
 from aegis_cluster.stream.views.dialects.session import CapturedInput, ResultColumn, SourceSession
 from aegis_cluster.stream.views.inputs import TableInput
@@ -61,7 +60,7 @@ def session_class(address: str) -> type[SourceSession]:
 def session_at(address: str) -> Iterator[SourceSession]:
     """Connect to a database. Raises `SourceError`, `SourceUnavailable`, also from the block."""
     kind = session_class(address)
-    with kind.explained(), closing(kind(address)) as session:
+    with kind.translating_errors(), closing(kind(address)) as session:
         yield session
 
 
@@ -129,7 +128,7 @@ class SourceQuery:
     def observe(self, session: SourceSession) -> None:
         """Update `premises`. Raises `SourceUnavailable`."""
         try:
-            with session.explained():
+            with session.translating_errors():
                 self._observed = _essentials(session.outline(self.text, self._feed))
         except SourceUnavailable:
             raise
@@ -239,7 +238,7 @@ def _translated(
         spec = view_of(name, translation.query, {}, key=view.key, refresh_ms=view.refresh_ms)
         spec = replace(spec, sources=view.sources, parsers=tuple(translation.parsers.items()))
         # Let DuckDB bind the query without rows.
-        results, way = bound(spec, tuple(each.columns for each in inputs))
+        results, way = bind_view(spec, tuple(each.columns for each in inputs))
     except (ConfigError, ViewError) as error:
         raise Unsupported(f"what DuckDB says of its translation ({error})") from error
     typed = [

@@ -129,8 +129,6 @@ class SourceViewStep(ViewStep):
     async def _attempt(self) -> None:
         if self._problem:
             self.stop_computing()
-            # `requested` and `served` number the last request to the source, and the last one
-            # answered.
             self.served = self.requested
             await super()._attempt()
             return

@@ -52,7 +52,7 @@ class Term:
     is_document: bool = False
     has_subtype: bool = False
 
-    def computed(self, sql: str) -> Term:
+    def with_sql(self, sql: str) -> Term:
         """Return another expression of the same type."""
         return Term(
             sql, self.type, self.scale,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import duckdb
 import pyarrow as pa
 
-from aegis_cluster.cdc.values import exact_document
+from aegis_cluster.cdc.values import parse_exact_json
 from aegis_cluster.query.trees import SETTINGS
 from aegis_cluster.stream.views.dialects.answers import kinds_of, text_for, values_of
 
@@ -152,6 +152,6 @@ def _document(text: str) -> str:
 
     with suppress(ValueError, ArithmeticError):
         return json.dumps(
-            plain(exact_document(text)), sort_keys=True, default=str, ensure_ascii=False
+            plain(parse_exact_json(text)), sort_keys=True, default=str, ensure_ascii=False
         )
     return text

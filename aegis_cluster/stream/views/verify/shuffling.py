@@ -8,14 +8,14 @@ import sqlglot
 from sqlglot import exp
 
 from aegis_cluster.schemas.catalog import MYSQL
-from aegis_cluster.stream.views.dialects.parsed.trees import DIALECTS, PREFIX, parsed
+from aegis_cluster.stream.views.dialects.parsed.trees import DIALECTS, FUNCTION_PREFIX, parsed
 from aegis_cluster.stream.views.syntax import Unsupported
 from aegis_cluster.stream.views.verify.ties import BY_POSITION, LISTING
 
 
 def shuffled(query: str, connector: str) -> str:
     """Return a query that breaks its ties by chance. Raises `Unsupported`."""
-    # `parsed` puts `PREFIX` before these functions' names, so that sqlglot does not rewrite them.
+    # These functions get a prefix, so that sqlglot does not rewrite them.
     tree = parsed(query, connector, BY_POSITION | LISTING)
     function = "rand" if connector == MYSQL else "random"
 
@@ -27,9 +27,13 @@ def shuffled(query: str, connector: str) -> str:
         return order
 
     for node in [*tree.find_all(exp.Query, exp.Window, exp.Anonymous, exp.GroupConcat)][::-1]:
-        name = node.name.lower().removeprefix(PREFIX) if isinstance(node, exp.Anonymous) else ""
+        name = (
+            node.name.lower().removeprefix(FUNCTION_PREFIX)
+            if isinstance(node, exp.Anonymous)
+            else ""
+        )
         if name:
-            node.set("this", node.name.removeprefix(PREFIX))
+            node.set("this", node.name.removeprefix(FUNCTION_PREFIX))
         if isinstance(node, exp.Window) and _is_by_position(node):
             node.set("order", extended(node.args.get("order")))
         elif isinstance(node, exp.Query) and _chooses_rows(node):
@@ -45,7 +49,7 @@ def shuffled(query: str, connector: str) -> str:
 
 def _is_by_position(window: Any) -> bool:
     frame = window.args.get("spec")
-    name = window.this.name.lower().removeprefix(PREFIX)
+    name = window.this.name.lower().removeprefix(FUNCTION_PREFIX)
     return name in BY_POSITION or bool(frame and frame.text("kind").upper() == "ROWS")
 
 

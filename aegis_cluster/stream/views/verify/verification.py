@@ -4,9 +4,8 @@ A difference counts once a second attempt shows one too. A view that the source 
 snapshot of its own, so it may lack or have the latest commits. While the source is written to, a
 row of such a view counts as different only if it is so in every attempt.
 
-The feed is the source's CDC topic. A hold pauses it at the snapshot's log position (the
-cutoff). The hold is exact if the feed had just the snapshot's transactions, and quiet if nothing
-else was committed meanwhile.
+A hold pauses the feed at the snapshot's log position (the cutoff). The hold is exact if the feed
+had just the snapshot's transactions, and quiet if nothing else was committed meanwhile.
 """
 
 from __future__ import annotations
@@ -241,22 +240,21 @@ class ViewVerification:
         link = ConnectorLink(self._engine, self._feed, connector, None, self._wait_s)
         hold = uuid.uuid4().hex
         await source.call("version")  # it connects before the feed waits
-        await link.ask(BeginHold(hold))
+        await link.request(BeginHold(hold))
         async with AsyncExitStack() as running:
             try:
                 cutoff = await source.call("begin_at_cutoff", view.tables)
                 (answering,) = await running.enter_async_context(
                     background_tasks(_answer(source, view))
                 )
-                await link.ask(AdvanceHold(hold, cutoff))
+                await link.request(AdvanceHold(hold, cutoff))
                 fresh = await self._caught_up(shown)
                 await stored.catch_up()
                 if target is not None:
                     await target.call("begin", ())
                 is_changed = await stored.catch_up()
             finally:
-                report = HoldReport(*await link.ask(EndHold(hold)))
-            # `is_computed`: the source database computes the view.
+                report = HoldReport(*await link.request(EndHold(hold)))
             if (
                 fresh is None
                 or (is_changed and target)

@@ -131,7 +131,7 @@ class Expressions:
         ours = self._ours(translation)
         passed = {number: value for number, value in ours.items() if value is not FAILED}
         try:
-            with self._session.explained():
+            with self._session.translating_errors():
                 theirs, declared = self._answer(
                     f"{query} WHERE id IN ({', '.join(map(str, [-1, *passed]))})"
                 )

@@ -49,7 +49,7 @@ MIGRATIONS = {
 
 @pytest.fixture(autouse=True)
 def _only_when_asked(monkeypatch):
-    monkeypatch.setattr(recomputation, "LOOK_S", 0.05)
+    monkeypatch.setattr(recomputation, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(definition_watch, "POLL_S", 3600)
 
 

@@ -107,7 +107,7 @@ async def until(is_true):
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    monkeypatch.setattr(recomputation, "LOOK_S", 0.05)
+    monkeypatch.setattr(recomputation, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(definition_watch, "POLL_S", 0.2)
 
 
@@ -584,7 +584,7 @@ def test_ties_raise_no_alarm_but_a_changed_table_does(shop, tmp_path):
 
 
 def test_a_wrong_translation_is_found_at_the_first_load(shop, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(first_load, "LOOK_S", 0.05)
+    monkeypatch.setattr(first_load, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(rules, "_negated", lambda term: Term(term.sql, term.type))
     caplog.set_level(logging.INFO)
     queries = {

@@ -86,7 +86,7 @@ class Command(RunningViews):
     def stored_rows(self):
         """Return the numbers of rows in DuckDB, by table."""
         (task,) = self.worker._tasks.values()
-        return {step.source.table: rows.size for step, rows in task.task_views._tables.items()}
+        return {step.source.table: rows.size for step, rows in task.view_set._tables.items()}
 
 
 @asynccontextmanager

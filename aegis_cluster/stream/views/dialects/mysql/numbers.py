@@ -2,8 +2,6 @@
 
 A `quotient` is a decimal of which the server knows more digits than it shows. Which of them count
 depends on its plan, so a quotient can only be shown or rounded. Its `text` has all digits.
-
-A `Term` is a translated expression with its source type, and `Over` writes an aggregate's call.
 """
 
 from __future__ import annotations
@@ -83,18 +81,17 @@ def negated(term: Term) -> Term:
     if expect(term, *NUMBERS, of="-").type in INTEGERS:
         constant = None if term.constant is None else -term.constant
         return Term(f"(-{_bigint(term)})", "int", constant=constant)
-    # `computed` gives another expression of the same type.
-    return term.computed(f"(-{term.sql})")
+    return term.with_sql(f"(-{term.sql})")
 
 
 def absolute(term: Term) -> Term:
-    return expect(term, *NUMBERS, of="abs()").computed(f"abs({term.sql})")
+    return expect(term, *NUMBERS, of="abs()").with_sql(f"abs({term.sql})")
 
 
 def rounded(number: Term, places: Term | None = None) -> Term:
     count = constant_of(places, int, "round()") if places else 0
     if expect(number, *EXACT, "quotient", of="round()").type in INTEGERS and count >= 0:
-        return number.computed(number.sql)
+        return number.with_sql(number.sql)
     if not 0 <= count <= number.scale or (number.type == "quotient" and not number.text):
         raise Unsupported(f"round() to {count} places")
     return Term(as_decimal(number.text or number.sql, count), "decimal", count)
@@ -102,7 +99,7 @@ def rounded(number: Term, places: Term | None = None) -> Term:
 
 def to_whole(function: str, number: Term) -> Term:
     if expect(number, *EXACT, "quotient", of=f"{function}()").type in INTEGERS:
-        return number.computed(number.sql)
+        return number.with_sql(number.sql)
     if number.type == "quotient" and not number.text:
         raise Unsupported(f"{function}() of a quotient whose exact digits are unknown")
     exact = as_decimal(number.text, 2 * _GROUP_DIGITS) if number.text else number.sql

@@ -3,8 +3,7 @@
 The dialect adds the types in the module `numbers`, `date`, `datetime` and `blob`. A text without a
 `collation` is a literal, which takes that of the other side. An enum is a text with `members`.
 
-A `Term` is a translated expression with its source type, and `Over` writes an aggregate's call. The
-macro `aegis_ordinary` fails outside the years 1000 to 9999, and `aegis_ascii` outside ASCII.
+The macro `aegis_ordinary` fails outside the years 1000 to 9999, and `aegis_ascii` outside ASCII.
 """
 
 from __future__ import annotations
@@ -284,7 +283,7 @@ class MySQLRules(DialectRules):
             return Term("", kind, scale), [as_decimal(term.sql, scale) for term in terms]
         raise Unsupported(f"a choice between {' and '.join(sorted(types)) or 'nulls'}")
 
-    def passed_on(self, term: Term, *, is_combined: bool = False) -> Term:
+    def as_outer_column(self, term: Term, *, is_combined: bool = False) -> Term:
         if term.type == "text" and term.collation is None and not is_combined:
             # A subquery's literal may keep its own coercibility, or take that of a column.
             return replace(term, collation=self._keys(None).name)
@@ -342,8 +341,8 @@ class MySQLRules(DialectRules):
         if value.members:
             raise Unsupported(f"{name}() of an enum")
         if (key := self.order_key(value)) == value.sql:
-            return value.computed(over(name, key))
-        return value.computed(over(f"arg_{name}", f"{value.sql}, {key}"))
+            return value.with_sql(over(name, key))
+        return value.with_sql(over(f"arg_{name}", f"{value.sql}, {key}"))
 
 
 def _timestamp(term: Term) -> str:

@@ -1,9 +1,4 @@
-"""Asks MySQL or MariaDB about queries, and for their answers.
-
-An answer is a query's result in a snapshot, whose binlog position is the `SnapshotPosition`. A
-query is `unfollowed` if it reads something that is not captured, and `varying` if time changes its
-result.
-"""
+"""Asks MySQL or MariaDB about queries, and for their answers."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Translates sqlglot's expressions. A kind of node that has no entry here is not allowed.
-
-A `Term` is an expression in DuckDB's SQL with its source type.
-"""
+"""Translates sqlglot's expressions. A kind of node that has no entry here is not allowed."""
 
 from __future__ import annotations
 
@@ -14,7 +11,11 @@ from typing import Any, Final
 from sqlglot import exp
 
 from aegis_cluster.stream.views.dialects.parsed.rules import NULL, DialectRules, as_template
-from aegis_cluster.stream.views.dialects.parsed.trees import PREFIX, require_only, words_for
+from aegis_cluster.stream.views.dialects.parsed.trees import (
+    FUNCTION_PREFIX,
+    require_only,
+    words_for,
+)
 from aegis_cluster.stream.views.dialects.terms import Term, text_literal
 from aegis_cluster.stream.views.syntax import Unsupported
 
@@ -107,8 +108,8 @@ class ParsedExpressions(ABC):
         return self._rules.operators[node.key](*map(self.value, operands))
 
     def _function(self, node: Any) -> Term:
-        # `PREFIX` was put before function names, so that sqlglot does not rewrite the calls.
-        name = node.name.lower().removeprefix(PREFIX)
+        # The prefix has kept sqlglot from rewriting the call.
+        name = node.name.lower().removeprefix(FUNCTION_PREFIX)
         if self._rules.is_aggregate(name):
             return self._aggregate(node)
         if name in CHOICES:
@@ -202,21 +203,22 @@ class ParsedExpressions(ABC):
         results = [self.value(when.args["true"]) for when in whens]
         last = self.value(node.args["default"]) if node.args.get("default") else NULL
         template = "".join(f" WHEN {as_template(test)} THEN {{}}" for test in tests)
-        # `chosen` gives the alternatives one type, and puts them into the template.
-        return self._rules.chosen([*results, last], f"CASE{template} ELSE {{}} END")
+        return self._rules.unify_branches([*results, last], f"CASE{template} ELSE {{}} END")
 
     def _choice(self, name: str, arguments: list[Any]) -> Term:
         if name in ("if", "iif") and len(arguments) == 3:
             test = as_template(self.condition(arguments[0]))
             terms = [*map(self.value, arguments[1:])]
-            return self._rules.chosen(terms, f"CASE WHEN {test} THEN {{}} ELSE {{}} END")
+            return self._rules.unify_branches(terms, f"CASE WHEN {test} THEN {{}} ELSE {{}} END")
         terms = [*map(self.value, arguments)]
         if name == "nullif":
             test = as_template(self._compared(terms[0], "=", terms[1]))
-            return self._rules.chosen(terms[:1], f"CASE WHEN {test} THEN NULL ELSE {{}} END")
+            return self._rules.unify_branches(
+                terms[:1], f"CASE WHEN {test} THEN NULL ELSE {{}} END"
+            )
         if name in ("if", "iif"):
             raise Unsupported(f"{name}() with {len(arguments)} arguments")
-        return self._rules.chosen(terms, f"coalesce({', '.join(['{}'] * len(terms))})")
+        return self._rules.unify_branches(terms, f"coalesce({', '.join(['{}'] * len(terms))})")
 
 
 def _negated_if(node: Any, condition: str) -> Term:

@@ -1,8 +1,4 @@
-"""Translates the clauses of sqlglot's tree, and finds the column that each name means.
-
-A `Term` is an expression in DuckDB's SQL with its type in the source database. A `model` is a
-`Term` of which only the type is used. The results of a query are the items of its SELECT list.
-"""
+"""Translates the clauses of sqlglot's tree, and finds the column that each name means."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ from aegis_cluster.schemas.catalog import MYSQL
 from aegis_cluster.stream.views.dialects.parsed.expressions import CAST, CHOICES, ParsedExpressions
 from aegis_cluster.stream.views.dialects.parsed.rules import Listing, SortTerm
 from aegis_cluster.stream.views.dialects.parsed.trees import (
-    PREFIX,
+    FUNCTION_PREFIX,
     bare,
     parsed,
     require_only,
@@ -95,7 +91,7 @@ class ParsedTranslation:
         text = _with_casts_as_calls(query, rules.connector)
         tree = parsed(text, rules.connector, {*names, "count", CAST})
         for call in [*tree.find_all(exp.GroupConcat)]:
-            plain = exp.Anonymous(this=f"{PREFIX}group_concat", expressions=[call.this])
+            plain = exp.Anonymous(this=f"{FUNCTION_PREFIX}group_concat", expressions=[call.this])
             plain.meta["separator"] = call.args.get("separator")
             call.replace(plain)
         return ParsedQuery(self, None).select(tree)
@@ -235,11 +231,9 @@ class ParsedQuery(ParsedExpressions):
 
     def _derived(self, select: ParsedSelect, name: str) -> tuple[str, _FromItem]:
         alias = self._translation.new_alias()
-        # `computed` gives another expression of the same type.
-        terms = [term.computed(f"{alias}.c{at}") for at, term in enumerate(select.terms)]
-        # `passed_on` gives a subquery's result as the outer query sees it.
+        terms = [term.with_sql(f"{alias}.c{at}") for at, term in enumerate(select.terms)]
         columns = [
-            (column or f"#{at}", partial(self._rules.passed_on, term))
+            (column or f"#{at}", partial(self._rules.as_outer_column, term))
             for at, (column, term) in enumerate(zip(select.names, terms, strict=True))
         ]
         return f"({select.sql()}) AS {alias}", _FromItem(name.lower() or f"#{alias}", columns)
@@ -318,8 +312,11 @@ class ParsedQuery(ParsedExpressions):
     # ---- groups
 
     def _is_aggregate(self, node: Any) -> bool:
-        # `PREFIX` was put before function names, so that sqlglot does not rewrite the calls.
-        name = node.name.lower().removeprefix(PREFIX) if isinstance(node, exp.Anonymous) else ""
+        name = (
+            node.name.lower().removeprefix(FUNCTION_PREFIX)
+            if isinstance(node, exp.Anonymous)
+            else ""
+        )
         return self._rules.is_aggregate(name)
 
     def _has_aggregate(self, select: Any) -> bool:
@@ -362,7 +359,7 @@ class ParsedQuery(ParsedExpressions):
         with self._over_rows():
             term = self._translated(node)
         if term.sql in keys:
-            return term.computed(keys[term.sql].sql)
+            return term.with_sql(keys[term.sql].sql)
         if not isinstance(node, exp.Column) or self.owned(node) is None:
             return self._translated(node)
         for item in self._items:
@@ -397,7 +394,7 @@ class ParsedQuery(ParsedExpressions):
             node = node.this
         if not self._is_aggregate(node):
             raise Unsupported(words_for(node))
-        name = node.name.lower().removeprefix(PREFIX)
+        name = node.name.lower().removeprefix(FUNCTION_PREFIX)
         if name in self._rules.listings and not ending:
             return self._rules.listings[name](self._listing(name, node, condition))
         if name in self._rules.listings:
@@ -453,7 +450,7 @@ class ParsedQuery(ParsedExpressions):
         keys = ", ".join(self._rules.equality_key(self.value(part)) for part in parts)
         order = self._order(node, self.value)
         ending = f" OVER ({f'PARTITION BY {keys}' * bool(keys)}{order})"
-        name = node.this.name.lower().removeprefix(PREFIX)
+        name = node.this.name.lower().removeprefix(FUNCTION_PREFIX)
         if name not in _RANKS:
             return self._totalled(node.this, ending)
         if not order:
@@ -465,15 +462,16 @@ class ParsedQuery(ParsedExpressions):
     def _union(self, node: Any) -> ParsedSelect:
         require_only(node, "this", "expression", "distinct", "with_", "order", "limit", "offset")
         sides = [self._below(side) for side in (node.this, node.expression)]
-        rows = [[self._rules.passed_on(t, is_combined=True) for t in side.terms] for side in sides]
-        # `aligned` converts the values of a column to one type.
-        models, columns = zip(*map(self._rules.aligned, zip(*rows, strict=True)), strict=True)
+        rows = [
+            [self._rules.as_outer_column(t, is_combined=True) for t in side.terms] for side in sides
+        ]
+        models, columns = zip(*map(self._rules.unify_types, zip(*rows, strict=True)), strict=True)
         parts = (
             side.sql([f"{column[number]} AS c{at}" for at, column in enumerate(columns)])
             for number, side in enumerate(sides)
         )
         alias = self._translation.new_alias()
-        terms = [model.computed(f"{alias}.c{at}") for at, model in enumerate(models)]
+        terms = [model.with_sql(f"{alias}.c{at}") for at, model in enumerate(models)]
         rest = f" FROM (({') UNION ALL ('.join(parts)})) AS {alias}"
         select = ParsedSelect(sides[0].names, terms, rest)
         return self._over(node, select, is_distinct=bool(node.args.get("distinct")))
@@ -552,12 +550,12 @@ class ParsedQuery(ParsedExpressions):
         select = self._below(node)
         if len(select.terms) != 1:
             raise Unsupported("a subquery with several columns")
-        return select, self._rules.passed_on(select.terms[0])
+        return select, self._rules.as_outer_column(select.terms[0])
 
     def _scalar(self, node: Any) -> Term:
         select, result = self._only_result(node)
-        model, _ = self._rules.aligned([result])  # it is no column any more
-        return model.computed(f"({select.sql()})")
+        model, _ = self._rules.unify_types([result])  # it is no column any more
+        return model.with_sql(f"({select.sql()})")
 
     def _exists(self, node: Any) -> Term:
         require_only(node, "this")
@@ -581,7 +579,7 @@ def _only_spelling(key: Term) -> Term:
     database could show any of them."""
     is_alone = f"count(DISTINCT {key.sql}) < 2"
     # The macro `aegis_guard` fails unless its condition holds.
-    return key.computed(
+    return key.with_sql(
         f"aegis_guard(min(DISTINCT {key.sql}), {is_alone}, 'a group in two spellings')"
     )
 

@@ -1,7 +1,4 @@
-"""Defines the rules that a dialect supplies to translate a query to DuckDB's SQL.
-
-A `Term` is a translated expression with its source type. Of a `model`, only the type counts.
-"""
+"""Defines the rules that a dialect supplies to translate a query to DuckDB's SQL."""
 
 from __future__ import annotations
 
@@ -101,29 +98,29 @@ class DialectRules(ABC):
     def order_key(self, term: Term) -> str:
         """Return SQL for a value that sorts as the term does."""
 
-    def aligned(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
+    def unify_types(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
         """Return a model for a value that is one of these, and their SQL in one type of DuckDB."""
         model, values = self._in_one_type(terms)
         return replace(model, has_subtype=any(term.has_subtype for term in terms)), values
 
     @abstractmethod
     def _in_one_type(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
-        """Do what `aligned` does, except for subtypes."""
+        """Do what `unify_types` does, except for subtypes."""
 
-    def passed_on(self, term: Term, *, is_combined: bool = False) -> Term:
+    def as_outer_column(self, term: Term, *, is_combined: bool = False) -> Term:
         """Return the result of a subquery, as the query around it sees it.
 
         is_combined: it is a part of a UNION.
         """
         return term
 
-    def chosen(self, terms: Sequence[Term], template: str) -> Term:
+    def unify_branches(self, terms: Sequence[Term], template: str) -> Term:
         """Return one of some values.
 
         template: has a placeholder for each.
         """
-        model, values = self.aligned(terms)
-        return model.computed(template.format(*values))
+        model, values = self.unify_types(terms)
+        return model.with_sql(template.format(*values))
 
 
 def expect(term: Term, *types: str, of: str) -> Term:

@@ -14,18 +14,18 @@ from aegis_cluster.stream.views.lexemes import lexemes_in
 from aegis_cluster.stream.views.syntax import Unsupported
 
 DIALECTS: Final = {POSTGRES: "postgres", MYSQL: "mysql", SQLITE: "sqlite"}
-PREFIX: Final = "aegis_"
+FUNCTION_PREFIX: Final = "aegis_"
 """sqlglot rewrites the functions that it knows, so those of the allow-list get other names."""
 
 
 def parsed(query: str, connector: str, functions: Collection[str] = ()) -> Any:
     """Return the tree of a query. Raises `Unsupported`.
 
-    functions: those to leave as they are, with `PREFIX`.
+    functions: those to leave as they are, with `FUNCTION_PREFIX`.
     """
     for name, after in reversed([*pairwise(lexemes_in(query, connector))]):
         if after.word == "(" and name.word in functions:
-            query = query[: name.start] + PREFIX + query[name.start :]
+            query = query[: name.start] + FUNCTION_PREFIX + query[name.start :]
     try:
         return sqlglot.parse_one(query, read=DIALECTS[connector])
     except (sqlglot.errors.SqlglotError, RecursionError):
@@ -41,7 +41,7 @@ def require_only(node: Any, *fields: str) -> None:
 
 def words_for(node: Any) -> str:
     if isinstance(node, exp.Anonymous):
-        return f"{node.name.lower().removeprefix(PREFIX)}()"
+        return f"{node.name.lower().removeprefix(FUNCTION_PREFIX)}()"
     if isinstance(node, exp.Func) and not isinstance(node, exp.Binary):
         return f"{node.sql_name().lower()}()"
     return str(node.key.upper())

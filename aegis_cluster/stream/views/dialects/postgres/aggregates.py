@@ -1,7 +1,6 @@
 """Has the allow-list of PostgreSQL's aggregates and window functions, by their signatures.
 
-Each rule translates a call to a `Term`: an expression in DuckDB's SQL with its source type. Its
-`places` is SQL for a numeric's decimal places, where they vary by row.
+Each rule translates a call to a `Term`: an expression in DuckDB's SQL with its source type.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from aegis_cluster.stream.views.dialects.postgres.calls import (
     INTEGERS,
     TEXTS,
     AggregateCall,
-    aligned,
     distinct_key,
     order_key,
-    restored,
-    stored,
+    pack_with_scale,
+    unify_types,
+    unpack_with_scale,
 )
 from aegis_cluster.stream.views.dialects.postgres.numbers import quotient
 from aegis_cluster.stream.views.dialects.terms import Term, as_decimal, list_literal, text_literal
@@ -77,11 +76,10 @@ def _extreme(function: str, use: AggregateCall) -> Term:
     value = use.value
     key = order_key(value, use.call.collation, use.call.locales)
     if value.type == "anyenum":
-        return value.computed(f"{list_literal(value.members)}[{use.over(function, key)}]")
+        return value.with_sql(f"{list_literal(value.members)}[{use.over(function, key)}]")
     if key == value.sql and not value.places:
-        return value.computed(use.over(function, key))
-    # `stored` puts a value with its decimal places into one column, and `restored` reads it back.
-    return restored(use.over(f"arg_{function}", stored(value), key), value)
+        return value.with_sql(use.over(function, key))
+    return unpack_with_scale(use.over(f"arg_{function}", pack_with_scale(value), key), value)
 
 
 def _joined(use: AggregateCall) -> Term:
@@ -116,11 +114,14 @@ def _of_another_row(function: str, use: AggregateCall) -> Term:
     value, *others = use.call.arguments
     offset = [str(use.call.constant(1))] if others else []
     values = [value, *others[1:]]
-    # `aligned` converts the values to one type, which `model` has.
-    model, columns = aligned(values)
+    model, columns = unify_types(values)
     if model.places:
-        columns = [stored(replace(term, places=term.places or str(term.scale))) for term in values]
-    return restored(use.over(function, columns[0], *offset, *columns[1:], is_ordered=True), model)
+        columns = [
+            pack_with_scale(replace(term, places=term.places or str(term.scale))) for term in values
+        ]
+    return unpack_with_scale(
+        use.over(function, columns[0], *offset, *columns[1:], is_ordered=True), model
+    )
 
 
 _ORDERED: Final = (

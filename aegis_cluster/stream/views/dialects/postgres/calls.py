@@ -1,7 +1,7 @@
 """Defines what a rule of the allow-list gets, and how values of PostgreSQL's types are held.
 
 A rule translates one supported function or operator to a `Term`: an expression in DuckDB's SQL with
-its source type. Its `places` is SQL for a numeric's decimal places, where they vary by row.
+its source type.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 INTEGERS: Final = ("int2", "int4", "int8")
 FLOATS: Final = ("float4", "float8")
 TEXTS: Final = ("text", "varchar", "bpchar")
-KINDS: Final = {
+DUCKDB_TYPES: Final = {
     "int2": "SMALLINT", "int4": "INTEGER", "int8": "BIGINT", "float4": "FLOAT", "float8": "DOUBLE",
     "bool": "BOOLEAN", "date": "DATE", "time": "TIME", "timestamp": "TIMESTAMP",
     "timestamptz": "TIMESTAMPTZ", "interval": "INTERVAL", "uuid": "UUID", "bytea": "BLOB",
     "jsonb": "JSON", "json": "JSON", "anyenum": "VARCHAR", **dict.fromkeys(TEXTS, "VARCHAR"),
 }  # fmt: skip
 """DuckDB's type for each of PostgreSQL's, except for `numeric` and arrays."""
-COPIED: Final = ("xml", "inet", "cidr", "macaddr", "tsvector")
+PASSED_AS_TEXT: Final = ("xml", "inet", "cidr", "macaddr", "tsvector")
 """Types whose texts may only be passed on."""
-COLUMN_SCALE: Final = 8
+DEFAULT_SCALE: Final = 8
 """The decimal places that a `numeric` without a size may have."""
 QUOTIENT_SCALE: Final = 24
 """The decimal places of a quotient that is compared or added."""
@@ -137,12 +137,12 @@ def known_places(number: Term) -> str:
     return f"CASE WHEN {number.sql} IS NOT NULL THEN {places_of(number)} END"
 
 
-def aligned(terms: Sequence[Term]) -> tuple[Term, list[str]]:
+def unify_types(terms: Sequence[Term]) -> tuple[Term, list[str]]:
     """Return a model for a value that is one of these, and their SQL in one type of DuckDB. The
     model has some `places` if they vary."""
     present = [term for term in terms if not term.is_null] or terms
     # A model is a term without SQL, of which only the type counts.
-    model = present[0].computed("")
+    model = present[0].with_sql("")
     if model.type != "numeric":
         length = model.length if len({term.length for term in present}) == 1 else 0
         return replace(model, length=length), [term.sql for term in terms]
@@ -152,12 +152,12 @@ def aligned(terms: Sequence[Term]) -> tuple[Term, list[str]]:
     return model, [as_decimal(term.sql, scale) for term in terms]
 
 
-def chosen(terms: Sequence[Term], choose: Callable[[Sequence[str]], str]) -> Term:
+def unify_branches(terms: Sequence[Term], choose: Callable[[Sequence[str]], str]) -> Term:
     """Return one of some values, as CASE does.
 
     choose: gets SQL for each of them.
     """
-    model, values = aligned(terms)
+    model, values = unify_types(terms)
     places = model.places and choose([*map(known_places, terms)])
     binary = [term.sql if term.is_null else term.jsonb for term in terms]
     jsonb = choose(binary) if model.type == "json" and all(binary) else ""
@@ -167,14 +167,14 @@ def chosen(terms: Sequence[Term], choose: Callable[[Sequence[str]], str]) -> Ter
 # ---- between the levels of a query
 
 
-def stored(term: Term) -> str:
+def pack_with_scale(term: Term) -> str:
     """Return SQL for a column that holds all of a value."""
     return numeric_text(term) if term.places else term.sql
 
 
-def restored(sql: str, model: Term) -> Term:
-    """Return the value of a column that `stored` has made of a model."""
-    return numeric_of(sql, model.scale) if model.places else model.computed(sql)
+def unpack_with_scale(sql: str, model: Term) -> Term:
+    """Return the value of a column that `pack_with_scale` has made of a model."""
+    return numeric_of(sql, model.scale) if model.places else model.with_sql(sql)
 
 
 def padded(term: Term) -> str:
@@ -191,7 +191,7 @@ def padded(term: Term) -> str:
 
 def equality_key(term: Term) -> str:
     """Return SQL for a value that is equal where the term is."""
-    if term.type.startswith(("_", "json")) or term.type in (*COPIED, "record"):
+    if term.type.startswith(("_", "json")) or term.type in (*PASSED_AS_TEXT, "record"):
         raise Unsupported(f"comparing values of the type {term.type}")
     # The macro `pg_span` gives an interval's length in microseconds.
     return f"pg_span({term.sql})" if term.type == "interval" else term.sql

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
 from aegis_cluster.stream.views.dialects.postgres import trees
-from aegis_cluster.stream.views.dialects.postgres.calls import FLOATS, INTEGERS, KINDS, TEXTS
+from aegis_cluster.stream.views.dialects.postgres.calls import DUCKDB_TYPES, FLOATS, INTEGERS, TEXTS
 from aegis_cluster.stream.views.dialects.terms import Term, decimal_literal, text_literal
 from aegis_cluster.stream.views.syntax import Unsupported
 
@@ -20,7 +20,6 @@ _DAY_US: Final = 86_400_000_000
 _EMPTY_JSONB: Final = {b"\0\0\0\x20": "{}", b"\0\0\0\x40": "[]", b"\1\0\0\x50\0\0\0\xc0": "null"}
 
 
-# A `Term` is an expression in DuckDB's SQL with its source type.
 def constant_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> Term:
     name = kind.name
     if datum is None:
@@ -46,7 +45,7 @@ def constant_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> Term:
         return Term(sql, name, constant=(months, days, micros))
     if name in (*INTEGERS, "bool"):
         number = trees.decode_int(datum, kind.size)
-        return Term(f"CAST({number} AS {KINDS[name]})", name, constant=number)
+        return Term(f"CAST({number} AS {DUCKDB_TYPES[name]})", name, constant=number)
     return Term(f"CAST('{_text_of(datum, kind)}' AS {_kind_of(kind)})", name)
 
 
@@ -67,10 +66,9 @@ def items_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> list[Term
 
 
 def _kind_of(kind: PgType) -> str:
-    # `KINDS` has DuckDB's type for each of PostgreSQL's.
-    if kind.name not in (*KINDS, "unknown"):
+    if kind.name not in (*DUCKDB_TYPES, "unknown"):
         raise Unsupported(f"the type {kind.title}")
-    return KINDS.get(kind.name, "VARCHAR")
+    return DUCKDB_TYPES.get(kind.name, "VARCHAR")
 
 
 def _text_of(datum: bytes, kind: PgType) -> str:

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.stream.views.dialects import json_text
 from aegis_cluster.stream.views.dialects.postgres import moments
 from aegis_cluster.stream.views.dialects.postgres.calls import (
-    COPIED,
     INTEGERS,
+    PASSED_AS_TEXT,
     TEXTS,
     AggregateCall,
     Rule,
@@ -67,7 +67,7 @@ class _Writer(NamedTuple):
         return self._string(term)
 
     def _string(self, term: Term) -> str:
-        if term.type in (*TEXTS, *COPIED, "anyenum"):
+        if term.type in (*TEXTS, *PASSED_AS_TEXT, "anyenum"):
             return json_text.string(padded(term))
         if term.type in ("uuid", "time"):
             text = f"CAST({term.sql} AS VARCHAR)"

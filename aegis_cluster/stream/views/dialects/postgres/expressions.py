@@ -1,8 +1,4 @@
-"""Translates the expressions of a tree. A kind of node that has no entry here is not allowed.
-
-The tree is PostgreSQL's analyzed query (`pg_node_tree`). A `Term` is an expression in DuckDB's SQL
-with its source type, and a rule translates one function or operator.
-"""
+"""Translates the expressions of a tree. A kind of node that has no entry here is not allowed."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ from aegis_cluster.stream.views.dialects.postgres.calls import (
     TEXTS,
     RuleCall,
     applied,
-    chosen,
+    unify_branches,
 )
 from aegis_cluster.stream.views.dialects.postgres.constants import constant_of, items_of
 from aegis_cluster.stream.views.dialects.postgres.rules import EQUALITIES, RULES, sides_of
@@ -205,8 +201,7 @@ class PgExpressions(ABC):
     def _null_if(self, node: PgNode) -> Term:
         terms = self._terms(node["args"])
         left, right = self._equality(node, terms)
-        # `chosen` gives the alternatives one type, and passes their SQL to the function.
-        return chosen(
+        return unify_branches(
             terms[:1], lambda sql: f"CASE WHEN {left} = {right} THEN NULL ELSE {sql[0]} END"
         )
 
@@ -222,11 +217,11 @@ class PgExpressions(ABC):
             whens = (f"WHEN {t.sql} THEN {value}" for t, value in zip(tests, values, strict=False))
             return f"CASE {' '.join(whens)} ELSE {values[-1]} END"
 
-        return chosen(results, case)
+        return unify_branches(results, case)
 
     def _coalesce(self, node: PgNode) -> Term:
         terms = self._terms(node["args"])
-        return chosen(terms, lambda values: f"coalesce({', '.join(values)})")
+        return unify_branches(terms, lambda values: f"coalesce({', '.join(values)})")
 
     def _extreme(self, node: PgNode) -> Term:
         def better(first: Term, second: Term) -> Term:
@@ -234,7 +229,7 @@ class PgExpressions(ABC):
             call = RuleCall([second, first], "bool", node["inputcollid"], "", self._locales)
             test = (" < " if node["op"] else " > ").join(sides_of(call, is_ordered=True))
             test += f" OR {first.sql} IS NULL"
-            return chosen(
+            return unify_branches(
                 [second, first], lambda sql: f"CASE WHEN {test} THEN {sql[0]} ELSE {sql[1]} END"
             )
 

@@ -1,8 +1,4 @@
-"""Gives a translation the columns of PostgreSQL's captured tables.
-
-A translation is a view's query in DuckDB's SQL, and a `Term` is one of its expressions with its
-source type.
-"""
+"""Gives a translation the columns of PostgreSQL's captured tables."""
 
 from __future__ import annotations
 
@@ -12,9 +8,9 @@ from itertools import count
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.stream.views.dialects.postgres.calls import (
-    COLUMN_SCALE,
-    COPIED,
-    KINDS,
+    DEFAULT_SCALE,
+    DUCKDB_TYPES,
+    PASSED_AS_TEXT,
     numeric_of,
 )
 from aegis_cluster.stream.views.dialects.terms import DIGITS_MAX, Term
@@ -35,7 +31,6 @@ class PgInputs:
     """
 
     def __init__(self, inputs: Sequence[CapturedInput]) -> None:
-        # The tables of the feed, which is the database's CDC topic.
         self._inputs = {each.table.full_name: each for each in inputs}
         self._numbers = count()
         self.kinds: dict[str, dict[str, str]] = {}
@@ -55,8 +50,7 @@ class PgInputs:
         column = self._inputs[table].table.column(name)
         if column is None or not column.type:
             raise Unsupported(f"the column {name} of {table}, which the feed lacks")
-        # `KINDS` are the types that DuckDB has too, and `COPIED` ones are only passed on as text.
-        if kind.name not in (*KINDS, *COPIED, *_ARRAYS, "numeric"):
+        if kind.name not in (*DUCKDB_TYPES, *PASSED_AS_TEXT, *_ARRAYS, "numeric"):
             raise Unsupported(f"the type {kind.title} of the column {name}")
         is_enum = kind.name == "anyenum"
         if column.base != ("enum" if is_enum else kind.title.removesuffix("[]")):
@@ -73,4 +67,4 @@ class PgInputs:
             return Term(sql, kind.name, int(size[2]))
         kinds[name] = "VARCHAR"
         # The macro `aegis_number` fails at a text that is no plain decimal number.
-        return numeric_of(f"aegis_number({sql})", max(COLUMN_SCALE, int(size[2]) if size else 0))
+        return numeric_of(f"aegis_number({sql})", max(DEFAULT_SCALE, int(size[2]) if size else 0))

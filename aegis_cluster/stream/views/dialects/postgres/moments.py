@@ -1,7 +1,7 @@
 """Has the rules for PostgreSQL's dates, timestamps and intervals.
 
-A rule translates a function or operator to DuckDB's SQL. A moment is a date or timestamp. The macro
-`aegis_ordinary` fails outside the years 1000 to 9999, and `aegis_modern` outside 1970 to 2099.
+The macro `aegis_ordinary` fails outside the years 1000 to 9999, and `aegis_modern` outside 1970 to
+2099.
 """
 
 from __future__ import annotations
@@ -46,7 +46,6 @@ def local(moment: Term, zone: str) -> str:
     """Return SQL for the TIMESTAMP that a date or a timestamp is in a time zone."""
     if moment.type == "timestamptz" and zone:
         return f"timezone({zone}, aegis_modern({moment.sql}))"
-    # A `Term` is a translated expression. It `is_ordinary` if its year was checked already.
     sql = moment.sql if moment.is_ordinary else f"aegis_ordinary({moment.sql})"
     return f"CAST({sql} AS TIMESTAMP)"
 

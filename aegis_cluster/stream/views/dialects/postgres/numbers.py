@@ -1,7 +1,7 @@
 """Has the rules for PostgreSQL's integers, floats and numerics.
 
 A rule translates a function or operator to a `Term`: an expression in DuckDB's SQL with its source
-type. Its `places` is SQL for a numeric's decimal places, where they vary by row. Its `text`, if
+type. Its `text`, if
 set, is SQL for the number as PostgreSQL prints it.
 """
 
@@ -14,10 +14,10 @@ from itertools import product
 from typing import Final
 
 from aegis_cluster.stream.views.dialects.postgres.calls import (
-    COLUMN_SCALE,
+    DEFAULT_SCALE,
+    DUCKDB_TYPES,
     FLOATS,
     INTEGERS,
-    KINDS,
     QUOTIENT_SCALE,
     Rule,
     RuleCall,
@@ -38,7 +38,6 @@ _FLOAT_SCALE: Final = 19
 
 
 def quotient(dividend: Term, divisor: Term) -> Term:
-    # The `pg_` macros compute as PostgreSQL does.
     text = f"pg_divide({numeric_text(dividend)}, {numeric_text(divisor)})"
     return numeric_of(text, QUOTIENT_SCALE)
 
@@ -62,8 +61,7 @@ def _multiplied(call: RuleCall) -> Term:
     left, right = call.arguments
     scale = left.scale + right.scale
     varies = bool(left.places or right.places)
-    # `COLUMN_SCALE` is the scale with which a numeric column without a size is read.
-    if varies and max(left.scale, right.scale) > 2 * COLUMN_SCALE:
+    if varies and max(left.scale, right.scale) > 2 * DEFAULT_SCALE:
         text = f"pg_multiply({numeric_text(left)}, {numeric_text(right)})"
         return numeric_of(text, QUOTIENT_SCALE)
     factors = " * ".join(as_decimal(term.sql, term.scale) for term in (left, right))
@@ -119,7 +117,7 @@ def _of_float(digits: int, call: RuleCall) -> Term:
 
 def _of_text(call: RuleCall) -> Term:
     text = f"aegis_number(trim({call.arguments[0].sql}, ' '))"
-    number = numeric_of(text, COLUMN_SCALE)
+    number = numeric_of(text, DEFAULT_SCALE)
     return replace(number, text="")  # it may have zeros at its start
 
 
@@ -127,19 +125,19 @@ def _to_integer(call: RuleCall) -> Term:
     (number,) = call.arguments
     sql = as_decimal(_exact(number), 0) if number.type == "numeric" else number.sql
     constant = number.constant if number.type in INTEGERS else None
-    sql = f"CAST({sql} AS {KINDS[call.result]})"
+    sql = f"CAST({sql} AS {DUCKDB_TYPES[call.result]})"
     return Term(sql, call.result, constant=constant, is_null=number.is_null)
 
 
 def _to_float(call: RuleCall) -> Term:
     text = numeric_text(call.arguments[0])  # DuckDB rounds a DECIMAL twice on its way
-    return call.term(f"CAST({text} AS {KINDS[call.result]})")
+    return call.term(f"CAST({text} AS {DUCKDB_TYPES[call.result]})")
 
 
 def _rules() -> dict[str, Rule]:
     rules: dict[str, Rule] = {}
     for left, right in product(INTEGERS, repeat=2):
-        kind = KINDS[max(left, right)]
+        kind = DUCKDB_TYPES[max(left, right)]
         first = f"CAST({{0}} AS {kind})"
         second = f"CAST({{1}} AS {kind})"
         for operator in "+-*":
@@ -155,13 +153,13 @@ def _rules() -> dict[str, Rule]:
         rules[f"float4({name})"] = "CAST({0} AS FLOAT)"
         rules[f"text::{name}"] = (
             rf"CAST(aegis_matching({{0}}, ' *[+-]?\d+ *', 'a text that is no integer')"
-            f" AS {KINDS[name]})"
+            f" AS {DUCKDB_TYPES[name]})"
         )
     for name in (*INTEGERS, *FLOATS):
         rules[f"-({name})"] = "(-{0})"
         rules[f"abs({name})"] = "abs({0})"
     for left, right in product(FLOATS, repeat=2):
-        kind = KINDS[max(left, right)]
+        kind = DUCKDB_TYPES[max(left, right)]
         first = f"CAST({{0}} AS {kind})"
         second = f"CAST({{1}} AS {kind})"
         rules[f"+({left},{right})"] = f"aegis_finite({first} + {second})"

@@ -151,7 +151,6 @@ class PgObjects:
         ((name, kind, base, item, size, title, members),) = self._ask(_TYPE, oid)
         if base:
             return self._type(base)
-        # `FIRST_USER_OID` is the lowest oid of objects that are not built in.
         if oid >= FIRST_USER_OID:
             name = "anyenum" if kind == "e" else f"user {name}"
         return PgType(oid, name, title, item, size, kind == "p", tuple(members))

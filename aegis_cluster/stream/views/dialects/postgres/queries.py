@@ -1,8 +1,4 @@
-"""Translates the clauses of a tree: FROM, GROUP BY, windows, subqueries and set operations.
-
-The tree is PostgreSQL's analyzed query (`pg_node_tree`). A `Term` is an expression in DuckDB's SQL
-with its source type. A `model` is a `Term` that only describes the type of a column.
-"""
+"""Translates the clauses of a tree: FROM, GROUP BY, windows, subqueries and set operations."""
 
 from __future__ import annotations
 
@@ -20,14 +16,14 @@ from aegis_cluster.stream.views.dialects.postgres.aggregates import (
 from aegis_cluster.stream.views.dialects.postgres.calls import (
     AggregateCall,
     RuleCall,
-    aligned,
     applied,
     distinct_key,
     equality_key,
     numeric_text,
     order_key,
-    restored,
-    stored,
+    pack_with_scale,
+    unify_types,
+    unpack_with_scale,
 )
 from aegis_cluster.stream.views.dialects.postgres.expressions import PgExpressions
 from aegis_cluster.stream.views.dialects.postgres.rules import RULES
@@ -84,9 +80,7 @@ class PgSelect(NamedTuple):
     def sql(self, columns: Sequence[str] | None = None) -> str:
         """Return it with these results, or with all of them as `c0`, `c1`, …."""
         if columns is None:
-            # `stored` puts a value with its decimal places into one column, and `restored` reads it
-            # back.
-            columns = [f"{stored(term)} AS c{at}" for at, term in enumerate(self.terms)]
+            columns = [f"{pack_with_scale(term)} AS c{at}" for at, term in enumerate(self.terms)]
         return f"{self.head} {', '.join(columns) or 1}{self.rest}"
 
 
@@ -204,7 +198,7 @@ class PgQuery(PgExpressions):
 
     def _derived(self, number: int, sql: str, models: Sequence[Term]) -> str:
         alias = self._inputs.new_alias()
-        columns = [restored(f"{alias}.c{at}", model) for at, model in enumerate(models)]
+        columns = [unpack_with_scale(f"{alias}.c{at}", model) for at, model in enumerate(models)]
         if self.has_outer_join and number in self._whole_rows:
             # A row of nulls differs from the null that an outer join puts in a row's place.
             names = "".join(f"c{at}, " for at in range(len(models)))
@@ -272,7 +266,7 @@ class PgQuery(PgExpressions):
         sides = [self._combined(node[side]) for side in ("larg", "rarg")]
         aliases = [self._inputs.new_alias() for _ in sides]
         rows = [
-            [restored(f"{alias}.c{at}", model) for at, model in enumerate(models)]
+            [unpack_with_scale(f"{alias}.c{at}", model) for at, model in enumerate(models)]
             for alias, (_, models) in zip(aliases, sides, strict=True)
         ]
         types = node["colTypes"][1:]  # a letter says what the list has
@@ -310,8 +304,6 @@ class PgQuery(PgExpressions):
         with self._over_rows():
             term = self._translated(node, is_in_json=True)
         if term.type != documents.ROW and (key := keys.get(term.sql)):
-            # `places` and `text` are SQL for a numeric's decimal places and text, where its scale
-            # varies.
             return replace(term, places=key.places, text=key.text)
         if node["node"] != "VAR" or node["varlevelsup"]:
             return self._translated(node, is_in_json=is_in_json)
@@ -458,7 +450,9 @@ class PgQuery(PgExpressions):
         select = self.below(query)
         (result,) = select.terms
         if node["subLinkType"] == _SCALAR:
-            return replace(restored(f"({select.sql()})", result), collation=result.collation)
+            return replace(
+                unpack_with_scale(f"({select.sql()})", result), collation=result.collation
+            )
         terms = [self.term(test["args"][0]), self._with(result, test["args"][1])]
         left, right = self._equality(test, terms)
         if right != result.sql and query["distinctClause"] and " LIMIT " in select.rest:
@@ -476,8 +470,7 @@ def _in_one_form(rows: Sequence[Sequence[Term]]) -> tuple[list[list[str]], list[
     columns = []
     models = []
     for at, terms in enumerate(zip(*rows, strict=True)):
-        # `aligned` converts the values to one type.
-        model, values = aligned(terms)
+        model, values = unify_types(terms)
         if model.places:
             values = [*map(numeric_text, terms)]
         columns.append([f"{value} AS c{at}" for value in values])

@@ -17,9 +17,9 @@ from aegis_cluster.stream.views.dialects.postgres.calls import (
     INTEGERS,
     Rule,
     RuleCall,
-    aligned,
     equality_key,
     order_key,
+    unify_types,
 )
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def sides_of(call: RuleCall, *, is_ordered: bool = False) -> list[str]:
     types = {side.type for side in sides}
     if types == {"numeric"} and len({side.scale for side in sides}) > 1:
         # Cast both to the larger scale.
-        return aligned(sides)[1]
+        return unify_types(sides)[1]
     if types == {"date", "timestamp"}:
         return [f"CAST({side.sql} AS TIMESTAMP)" for side in sides]
     if len(types) > 1 and "timestamptz" in types:
@@ -69,7 +69,6 @@ def sides_of(call: RuleCall, *, is_ordered: bool = False) -> list[str]:
 
 def _compared(operator: str, call: RuleCall) -> Term:
     left, right = sides_of(call, is_ordered=operator not in ("=", "<>"))
-    # A `Term` is a translated expression with its source type.
     return call.term(f"({left} {operator} {right})")
 
 

@@ -1,8 +1,4 @@
-"""Asks PostgreSQL about queries, and for their answers.
-
-An answer is a query's result in a snapshot, which CDC knows by its `SnapshotPosition`. A query is
-`unfollowed` if it reads something that is not captured, and `varying` if time changes its result.
-"""
+"""Asks PostgreSQL about queries, and for their answers."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import POSTGRES, Catalog
 from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.views.definitions import ViewDefinition, ViewIndex, ViewName
-from aegis_cluster.stream.views.dialects.postgres.calls import KINDS, padded, stored
+from aegis_cluster.stream.views.dialects.postgres.calls import DUCKDB_TYPES, pack_with_scale, padded
 from aegis_cluster.stream.views.dialects.postgres.inputs import PgInputs
 from aegis_cluster.stream.views.dialects.postgres.locales import PgLocales
 from aegis_cluster.stream.views.dialects.postgres.objects import PgObjects
@@ -236,7 +232,6 @@ class PostgresSession(SourceSession):
                 self._ask("ROLLBACK")
 
     def catalog(self, tables: Sequence[str]) -> Catalog:
-        # `PublishedColumns` has the columns and the key that CDC would send of a table.
         sending = {
             oid: PublishedColumns(columns, tuple(key), "")
             for oid, columns, key in self._ask(_SENT, [name.rpartition(".")[2] for name in tables])
@@ -255,9 +250,10 @@ class PostgresSession(SourceSession):
         tables = PgInputs(inputs)
         select = PgQuery(self._tree(query), self._objects, self._locales, tables).select()
         # A term is an expression in DuckDB's SQL. One with `places` is a numeric of varying scale,
-        # which is `stored` as text.
+        # which is packed as text.
         results = [
-            f"{padded(term) if term.type == 'bpchar' else stored(term)} AS {quoted(column.name)}"
+            f"{padded(term) if term.type == 'bpchar' else pack_with_scale(term)}"
+            f" AS {quoted(column.name)}"
             for term, column in zip(select.terms, columns, strict=True)
         ]
         parsers: dict[int, Any] = {
@@ -347,11 +343,9 @@ class PostgresSession(SourceSession):
         types = TypeTable()
         if brackets:
             types.add(oid, base=0, element=item.oid)
-        # `FIRST_USER_OID` is the lowest oid of types that are not built in.
         is_portable = item.oid < FIRST_USER_OID and not item.is_pseudo
         declared = item.title if is_portable and not item.name.startswith("reg") else "text"
-        # `ANY_DECIMAL` marks decimals without a fixed scale.
-        duckdb = ANY_DECIMAL if item.name == "numeric" else KINDS.get(item.name, "VARCHAR")
+        duckdb = ANY_DECIMAL if item.name == "numeric" else DUCKDB_TYPES.get(item.name, "VARCHAR")
         if kind.name == "numeric" and (description.precision or 0) in range(1, 1001):
             digits, scale = description.precision, description.scale
             declared += f"({digits},{scale})" * (scale <= digits)

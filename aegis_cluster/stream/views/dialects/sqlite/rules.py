@@ -4,8 +4,7 @@ The dialect adds the types `float`; `number` for a value that may be an integer 
 NUMERIC column; `moment` for a text in a column with numeric affinity, such as a DATETIME; and
 `blob`.
 
-A `Term` is a translated expression with its source type, and `Over` writes an aggregate's call. A
-guard is a macro that fails at values for which the translation may be wrong.
+A guard is a macro that fails at values for which the translation may be wrong.
 """
 
 from __future__ import annotations
@@ -248,12 +247,12 @@ class SQLiteRules(DialectRules):
         values = (term.sql if term.is_null else f"lite_exact({_double(term)})" for term in terms)
         return Term("", "number"), [*values]
 
-    def passed_on(self, term: Term, *, is_combined: bool = False) -> Term:
+    def as_outer_column(self, term: Term, *, is_combined: bool = False) -> Term:
         if is_combined and term.type == "moment":  # any of the parts may give its affinity
             raise Unsupported("a date in a UNION")
         return term
 
     def _extreme(self, name: str, value: Term, over: Over) -> Term:
         # A model is a term without SQL, of which only the type counts.
-        model, _ = self.aligned([value])
-        return model.computed(over(name, self.order_key(value)))
+        model, _ = self.unify_types([value])
+        return model.with_sql(over(name, self.order_key(value)))

@@ -1,8 +1,4 @@
-"""Asks a SQLite file about queries, and for their answers.
-
-An answer is a query's result in a snapshot, whose position in the change log is the
-`SnapshotPosition`.
-"""
+"""Asks a SQLite file about queries, and for their answers."""
 
 from __future__ import annotations
 
@@ -148,7 +144,6 @@ class SQLiteSession(SourceSession):
         columns = self._described(query)
         translation = ParsedTranslation(SQLiteRules(), inputs, "main")
         select = translation.select(with_views(query, self._views(), SQLITE))
-        # A term is a translated expression, and the feed is the database's CDC topic.
         if len(select.terms) != len(columns):
             raise Unsupported("a column that the feed lacks")
         results = [
@@ -181,8 +176,8 @@ class SQLiteSession(SourceSession):
         return int(self._connection.execute("PRAGMA schema_version").fetchone()[0])
 
     def answer(self, query: str) -> SourceAnswer:
-        # `_described` refuses all but a SELECT. The rows are those of the query itself, because
-        # SQLite 3.40 can lose a condition in a subquery that has UNION ALL and RIGHT JOIN.
+        # The query is run as it is, because SQLite 3.40 can lose a condition in a subquery that has
+        # UNION ALL and RIGHT JOIN.
         return SourceAnswer(self._described(query), self._answer(query).rows)
 
     def _answer(self, query: str) -> SourceAnswer:

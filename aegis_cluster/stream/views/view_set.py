@@ -3,9 +3,7 @@
 The database follows the logs of the inputs only at consistent points, and is saved only after a
 commit. So its file is never ahead of the task's state, and a start replays just each log's end.
 
-A consistent point is a transaction boundary of the source. A log has an input's changes in batches
-("pages"). A partial row lacks long (TOAST) values, which the earlier row at its `origin` has.
-`Mismatch` means that a message does not fit the columns inferred for its topic.
+A partial row lacks long (TOAST) values, which the earlier row at its `origin` has.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from aegis_cluster.stream.tables.specs import CapturedTable, TableOutput, View, 
 from aegis_cluster.stream.views.changes import completed
 from aegis_cluster.stream.views.database import ViewDatabase
 from aegis_cluster.stream.views.dialects.step import SourceViewStep
-from aegis_cluster.stream.views.failures import OF_THE_MACHINE, FileFailed, ViewError, explained
+from aegis_cluster.stream.views.failures import RESOURCE_ERRORS, FileFailed, ViewError, explained
 from aegis_cluster.stream.views.input_log import changes_of
 from aegis_cluster.stream.views.input_steps import (
     LoggedStep,
@@ -66,7 +64,7 @@ _LOGGED_ROWS: Final = 1_000_000
 """A long load says how far it is after so many changes."""
 
 
-class TaskViews:
+class ViewSet:
     """The views of a task, and the steps with their inputs.
 
     is_busy: whether a thread uses the database.
@@ -132,7 +130,6 @@ class TaskViews:
     def current_table(self, given: LoggedStep) -> SharedTable | None:
         """Return the table of an input, if it has the rows of the last consistent point."""
         table = self._tables.get(given)
-        # `applied` is the log's end at the last consistent point.
         return table if table and table.end == given.log.header.applied.sequence else None
 
     def close(self) -> None:
@@ -153,7 +150,7 @@ class TaskViews:
         """Replace the temporary logs by logs in the task's state."""
         self.close()
         self.rearrange()
-        self._context.has_pages = True
+        self._context.may_write_pages = True
         for given in self._inputs:
             given.discard_log()
 
@@ -193,7 +190,6 @@ class TaskViews:
             given.log.flush()
         while True:
             try:
-                # Catalogs have the table definitions of CDC topics.
                 if not self._is_arranged or self._catalogs is not self._context.catalogs:
                     await self._arrange()
                     await self._replay()
@@ -379,8 +375,7 @@ def _follow_if_possible(plan: QueryPlan) -> None:
     try:
         plan.follow()
     except duckdb.Error as error:
-        # `OF_THE_MACHINE` are errors of memory or files, which no row causes.
-        if isinstance(error, OF_THE_MACHINE):
+        if isinstance(error, RESOURCE_ERRORS):
             raise
 
 
