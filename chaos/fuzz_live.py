@@ -99,7 +99,7 @@ class Siege:
         async with StreamingEngine.connect(self._bootstrap, request_timeout=20) as engine:
             await engine.create_topic(TOPIC, TopicConfig(partitions=3), exist_ok=True)
             await engine.publish_many(TOPIC, [b"x" * 100_000 for _ in range(200)])
-            before = await self._look()
+            before = await self._cluster_state()
             shards = self._shards()
             base = {process.pid: process.memory_info().rss for process in shards}
             logs = self._log_bytes()
@@ -176,7 +176,7 @@ class Siege:
         self, engine: StreamingEngine, written: list[bytes], before: dict[str, Any]
     ) -> None:
         problems = self._report.problems
-        after = await self._look()
+        after = await self._cluster_state()
         self._report.violations = sum(after["violations"].values())
         # If the machine stops processes for this long, elections are normal.
         for what in ("boots", "terms") if self._report.stall_s < STALL_S_MAX else ("boots",):
@@ -200,7 +200,7 @@ class Siege:
         if lost:
             problems.append(f"{len(lost)} acknowledged messages are lost: {lost[:SHOWN]}")
 
-    async def _look(self) -> dict[str, Any]:
+    async def _cluster_state(self) -> dict[str, Any]:
         """The running processes, and the term of each partition."""
         async with asyncio.timeout(30):
             while True:

@@ -163,7 +163,7 @@ class GrowingSimulation(Simulation):
 
     def _add(self) -> None:
         join = self._choices.choice(self._staying).address
-        node = new_nodes.next_node(self.nodes[-1], self.seed, join, on_turn=self.watch.look)
+        node = new_nodes.next_node(self.nodes[-1], self.seed, join, on_turn=self.watch.check_turn)
         node.run_job = self.interruptions.run
 
         async def admit(engine: StreamingEngine) -> None:

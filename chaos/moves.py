@@ -112,8 +112,8 @@ class Moving(Simulation):
 
     # ---- each turn of a shard
 
-    def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
-        super().look(node, process)
+    def check_turn(self, node: SimulatedNode, process: SimulatedProcess) -> None:
+        super().check_turn(node, process)
         shard = process.shard
         if shard is None:
             return

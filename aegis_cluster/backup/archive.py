@@ -107,7 +107,6 @@ class Directory:
             _make_folder(path.parent)
             try:
                 with open(aside, "xb", opener=_open_private) as file:
-                    # Under root, `owners` gives new files to the owner of their directory.
                     owners.give(aside)
                     file.write(data)
                     file.flush()

@@ -1,8 +1,7 @@
 """Takes a cut: a consistent point across all Raft logs; see `broker.maintenance.backups`.
 
-Each shard (a worker process of a node) gets three requests. A pin protects its logs' data from
-removal, a hold briefly stops it from applying entries, and the cut records the end of each log and
-ends the hold.
+Each shard gets three requests. A pin protects its logs' data from removal, a hold briefly stops it
+from applying entries, and the cut records the end of each log and ends the hold.
 
     pin all ──▶ hold all ──all have answered──▶ cut all ──▶ check ──▶ a cut, or the next attempt
 
@@ -136,13 +135,13 @@ class CutCoordinator:
             if shard in held  # a late hold may have begun after another shard's had ended
         }
         self._too_short += len(cuts) < len(holds)
-        logs = self._judge(cuts)
+        logs = self._consistent_logs(cuts)
         controller = cuts[logs[METADATA_LOG][1]]
         return ConsistentCut(
             self._number, time_ms, controller.release, controller.metadata_index, logs
         )
 
-    def _judge(self, cuts: Mapping[str, ShardCut]) -> dict[LogId, tuple[LogCut, str]]:
+    def _consistent_logs(self, cuts: Mapping[str, ShardCut]) -> dict[LogId, tuple[LogCut, str]]:
         """Return all logs of the cluster. Raises `NotReady` unless they are of one instant."""
         led = _true_leaders(cuts)
         if METADATA_LOG not in led:

@@ -1,8 +1,8 @@
 """The incremental copy of one Raft log, up to a backup's consistent point (the cut).
 
-New log entries (frames) are divided into runs of consecutive ones, each stored as one file (a
-chunk). A frame's `chain` is a hash chained over the log so far, and a gap frame stands for entries
-that compaction has removed.
+New frames are divided into runs of consecutive ones, each stored as one file (a chunk). A frame's
+`chain` is a hash chained over the log so far, and a gap frame stands for entries that compaction
+has removed.
 
 The idea: frames that an earlier backup has are not read again, even if the cluster has compacted
 them since. The copy is then like a replica that compacts late. But the cluster does not wait for

@@ -7,8 +7,8 @@
 The rules it protects: a manifest is written after all its chunks, and needs no other manifest. A
 chunk never changes, so any number of backups can share it.
 
-A backup holds each Raft log up to the cut, a consistent point across all logs: its entries
-(frames), and a snapshot of its state in parts (slices).
+A backup holds each Raft log up to the cut, a consistent point across all logs: its frames, and a
+snapshot of its state in parts (slices).
 """
 
 import hashlib

@@ -1,12 +1,7 @@
 """Reads a backup, in chunks of a few megabytes.
 
 The rule it protects: every byte is checked before it is given out, and a damaged backup is never
-passed over for an earlier one unless the caller names that.
-
-A backup holds each Raft log up to the cut, a consistent point across all logs. Its entries (frames)
-are stored in runs of consecutive ones, and linked by a chained hash. A snapshot of its state is
-stored as a header (package) and parts (slices).
-"""
+passed over for an earlier one unless the caller names that."""
 
 from __future__ import annotations
 
@@ -119,7 +114,6 @@ def newest(archive: Archive, cluster: str | None) -> str:
     if cluster is not None and not meant:
         raise ConfigError(f"{archive} has no backup of cluster {cluster!r}, only of {listed}.")
     several = f"{archive} has backups of {len(last)} clusters: {listed}."
-    # A restored cluster's id begins with that of the original, its origin.
     if len(set(map(origin_of, meant))) > 1:
         raise ConfigError(f"{several} Choose one with --cluster ID or --backup NUMBER.")
     if len(meant) > 1:  # a restored cluster usually continues the backups of its original

@@ -1,8 +1,4 @@
-"""Reads backups back, and checks every byte as a restore does.
-
-Each log is stored in files (chunks), which hold a run of log entries or parts (slices) of a state
-snapshot. The snapshot's header (package) is in the manifest.
-"""
+"""Reads backups back, and checks every byte as a restore does."""
 
 from __future__ import annotations
 
@@ -72,15 +68,15 @@ class _Verification:
         for chunk in log.state.chunks:
             if chunk not in self._sound:
                 decode_slices(read_chunk(self._archive, chunk))
-                self._note(chunk)
+                self._report_progress(chunk)
         before = log.begin
         for run in log.runs:
             if run not in self._sound:
                 read_run(self._archive, log, before, run)
-                self._note(run)
+                self._report_progress(run)
             before = run.end
 
-    def _note(self, chunk: BackupChunk) -> None:
+    def _report_progress(self, chunk: BackupChunk) -> None:
         self._sound.add(chunk)
         self._done_bytes += chunk.size
         self._on_progress(self._done_bytes, max(self._done_bytes, self._total_bytes))

@@ -1,1 +1,1 @@
-"""A shard (one worker process of a node): its replicas, its requests, and its event loop."""
+"""A shard: its replicas, its requests, and its event loop."""

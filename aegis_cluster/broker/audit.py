@@ -1,8 +1,8 @@
 """Writes the denied requests and administrative changes of a shard and of gateways to the audit
 topic.
 
-Each shard (broker process) sends its entries to the topic's leader, again and again until they are
-committed. So an entry may be there twice, and those of a process that is killed may be missing.
+Each shard sends its entries to the topic's leader, again and again until they are committed. So an
+entry may be there twice, and those of a process that is killed may be missing.
 
 The rule it protects: only shards write to the topic.
 """
@@ -53,14 +53,14 @@ class Audit:
         """The earliest time for the next request; None while one is under way."""
         self._tries = 0
         self._has_warned = False
-        env.authorizer.listeners.append(self._note)
+        env.authorizer.listeners.append(self._record)
         env.registry.register(
             handlers={RecordAudit: self._from_gateway},
             peer_handlers={RecordAudit: self._append},
             tick=self._tick,
         )
 
-    def _note(self, event: AuditEvent) -> None:
+    def _record(self, event: AuditEvent) -> None:
         self._queue.record(event_of(event, "native"), self._env.now_ms)
 
     def _from_gateway(self, exchange: Exchange, request: RecordAudit) -> None:

@@ -3,8 +3,8 @@
 The idea: everything with a name is kept in one partition of its topic, chosen by murmur2 of the
 name. The leader of that partition is its *coordinator* for one term. It decides on the state as it
 will be once all pending commands are committed. It appends each decision as *commands*, one record
-each in a single frame (log entry), and answers once that frame is committed. All replicas apply the
-same commands to their tables, and so hold the same state.
+each in a single frame, and answers once that frame is committed. All replicas apply the same
+commands to their tables, and so hold the same state.
 
 The rule it protects: no answer is sent that depends on an uncommitted command, or on a leadership
 that has ended.
@@ -165,7 +165,7 @@ class Coordinator(Generic[F]):
 
     @property
     def is_current(self) -> bool:
-        """Whether this shard (broker process) still leads the partition in the same term."""
+        """Whether this shard still leads the partition in the same term."""
         return self.partition.is_ready_leader and self.partition.replica.term == self.term
 
     def at(self, now_ms: int) -> None:
@@ -192,7 +192,6 @@ class Coordinator(Generic[F]):
             (now_ms, None, self.state_machine.encode(command), []) for command in commands
         ]
         batch = encode_batch(rows, compression=compression)
-        # A command that frees space is accepted even on a full disk.
         frees = any(command.frees_space for command in commands)
         return self.partition.append(batch, batch_header(batch), annotation, frees_space=frees)
 
@@ -291,7 +290,7 @@ class Coordinators(Generic[C]):
     def __init__(self, env: Environment, topic: str) -> None:
         self._env = env
         self._topic = topic
-        self._led: dict[LogId, C] = {}
+        self._coordinators: dict[LogId, C] = {}
         self._begun: set[LogId] = set()
         """Partitions that have had a coordinator here since this process started."""
         env.registry.register(tick=self.tick, on_client_gone=self.client_gone)
@@ -313,7 +312,7 @@ class Coordinators(Generic[C]):
 
     def leading(self, partition: Partition) -> C:
         """Return the coordinator of a partition that is served here."""
-        coordinator = self._led.get(partition.log_id)
+        coordinator = self._coordinators.get(partition.log_id)
         if (
             coordinator is None
             or coordinator.partition is not partition
@@ -345,7 +344,7 @@ class Coordinators(Generic[C]):
 
     def __iter__(self) -> Iterator[C]:
         """Iterate over the active coordinators."""
-        return iter(self._led.values())
+        return iter(self._coordinators.values())
 
     def client_gone(self, origin: object, *, was_silent: bool) -> None:
         """Notify all coordinators of a closed connection."""
@@ -354,13 +353,13 @@ class Coordinators(Generic[C]):
 
     def tick(self) -> None:
         """Create and close coordinators as leadership changes, and handle their timeouts."""
-        for log_id, coordinator in list(self._led.items()):
+        for log_id, coordinator in list(self._coordinators.items()):
             if self._env.has(coordinator.partition) and coordinator.is_current:
                 coordinator.tick(self._env.now_ms)
             else:
                 self._end(log_id)
         for placed in self._placed():
-            if placed.log_id not in self._led:
+            if placed.log_id not in self._coordinators:
                 partition = self._env.partitions.get(placed.log_id)
                 if partition is not None and partition.is_ready_leader:
                     self._begin(partition)
@@ -373,10 +372,10 @@ class Coordinators(Generic[C]):
         log_id = partition.log_id
         have_ended = self._env.context.embedded and log_id not in self._begun
         self._begun.add(log_id)
-        coordinator = self._led[log_id] = self.make(partition, have_ended)
+        coordinator = self._coordinators[log_id] = self.make(partition, have_ended)
         return coordinator
 
     def _end(self, log_id: LogId) -> None:
-        old = self._led.pop(log_id, None)
+        old = self._coordinators.pop(log_id, None)
         if old is not None:
             old.close()

@@ -1,4 +1,4 @@
-"""The properties of a shard (a node's worker process) that do not change while it runs."""
+"""The properties of a shard that do not change while it runs."""
 
 from __future__ import annotations
 
@@ -112,7 +112,6 @@ class ShardContext:
 
     @property
     def hello(self) -> Hello:
-        # The handshake message, with which this shard introduces itself to others.
         return Hello(
             PROTOCOL_VERSION,
             "peer",

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Reply
 
 MARKS_NAME: Final = "marks"
-LOOK_MS: Final = 100
+CHECK_MS: Final = 100
 STORE_EVERY_MS: Final = 1_000
 """A copy that is younger than this may not be recognised."""
 WAIT_MS: Final = 2_000
@@ -51,7 +51,7 @@ class RollbackDetector:
         self._due_ms = env.now_ms
         self._is_storing = False
         env.registry.register(
-            peer_handlers={AnnounceMark: self._on_mark}, jobs=[(LOOK_MS, self._look)]
+            peer_handlers={AnnounceMark: self._on_mark}, jobs=[(CHECK_MS, self._maybe_store_mark)]
         )
 
     def _read(self) -> DiskMarks:
@@ -107,7 +107,7 @@ class RollbackDetector:
         if self._listens(key):
             self._env.call(key, AnnounceMark(self._stored.own[-1].number), _ignore, wait_ms=WAIT_MS)
 
-    def _look(self) -> None:
+    def _maybe_store_mark(self) -> None:
         env = self._env
         if self._is_storing or env.now_ms < self._due_ms:
             return
@@ -130,8 +130,7 @@ class RollbackDetector:
                 for key in self._listeners():
                     self._announce(key)
 
-        # `read_later` runs blocking work in a helper thread.
-        env.transport.read_later(lambda: self._write(marks), done)
+        env.transport.run_in_thread(lambda: self._write(marks), done)
 
     def _write(self, marks: DiskMarks) -> bool:
         disk, version = self._env.store.disk, versions.DISK_MARKS.since

@@ -180,7 +180,7 @@ class Environment:
         """Return the next shard of a third node, if we have no link to this one."""
         if key.node == self.context.me.node or self.links.is_up(key):
             return None
-        # `greeting` is a peer's handshake, whose `newest` is its release. Older ones cannot relay.
+        # Nodes of older releases cannot relay.
         thirds = [
             third
             for third in self.links.connected_peers()

@@ -49,8 +49,8 @@ SYNC: Final = "sync"
 CHECKPOINT: Final = "checkpoint"
 READ: Final = "read"
 COMPACT: Final = "compact"
-LOOK_MS: Final = 20
-"""The interval of the checks in `_look_around`."""
+CHECK_MS: Final = 20
+"""The interval of the checks in `_run_periodic_checks`."""
 STALL_MS: Final = 600
 """Clients give up a shard after a second of silence, which begins up to a ping before its pause."""
 STOP_MS = 2_000
@@ -107,8 +107,8 @@ class ShardLoop:
         self._sync_behind_ms = 0
         """When the next sync of acknowledged rounds is due."""
         self._checkpointing = False
-        self._look_ms = 0
-        """When `_look_around` runs next."""
+        self._next_check_ms = 0
+        """When `_run_periodic_checks` runs next."""
         self._doubt_until_ms = 0
         """Until then, a connection may have ended because this process was paused."""
         self._stopping = False
@@ -145,9 +145,7 @@ class ShardLoop:
             self._turn()
         if self._stopping:
             self._prepare_stop(maintains=maintains)
-            # The rate-limited log of protocol violations.
             self.shard.violations.flush()
-            # Writes to the segments what is only in the journal (the write-ahead log).
             self._store.rounds.write_behind()
         if self._stopping and self._unsynced is not None and not self._syncing_behind:
             self._store.rounds.sync(self._unsynced)
@@ -163,7 +161,6 @@ class ShardLoop:
             self._write()
             self._checkpoint(monotonic_ms())
             self._turn()
-        # Settling records in the log how far compaction has come.
         while monotonic_ms() < begun_ms + LAST_PASS_MS and (
             shard.settling.catch_up() or shard.compaction.is_catching_up
         ):
@@ -202,10 +199,10 @@ class ShardLoop:
         if has_other_input and self._supervisor is not None:
             self._hear_supervisor(self._supervisor)
         now_ms = monotonic_ms()
-        if now_ms >= self._look_ms:
+        if now_ms >= self._next_check_ms:
             self._note_stall(now_ms)
-            self._look_ms = now_ms + LOOK_MS
-            self._look_around(now_ms)
+            self._next_check_ms = now_ms + CHECK_MS
+            self._run_periodic_checks(now_ms)
         shard.turn(now_ms)
         self._write()
         if self._unsynced is not None:
@@ -214,7 +211,7 @@ class ShardLoop:
             self._checkpoint(now_ms)
 
     def _note_stall(self, now_ms: int) -> None:
-        if self._look_ms and now_ms - self._look_ms >= STALL_MS:
+        if self._next_check_ms and now_ms - self._next_check_ms >= STALL_MS:
             self._doubt_until_ms = now_ms + STALL_MS
 
     def _has_stalled(self, now_ms: int) -> bool:
@@ -223,7 +220,7 @@ class ShardLoop:
         self._note_stall(now_ms)
         return now_ms < self._doubt_until_ms
 
-    def _look_around(self, now_ms: int) -> None:
+    def _run_periodic_checks(self, now_ms: int) -> None:
         """Run the checks that are not needed in every turn."""
         self._follow_keys()
         self._sockets.check_connections(now_ms)
@@ -249,7 +246,6 @@ class ShardLoop:
                 self.shard.peer_api.handle(origin, message)
             else:
                 until_ms = until_ms or monotonic_ms() + SHARD_DRAIN_MS
-                # The proof is the authenticated identity of the client's key.
                 self.shard.client_api.handle(listener, origin, message, sockets.proof)
             if not sockets.unread[listener]:
                 return
@@ -378,7 +374,7 @@ class ShardLoop:
     def unsent_total(self) -> int:
         return self._sockets.unsent_answers.total
 
-    def read_later(self, job: Callable[[], T], done: Callable[[T], None]) -> None:
+    def run_in_thread(self, job: Callable[[], T], done: Callable[[T], None]) -> None:
         self._workers.submit(READ, job, done)
 
     def compact_later(

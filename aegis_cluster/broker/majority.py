@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.cluster.internal_logs import (
-    follows_size,
     is_left_out,
     metadata_members,
     replica_nodes,
+    voters_follow_cluster_size,
 )
 from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, NodeId
 
@@ -56,10 +56,8 @@ def _voters(env: Environment) -> list[NodeId]:
         voters = partition.replica.membership.voters
         if voters and partition.replica.log.last_index:
             return sorted({member.node for member in voters})
-    # Whether the number of voters grows and shrinks with the cluster.
-    if follows_size(table):
+    if voters_follow_cluster_size(table):
         return replica_nodes(table)
-    # The address book, which the node stores between starts.
     if env.context.book is not None and env.context.book.voters:
         return list(env.context.book.voters)
     return sorted(table.nodes or env.addresses)[:METADATA_VOTERS]

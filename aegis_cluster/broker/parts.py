@@ -40,7 +40,7 @@ class _PeriodicJob:
 
 
 class HandlerRegistry:
-    """Everything that the parts of one shard (broker process) have registered, in that order."""
+    """Everything that the parts of one shard have registered, in that order."""
 
     def __init__(self, now_ms: int) -> None:
         self._started_ms = now_ms

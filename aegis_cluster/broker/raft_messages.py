@@ -51,9 +51,7 @@ class RaftMessages:
     """
 
     env: Environment
-    # Limits how many replicas start an election at once.
     campaigns: Campaigns
-    # The rate-limited log of protocol violations.
     violations: ViolationLog
     join_metadata: Callable[[Member], Partition | None]
     heard: Callable[[Client], object]
@@ -69,7 +67,7 @@ class RaftMessages:
     def send(
         self, log_id: LogId, recipient: Member, message: RaftMessage, frames: bytes | None
     ) -> None:
-        """Queue a message and its frames (encoded log entries) for the recipient's shard."""
+        """Queue a message and its frames for the recipient's shard."""
         env = self.env
         key = self._routes.get((recipient.node, log_id))
         if key is None:
@@ -138,7 +136,6 @@ class RaftMessages:
     def link_up(self, key: PeerKey, member: Member) -> None:
         for partition in self._shared_with(key, member):
             partition.replica.link_up(member)
-            # The preferred leader starts the election.
             if partition.replica.leader is None and is_preferred_leader(self.env, partition):
                 self.campaigns.want(partition)
             partition.due()
@@ -147,7 +144,6 @@ class RaftMessages:
         for partition in self._shared_with(key, member):
             had_led = partition.replica.leader == member
             partition.replica.link_lost(member)
-            # The next replica in the preferred order starts the election.
             if had_led and is_first_successor(self.env, partition, member):
                 self.campaigns.want(partition)
             partition.due()

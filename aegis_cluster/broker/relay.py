@@ -1,4 +1,4 @@
-"""Passes a call on for a shard (broker process) that has no link to its target.
+"""Passes a call on for a shard that has no link to its target.
 
 If the network fails only between two nodes, both may go on leading, since each reaches a majority.
 A coordinator on one then needs the partitions on the other, and reaches them through a third node.

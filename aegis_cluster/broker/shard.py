@@ -1,4 +1,4 @@
-"""One shard, a worker process of a node: it owns replicas, answers requests and sends messages.
+"""One shard: it owns replicas, answers requests and sends messages.
 
 The idea: every input is a method call, and every output goes through the shard's `Transport` or is
 fetched by its driver (`manager.begin_round`). A shard has no socket, thread or clock. So the same
@@ -193,7 +193,6 @@ class Shard:
             on_refused=self._link_refused,
             on_large=lambda: self.liveness.become_busy(),
             memory_share=context.memory_share,
-            # Marks are counters that reveal a disk restored from an old copy.
             marks_of=lambda key: self.rollback_detector.show(key.node, key.shard),
             on_marks=lambda key, marks: self.rollback_detector.check(key.node, marks),
         )
@@ -209,7 +208,6 @@ class Shard:
             handle_locally=lambda *call: self.peer_api.handle_locally(*call),
             now_ms=now_ms,
         )
-        # The rate-limited log of protocol violations.
         self.violations = ViolationLog(log, lambda: env.now_ms)
         campaigns = Campaigns(context.me.node)
         self.raft = RaftMessages(
@@ -230,7 +228,7 @@ class Shard:
             clock=clock,
             state_of=self._state_of,
             send=self.raft.send,
-            read_later=transport.read_later,
+            run_in_thread=transport.run_in_thread,
             on_advance=self._advanced,
             on_opened=self._opened,
             offered=self._offered,
@@ -243,7 +241,6 @@ class Shard:
         env.registry.register(tick=self._tick)
         self.replay = ReplayBudget(env)
         self.clients = clients = Clients(transport, context.memory_share)
-        # Delays the replies to clients that exceed a quota.
         self.delays = QuotaThrottle(env, clients)
         self.client_api = ClientListeners(env, self.violations, clients, self.delays)
         self.rollback_detector = RollbackDetector(env)
@@ -263,7 +260,6 @@ class Shard:
         self.removal = NodeRemovalWatch(env, metadata)
         self.addresses = AddressKeeper(env, metadata, store_book)
         self.controller = controller = Controller(env)
-        # Completes upgrades, after which no downgrade is possible.
         self.finalizing = finalizing = UpgradeFinalizer(env, controller, note_release)
         self.producer_ids = ProducerIds(env)
         self.admission = TransactionVerifier(env)
@@ -271,7 +267,6 @@ class Shard:
         self.fetches = Fetches(env, clients, self.delays, rng)
         self.offsets = Offsets(env)
         self.subscriptions = SubscriptionRequests(env)
-        # Delayed messages.
         self.later = DelayRequests(env, clock, self.subscriptions)
         self.tasks = TaskRequests(env, self.subscriptions, self.later.outbox_sender)
         Produce(env, clients, self.admission.admit, self.elections, self.later.take)
@@ -289,7 +284,6 @@ class Shard:
         ListenerWarnings(env)
         self.groups = GroupRequests(env)
         self.transactions = TransactionRequests(env, self.producer_ids)
-        # Change feeds are CDC topics.
         FeedRequests(env, clients)
         self.events = EventRequests(env, clients, self.admission.admit)
         self.event_tables = TableMaintenance(env, lambda: finalizing.release)
@@ -443,7 +437,6 @@ class Shard:
     def next_turn_ms(self) -> int:
         """The latest time for the next turn if no input arrives."""
         tick_ms = self._next_tick_ms()
-        # When a slow commit makes a leader send its entries to all followers.
         hurry_ms = self.manager.hurry.due_ms
         return tick_ms if hurry_ms is None or tick_ms < hurry_ms else hurry_ms
 

@@ -1,8 +1,4 @@
-"""The controller's decisions about ACL rules, as pure functions.
-
-A grant records a preset or ACL as `aegis acl add` has given it to a user. Each feature needs a
-finalized cluster: one that has irreversibly upgraded to a release with that feature.
-"""
+"""The controller's decisions about ACL rules, as pure functions."""
 
 from __future__ import annotations
 

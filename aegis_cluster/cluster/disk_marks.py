@@ -1,10 +1,10 @@
 """Marks: counters that reveal a disk which was restored from an old copy.
 
-The idea: while a shard (broker process) writes, it stores a rising count with the id of its present
-run (process lifetime), and then announces this *mark* to the shards that it is linked to. They
-store it, and show it at each connection handshake. A disk that lacks a mark which it has once
-announced is a copy from before that. The run is part of a mark, because a copy counts on, and would
-reach any count again.
+The idea: while a shard writes, it stores a rising count with the id of its present run (process
+lifetime), and then announces this *mark* to the shards that it is linked to. They store it, and
+show it at each connection handshake. A disk that lacks a mark which it has once announced is a copy
+from before that. The run is part of a mark, because a copy counts on, and would reach any count
+again.
 
 The rule it protects: a mark is durable before it is announced, so no crash looks like an old copy.
 """

@@ -28,14 +28,14 @@ if TYPE_CHECKING:
 USUAL_MAX: Final = 5
 
 
-def follows_size(table: MetadataTable) -> bool:
+def voters_follow_cluster_size(table: MetadataTable) -> bool:
     """Whether the own logs may have more than three members, which release 0.2 does not expect."""
     return versions.supports_feature(versions.RESIZED_INTERNAL_LOGS, table.release)
 
 
 def size_for(table: MetadataTable, nodes: int) -> int:
     """Return the number of replicas of the cluster's own logs on so many nodes."""
-    if nodes <= METADATA_VOTERS or not follows_size(table):
+    if nodes <= METADATA_VOTERS or not voters_follow_cluster_size(table):
         return min(nodes, METADATA_VOTERS)
     most = USUAL_MAX if nodes <= USUAL_MAX + 1 else max(USUAL_MAX, _widest(table))
     count = min(nodes, most)
@@ -66,7 +66,7 @@ def replica_nodes(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[No
 def is_left_out(table: MetadataTable, node: NodeId) -> bool:
     """Whether the table knows the node, and wants no replica of `__cluster` on it."""
     is_known = node in table.nodes or node in table.removed
-    return is_known and follows_size(table) and node not in replica_nodes(table)
+    return is_known and voters_follow_cluster_size(table) and node not in replica_nodes(table)
 
 
 def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Member]:
@@ -78,7 +78,7 @@ def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Memb
     """
     members = {member.node: member for member in now}
     nodes = sorted(members)
-    if follows_size(table):
+    if voters_follow_cluster_size(table):
         wanted = replica_nodes(table, members)
     else:
         wanted = [*nodes, *sorted(table.nodes.keys() - members.keys())]
@@ -98,11 +98,10 @@ def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
             counts = {len(partition.replicas) for partition in topic.partitions}
             if topic.name in INTERNAL_TOPICS:
                 wanted = size
-            elif not follows_size(table):
+            elif not voters_follow_cluster_size(table):
                 continue
             elif max(counts) > nodes:
                 wanted = size
-            # The topic's replication factor follows the size of the cluster.
             elif topic.role.replicas == "cluster":
                 wanted = max(size, *counts)
             else:  # a processor's are written to all the time, so they get no more than they need

@@ -39,7 +39,6 @@ def admitted(
     reserved: ids of nodes that may not have registered yet.
     unstarted: the initial members that never have.
     """
-    # Nodes can join only once the cluster has irreversibly upgraded ("finalized").
     if not versions.supports_feature(versions.MOVES, table.release):
         raise versions.not_finalized("New nodes", table.release)
     nodes = [*table.nodes.values(), *unstarted]
@@ -59,7 +58,6 @@ def admitted(
 
 def _check_successor(known: NodeInfo, wanted: NodeInfo, *, replaces: bool, runs: bool) -> None:
     where = f"{known.host}:{known.base_port}"
-    # The incarnation identifies a node's data directory.
     if runs and known.incarnation != wanted.incarnation:
         raise ConfigError(
             f"The cluster has a node {known.name}, which runs at {where}. Give the new node another"
@@ -79,7 +77,6 @@ def _check_address(wanted: NodeInfo, others: list[NodeInfo]) -> None:
     except ValueError as error:
         raise ConfigError(f"A node cannot have the name or host {error!s:.100}.") from error
     for other in others:
-        # A shard is one of a node's broker processes.
         if (
             other.host == wanted.host
             and other.base_port < wanted.base_port + port_span(wanted.shards)

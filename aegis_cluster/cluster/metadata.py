@@ -82,7 +82,6 @@ class DeleteTopic(Command, frozen=True, tag="delete_topic"):
 
     @property
     def version(self) -> int:
-        # `since` is the first release that can read a feature.
         return versions.EPOCH_BASES.since if self.epoch_base else versions.FIRST
 
 
@@ -94,7 +93,7 @@ class AssignReplicas(Command, frozen=True, tag="place_replicas"):
 
 
 class GrantProducerIds(Command, frozen=True, tag="grant_producer_ids"):
-    """Reserves `count` producer ids from `first` on for one broker process."""
+    """Reserves `count` producer ids from `first` on for one shard."""
 
     first: ProducerId
     count: int
@@ -187,7 +186,7 @@ class SetMoveRate(Command, frozen=True, tag="set_move_rate"):
 class Recovery(NamedTuple):
     """A log goes on from the replica of `member`, in `term`, and from `next_offset` at least.
 
-    lost_ms, first_producer: the time and the next producer id when the log may last have lost
+    data_loss_ms, first_producer: the time and the next producer id when the log may last have lost
         entries; 0 if it never has.
     """
 
@@ -195,7 +194,7 @@ class Recovery(NamedTuple):
     member: Member
     term: Term
     next_offset: RecordOffset
-    lost_ms: int
+    data_loss_ms: int
     first_producer: ProducerId
 
 
@@ -210,7 +209,6 @@ class Recover(Command, frozen=True, tag="recover"):
     version = versions.RECOVERIES.since
 
 
-# The rules are ACLs, and the mode says whether they are enforced.
 class ChangeRules(Command, frozen=True, tag="change_rules"):
     added: tuple[Rule, ...]
     removed: tuple[Rule, ...]
@@ -222,7 +220,6 @@ class SetMode(Command, frozen=True, tag="set_mode"):
     version = versions.ACLS.since
 
 
-# A grant records a preset or ACL as `aegis acl add` has given it to a user.
 class ChangeGrants(Command, frozen=True, tag="change_grants"):
     added: tuple[Grant, ...]
     removed: tuple[Grant, ...]

@@ -103,7 +103,6 @@ class MetadataTable:
     """Nodes, topics and users. Copies, snapshots and restores follow the declarations of the
     fields, so a new field is one line here. A new slice is a new format; see `versions`."""
 
-    # `stored` takes the default, the slice's name, and whether a restore from a backup keeps it.
     index: LogIndex = stored(NO_INDEX, "table", is_restored=False)
     """The log index of the last applied command."""
     next_log_id: LogId = stored(LogId(METADATA_LOG + 1), "table", is_restored=True)
@@ -119,7 +118,6 @@ class MetadataTable:
     """The release that the cluster has irreversibly upgraded to (finalized); see `versions`."""
     users: dict[str, User] = stored({}, "users", _USERS, is_restored=True)
     acls: Acls = stored(Acls(), "rights", is_restored=True)
-    # The presets and ACLs as `aegis acl add` has given them to users.
     grants: dict[Grant, None] = stored({}, "grants", _GRANTS, is_restored=True)
     revoked_keys: dict[str, str] = stored({}, "revoked_keys", pairs(str), is_restored=True)
     """The public keys of removed users, each with its user."""
@@ -148,7 +146,7 @@ class MetadataTable:
     # These are computed from the topics.
     _by_log: dict[LogId, tuple[str, int]] = stored({}, None, is_restored=False)
     """The topic and the number of each log's partition."""
-    holds: Counter[Member] = stored(Counter(), None, is_restored=False)
+    replica_counts: Counter[Member] = stored(Counter(), None, is_restored=False)
     """The number of replicas of each member that has any."""
     leads: Counter[Member] = stored(Counter(), None, is_restored=False)
     """The number of partitions that prefer a member as their leader."""
@@ -314,7 +312,7 @@ class MetadataTable:
         """Replace `old` by `new` in all partitions with another replica to copy from."""
         self._move(
             (log_id, tuple(new if member == old else member for member in replicas))
-            for topic in (self.topics.values() if old in self.holds else ())
+            for topic in (self.topics.values() if old in self.replica_counts else ())
             for _, log_id, replicas in topic.partitions
             if old in replicas and len(replicas) > 1  # a single replica has no other copy
         )
@@ -378,7 +376,7 @@ class MetadataTable:
 
     def _count(self, partition: PartitionInfo, step: int) -> None:
         for member in partition.replicas:
-            _add(self.holds, member, step)
+            _add(self.replica_counts, member, step)
         _add(self.leads, partition.replicas[0], step)
 
     def _note(self, topic: str, changed: Iterable[PartitionInfo]) -> None:

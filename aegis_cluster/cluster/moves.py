@@ -351,8 +351,7 @@ def _present(table: MetadataTable, member: Member) -> Member:
 
 def is_empty(table: MetadataTable, node: NodeId) -> bool:
     """Whether no partition is placed on the node, or on its way from there."""
-    # `holds` counts the replicas of each member.
-    held = [table.holds, *table.moves.values()]
+    held = [table.replica_counts, *table.moves.values()]
     return all(member.node != node for members in held for member in members)
 
 

@@ -2,8 +2,7 @@
 
 The idea: load comes by topic, so each topic is spread on its own: first its leaders, which have the
 most work, then its followers. Each goes to the node that has the fewest of this topic, then to such
-a rack and such a shard (worker process of a node). What the nodes have of other topics only breaks
-ties.
+a rack and such a shard. What the nodes have of other topics only breaks ties.
 
 The rule it protects: nodes that are down, which includes those with a full disk, are chosen only if
 there are too few others, because a partition with few replicas would take no writes until they are
@@ -147,9 +146,8 @@ class _PlacedTopic:
         self._table = table
         self._replicas = replicas
         self._ranks = {member: rank for rank, member in enumerate(self.members)}
-        # The table counts each member's preferred leaderships (`leads`) and replicas (`holds`).
         self._leads = _Tally(table, table.leads)
-        self._holds = _Tally(table, table.holds)
+        self._replica_counts = _Tally(table, table.replica_counts)
         self._successors: Counter[tuple[Member, Member]] = Counter()
         """How often a follower is the first after a leader, and so takes over from it."""
         self._pairs: Counter[tuple[Member, Member]] = Counter()
@@ -172,7 +170,7 @@ class _PlacedTopic:
         self._drafts[partition.log_id] = _Draft(partition, [*members], len(members), pool)
         self._leads.add(partition, members[0])
         for member in members:
-            self._holds.add(partition, member)
+            self._replica_counts.add(partition, member)
         if len(members) > 1:
             self._successors[members[0], members[1]] += 1
 
@@ -180,9 +178,9 @@ class _PlacedTopic:
         able = _least(pool, self._is_unfit, lambda member: not self._table.may_lead(member.node))
         leader, *_ = _least(
             self._leads.emptiest(partition, able),
-            lambda member: self._holds.nodes[member.node],
+            lambda member: self._replica_counts.nodes[member.node],
             self._leads.cluster.__getitem__,
-            self._holds.cluster.__getitem__,
+            self._replica_counts.cluster.__getitem__,
             partial(self._turn, partition),
         )
         self.keep(partition, [leader], pool)
@@ -192,13 +190,12 @@ class _PlacedTopic:
         for partition in self.by_shard(partitions):
             self._fill(self._drafts[partition.log_id])
         nodes = {member.node: member for member in self.members if member in self.fit}
-        # A chain of moves that takes one replica from a fuller node to an emptier one.
-        while path := leveling_path(self._holds.nodes, nodes, self._shifts_from):
+        while path := leveling_path(self._replica_counts.nodes, nodes, self._shifts_from):
             for log_id, source, target in path:
                 partition, replicas, *_ = self._drafts[log_id]
                 replicas[replicas.index(nodes[source])] = nodes[target]
-                self._holds.add(partition, nodes[source], -1)
-                self._holds.add(partition, nodes[target])
+                self._replica_counts.add(partition, nodes[source], -1)
+                self._replica_counts.add(partition, nodes[target])
         return tuple(p._replace(replicas=(*self._drafts[p.log_id].replicas,)) for p in partitions)
 
     def _fill(self, draft: _Draft) -> None:
@@ -209,14 +206,14 @@ class _PlacedTopic:
         while len(replicas) < self._replicas:
             able = _least(draft.free(), self._is_unfit, self._rack_count(replicas))
             follower, *_ = _least(
-                self._holds.emptiest(partition, able),
+                self._replica_counts.emptiest(partition, able),
                 lambda member: sum(self._pairs[other, member] for other in replicas),
                 lambda member: self._successors[leader, member],
-                self._holds.cluster.__getitem__,
+                self._replica_counts.cluster.__getitem__,
                 partial(self._turn, partition),
             )
             replicas.append(follower)
-            self._holds.add(partition, follower)
+            self._replica_counts.add(partition, follower)
         self._pairs.update(permutations(replicas, 2))
         if draft.fixed == 1 < len(replicas):
             replicas[1:] = sorted(

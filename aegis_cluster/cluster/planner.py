@@ -99,7 +99,7 @@ class _TopicLoad(NamedTuple):
     """The logs of a topic, and how many of them each node holds and leads."""
 
     logs: list[LogId]
-    holds: Counter[NodeId]
+    replica_counts: Counter[NodeId]
     leads: Counter[NodeId]
 
 
@@ -152,7 +152,7 @@ class _Layout:
     def _count(self, log_id: LogId, node: NodeId, change: int) -> None:
         self._bytes[node] += change * self._weights[log_id]
         self._counts[node] += change
-        self._topic_of[log_id].holds[node] += change
+        self._topic_of[log_id].replica_counts[node] += change
         self._empties[node] += 0 if self._weights[log_id] else change
         held = self._held.setdefault(node, set())
         if change > 0:
@@ -209,8 +209,8 @@ class _Layout:
 
     def _stays_spread(self, log_id: LogId, source: NodeId, target: NodeId) -> bool:
         """Whether the move of a replica leaves its topic at least as even."""
-        holds = self._topic_of[log_id].holds
-        return holds[source] > holds[target]
+        replica_counts = self._topic_of[log_id].replica_counts
+        return replica_counts[source] > replica_counts[target]
 
     def _with_leader(self, logs: Iterable[LogId]) -> list[LogId]:
         """Return the logs that have a leader to copy from."""
@@ -228,7 +228,7 @@ class _Layout:
                 self._rack_count(log_id, source, node),
                 not self._table.may_lead(node),
                 node not in had_it,
-                self._topic_of[log_id].holds[node],
+                self._topic_of[log_id].replica_counts[node],
                 (self._bytes if self._weights[log_id] else self._empties)[node],
                 self._counts[node],
             ),
@@ -288,7 +288,9 @@ class _Layout:
         moves = -1
         while moves < (moves := self._moved.total()):  # one move may allow another
             for topic in self._topics:
-                self._level(topic.holds, partial(self._of_topic, topic), self._shift_replica, 1)
+                self._level(
+                    topic.replica_counts, partial(self._of_topic, topic), self._shift_replica, 1
+                )
             for shift in (self._shift_bytes, self._swap_bytes):
                 self._level(self._bytes, partial(self._weighted, heavy=True), shift)
             for load in (self._empties, self._counts):
@@ -427,7 +429,6 @@ class _Layout:
     def _spread_leaders(self, topic: _TopicLoad, logs: list[LogId]) -> None:
         """Even out the leaders of a topic, by changing those of these logs."""
         self._level(topic.leads, partial(self._led_by, logs), self._shift_leader, 1)
-        # A chain of changes that takes one leadership from a fuller node to an emptier one.
         while path := leveling_path(
             topic.leads, self._balanced_nodes, partial(self._other_leaders, logs)
         ):

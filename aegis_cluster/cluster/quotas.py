@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 def change_quotas(table: MetadataTable, changes: Sequence[QuotaChange]) -> SetQuotas | None:
     """Return the command that changes the quotas; None if nothing would change. Raises
     `Refused`."""
-    # Quotas need a cluster that has irreversibly upgraded ("finalized") to a release with them.
     if not versions.supports_feature(versions.QUOTAS, table.release):
         raise versions.not_finalized("Quotas", table.release)
     after: dict[Entity, Quota] = {}

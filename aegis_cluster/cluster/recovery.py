@@ -66,8 +66,7 @@ def recover(table: MetadataTable, choices: Iterable[Choice], now_ms: int) -> Rec
             )
         if not is_leap(last.term if last else 0, choice.term):
             raise Refused(f"{name} was recovered in the meantime. Run the command again.")
-        # The time and the next producer id when the log may last have lost entries.
-        lost = (last.lost_ms, last.first_producer) if last else (0, ProducerId(0))
+        lost = (last.data_loss_ms, last.first_producer) if last else (0, ProducerId(0))
         if choice.may_lose:
             lost = now_ms, table.next_producer_id
         offset = RecordOffset(max(choice.next_offset, last.next_offset if last else 0))

@@ -62,7 +62,7 @@ class NodeReplica(NamedTuple):
 class Survivors:
     """The replicas on the nodes that answer.
 
-    inventories: those of each node's shards (broker processes), in their order.
+    inventories: those of each node's shards, in their order.
     """
 
     def __init__(self, inventories: Iterable[tuple[NodeInfo, Sequence[ShardInventory]]]) -> None:
@@ -70,7 +70,6 @@ class Survivors:
         self.indexes: dict[Member, int] = {}
         """The index of the metadata in each node's first shard."""
         self.logs: defaultdict[LogId, list[NodeReplica]] = defaultdict(list)
-        # The highest offset that any reader is known to have reached in each log.
         self.positions: defaultdict[LogId, int] = defaultdict(int)
         self.is_ready = True
         for info, shards in inventories:
@@ -90,7 +89,6 @@ class Survivors:
 
     def damaged(self, log_id: LogId) -> set[Member]:
         """Return the members whose replica has records that may be worth salvaging."""
-        # An incomplete replica's log has moved away, or has not fully arrived.
         return {m for m, each in self.logs[log_id] if not (each.is_intact or each.is_incomplete)}
 
     def serves(self, log_id: LogId, term: int = 0) -> bool:

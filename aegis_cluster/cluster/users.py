@@ -1,7 +1,4 @@
-"""The controller's decisions about users and their tokens. They are pure functions.
-
-Each feature needs a finalized cluster: one that has irreversibly upgraded to a release with it.
-"""
+"""The controller's decisions about users and their tokens. They are pure functions."""
 
 from __future__ import annotations
 

@@ -37,7 +37,6 @@ async def serve(start: GatewayStart, tls: ReloadingTlsContext | None) -> None:
     server.gateway.brokers.watch()
     if tls is not None:
         server.gateway.tasks.start(tls.keep_renewed())
-    # The listeners besides the default one, each with an inherited socket.
     others = start.arguments.others
     sockets = {other.name: socket.socket(fileno=other.descriptor) for other in others}
     listening = [

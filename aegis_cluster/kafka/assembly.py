@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 def assemble(given: GatewayArguments) -> Server:
     """The server of a gateway and its client of the cluster, for the running event loop."""
     cluster = cluster_of(given)
-    # The listeners besides the default one, `FIRST_LISTENER`.
     others = {other.name: other.advertised for other in given.others}
     local_broker = Broker(given.node, {FIRST_LISTENER: given.advertised, **others})
     brokers = Brokers(local_broker, cluster, given.nodes[0])

@@ -1,7 +1,5 @@
 """The brokers: where Kafka clients reach the nodes, and which of the nodes are down.
 
-A gateway is the server that speaks the Kafka protocol for a node.
-
 The idea: each node registers the addresses of its gateway in the cluster's metadata, and each
 gateway finds out by itself which nodes answer, by a periodic probe (a *look*). A node is no broker
 if it has no gateway, or says that its gateway has fallen silent. What it leads is then served by
@@ -175,15 +173,15 @@ class Brokers:
         starts_until = self._cluster.now() + STARTING_S
         pauses = RetryDelays(FIRST_LOOKS, starts_until)
         try:
-            while not await self._look() and self._cluster.now() < starts_until:
+            while not await self._discover() and self._cluster.now() < starts_until:
                 await pauses.wait()
         finally:
             self._is_ready.set()
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
-            await self._look()
+            await self._discover()
 
-    async def _look(self) -> bool:
+    async def _discover(self) -> bool:
         """Ask all nodes. Returns whether it is known of all that are up where they are reached."""
         metadata = self._cluster.metadata
         if (local_reply := await self._ask_metadata(self.endpoint)) is not None:

@@ -1,6 +1,6 @@
 """The context of all request handlers: the gateway, and the caller.
 
-The gateway is the process that serves the Kafka protocol for a node. A handler looks like this:
+A handler looks like this:
 
     async def heartbeat(
         gateway: Gateway, caller: Caller, request: HeartbeatRequest

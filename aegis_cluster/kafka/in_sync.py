@@ -1,7 +1,7 @@
 """Which replicas of each partition have caught up with its leader.
 
-The idea: only leaders know that, so all shards (broker processes) are asked about the topics that
-clients have named, in the background.
+The idea: only leaders know that, so all shards are asked about the topics that clients have named,
+in the background.
 
 The rule it protects: a client that looks for the leaders of its topics never waits for this.
 """
@@ -88,7 +88,6 @@ class InSync:
         if topics is None:
             self._all_fresh_until = self._fresh_until
         for row in rows:  # the replicas of a new partition catch up before anybody asks again
-            # `report` is the leader's status of the partition.
             is_kept = row.report and row.report.high_watermark
             self._nodes[row.log] = row.in_sync, self._fresh_until + KEPT_S if is_kept else now
         self._nodes = {log: known for log, known in self._nodes.items() if now < known[1]}

@@ -1,8 +1,8 @@
 """Who leads each partition, and where this Kafka gateway sends the requests for it.
 
-The idea: only the shards (broker processes) with a replica know its leader, so these are asked
-whenever a client asks. Requests go to the own node, whose shard refuses what it does not lead. They
-go to another node only if this gateway stands in for that node's missing gateway.
+The idea: only the shards with a replica know its leader, so these are asked whenever a client asks.
+Requests go to the own node, whose shard refuses what it does not lead. They go to another node only
+if this gateway stands in for that node's missing gateway.
 
 The rule it protects: the leader epoch that clients get never goes back.
 
@@ -80,7 +80,7 @@ class LeaderCache:
         absence means that there is no such topic."""
         self._absent: dict[Link, float] = {}
         """Until when nobody waits for a link."""
-        self._rounds = SharedReads(gateway, self._look)
+        self._rounds = SharedReads(gateway, self._wait_for_leaders)
 
     async def topics(self, names: Sequence[str] | None) -> list[TopicInfo]:
         """Return those of the topics that exist now; None: all. Raises `Unavailable`."""
@@ -102,23 +102,23 @@ class LeaderCache:
             known[name] for name in (sorted(known) if names is None else names) if name in known
         ]
 
-    async def look(
+    async def refresh(
         self, names: Sequence[str] | None, timeout_s: float = ELECTION_S
     ) -> tuple[list[TopicInfo], dict[LogId, LeaderAndTerm]]:
         """Return the topics as `topics` does, and the leaders of those partitions that have one."""
         if names is not None and len(names) < MANY_TOPICS:
-            return await self._look(names, timeout_s)
+            return await self._wait_for_leaders(names, timeout_s)
         topics, leads = await self._rounds.join(names)
         wanted = None if names is None else set(names)
         return [info for info in topics if wanted is None or info.name in wanted], leads
 
-    async def _look(
+    async def _wait_for_leaders(
         self, names: Sequence[str] | None, timeout_s: float = ELECTION_S
     ) -> tuple[list[TopicInfo], dict[LogId, LeaderAndTerm]]:
         deadline = self._cluster.now() + timeout_s
         pauses = RetryDelays(ELECTION_PAUSES, deadline)
         while True:
-            topics, leads = await self._look_here(names)
+            topics, leads = await self._ask_nearest(names)
             await self._ask_replicas(topics, leads)
             logs = [partition.log_id for info in topics for partition in info.partitions]
             # Another lookup may have learned of a later term while this one waited.
@@ -139,7 +139,7 @@ class LeaderCache:
         if unknown:
             try:
                 await self._gateway.brokers.ready()
-                await self.look(sorted(unknown), 0)
+                await self.refresh(sorted(unknown), 0)
             except AegisError as error:
                 self._doubted -= unknown  # or each queued request would wait as long
                 return [error] * len(partitions)
@@ -212,7 +212,7 @@ class LeaderCache:
             self._routes[topic, partition] = route
         return route
 
-    async def _look_here(
+    async def _ask_nearest(
         self, names: Sequence[str] | None
     ) -> tuple[list[TopicInfo], dict[LogId, LeaderAndTerm]]:
         """Ask the own node, or any other if that one does not answer."""

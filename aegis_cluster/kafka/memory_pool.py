@@ -51,14 +51,14 @@ class MemoryPool:
         """Add what a connection holds more than before."""
         self.held += held
         self.unsent += unsent
-        if unsent < 0 and self.for_records():
+        if unsent < 0 and self.available_for_fetches():
             self._has_capacity.set()
         if held < 0 and self._waiting:
             self._admit()
 
     # ---- responses
 
-    def for_records(self) -> int:
+    def available_for_fetches(self) -> int:
         """Return the most bytes for the response to a fetch; 0: not even one batch."""
         return max(0, self.total // 2 - self.unsent) // _SHARES
 
@@ -70,7 +70,7 @@ class MemoryPool:
         """Wait until a response may have records, or for this time."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while not self.for_records():
+                while not self.available_for_fetches():
                     self._has_capacity.clear()
                     await self._has_capacity.wait()
 

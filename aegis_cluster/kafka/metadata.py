@@ -133,7 +133,7 @@ async def _all(gateway: Gateway, access: Access) -> list[MetadataResponseTopic]:
     """Tools ask for all topics, and often only once, so they wait for the replicas in sync."""
     in_sync = gateway.state(InSync)
     in_sync.renew()  # so that this wait is over by the end of an election
-    topics, leaders_by_log = await gateway.state(LeaderCache).look(None)
+    topics, leaders_by_log = await gateway.state(LeaderCache).refresh(None)
     await in_sync.wait()
     seen = (info for info in visible_topics(topics) if access.sees(Kind.TOPIC, info.name))
     return [_topic(gateway, info, leaders_by_log) for info in seen]
@@ -151,7 +151,7 @@ async def _named(
     refused = access.refused(Kind.TOPIC, (name for name in names if name is not None))
     # The cluster has its own name for `__consumer_offsets`; `kafka_topic_name` translates back.
     valid = native_topic_names(name for name in names if name and name not in refused)
-    topics, leaders_by_log = await leaders.look(valid)
+    topics, leaders_by_log = await leaders.refresh(valid)
     missing = sorted(set(valid) - {info.name for info in topics})
     creates = request.allow_auto_topic_creation and gateway.settings.create_topics
     if creates:
@@ -160,7 +160,7 @@ async def _named(
         missing = [name for name in missing if kafka_topic_name(name) not in refused]
     if missing and creates:
         await auto_create(gateway, creator, missing[:CREATED_MAX])
-        topics, leaders_by_log = await leaders.look(valid)
+        topics, leaders_by_log = await leaders.refresh(valid)
     if topics:
         gateway.state(InSync).renew(topics)
     answers: dict[str | bytes, MetadataResponseTopic] = {
@@ -307,7 +307,7 @@ async def _coordinators(
             gateway.cluster, gateway.cluster.deadline_in(METADATA_TIMEOUT_S), coordinator_topic
         )
         await gateway.brokers.ready()
-        _, leaders_by_log = await gateway.state(LeaderCache).look([coordinator_topic])
+        _, leaders_by_log = await gateway.state(LeaderCache).refresh([coordinator_topic])
     except AegisError as error:
         return [
             _no_coordinator(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error)) for key in keys

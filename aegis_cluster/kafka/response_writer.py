@@ -56,7 +56,6 @@ class ResponseWriter:
         # The descriptor of a closed transport may be that of another connection.
         while chunks and not transport.is_closing() and not transport.get_write_buffer_size():
             try:
-                # A vectored write, which takes a limited number of buffers (frames).
                 sent = system.write_parts(self._descriptor, list(islice(chunks, FRAMES_PER_CALL)))
             except OSError:  # the transport finds out whether the socket is full or broken
                 byte = bytes(chunks[0][:1])

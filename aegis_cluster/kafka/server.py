@@ -233,8 +233,6 @@ class Client(asyncio.Protocol):
         if self not in self._server.clients:
             return
         self.count_held()
-        # A connection is ahead if it needs no bytes now; `lacking` counts those of a partial
-        # request.
         may_read = self._may_write and not connection.is_ahead
         lacking = connection.lacking if may_read else 0
         may_read = self._pool.may_read(self, lacking) and may_read
@@ -259,9 +257,9 @@ class Client(asyncio.Protocol):
         if isinstance(call.request, ProduceRequest):
             self._writer.write(call.caller.version, call.request, partial(end, call))
         else:
-            self._server.gateway.tasks.start(self._carry_out(call, end))
+            self._server.gateway.tasks.start(self._handle_call(call, end))
 
-    async def _carry_out(self, call: KafkaCall, end: End) -> None:
+    async def _handle_call(self, call: KafkaCall, end: End) -> None:
         handler = self._server.handlers[type(call.request)]
         try:
             if not isinstance(call.request, BEFORE_LOGIN):
@@ -288,8 +286,7 @@ class Client(asyncio.Protocol):
         self.count_held()
         before = self._unsent_before
         self._unsent_before = self._unsent
-        # `for_records` is the memory that is left for fetch responses.
-        if 0 < before == self._unsent and not self._pool.for_records():
+        if 0 < before == self._unsent and not self._pool.available_for_fetches():
             self.drop(f"The client has read nothing for {GREETING_S:.0f} s, and others wait.")
         elif self._peer.user is None:
             self.drop(f"The client has not authenticated within {GREETING_S:.0f} s.")

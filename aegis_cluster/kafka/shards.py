@@ -1,4 +1,4 @@
-"""Splits a request about many partitions into one request for each shard (broker process)."""
+"""Splits a request about many partitions into one request for each shard."""
 
 from __future__ import annotations
 

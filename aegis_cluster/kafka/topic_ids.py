@@ -47,7 +47,6 @@ class TopicNames:
         self._metadata = gateway.cluster.metadata
         self._names: dict[bytes, str] = {}
         self._ids: dict[str, bytes] = {}
-        # The index in the metadata log at which the names were loaded.
         self._index = -1
         self._follower = ChangeCursor()  # a cursor in the list of changed topics
         self._read: WeakKeyDictionary[Peer, dict[str, tuple[bytes, float]]] = WeakKeyDictionary()

@@ -13,7 +13,7 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 from aegis_cluster.host import system
-from aegis_cluster.network.tcp_info import IS_KNOWN, TcpConnection
+from aegis_cluster.network.tcp_info import HAS_TCP_INFO, TcpConnection
 from aegis_cluster.network.zeromq import has_input
 
 if TYPE_CHECKING:
@@ -27,8 +27,7 @@ def follow(connections: dict[int, TcpConnection], event: int, descriptor: int) -
     """Apply an event of a monitor to the open connections of its socket."""
     if event == zmq.EVENT_DISCONNECTED:
         connections.pop(descriptor, None)
-    # `IS_KNOWN`: this system has TCP statistics.
-    elif IS_KNOWN and event in (zmq.EVENT_CONNECTED, zmq.EVENT_ACCEPTED):
+    elif HAS_TCP_INFO and event in (zmq.EVENT_CONNECTED, zmq.EVENT_ACCEPTED):
         with suppress(OSError):  # it is closed already
             connections[descriptor] = TcpConnection(descriptor)
 

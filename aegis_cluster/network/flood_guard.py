@@ -118,7 +118,7 @@ class FloodGuard:
         self.surplus: dict[int, float] = {}
         """The descriptors of connections that `serves` has refused, each with its closing time."""
         self._now_s = now_s
-        self._look_due_s = now_s
+        self._next_check_s = now_s
         events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
         self.monitor: zmq.Socket[bytes] = router.get_monitor_socket(events)
         self.monitor.set(zmq.LINGER, 0)
@@ -233,21 +233,21 @@ class FloodGuard:
 
     # ---- bytes in ZeroMQ's memory
 
-    def look(self, now_s: float, *, keep_closed: bool = False) -> list[str]:
+    def enforce_limits(self, now_s: float, *, keep_closed: bool = False) -> list[str]:
         """Close connections that exceed the limits, and return a sentence for the log about each.
         Call this often.
 
         keep_closed: whether the caller uses `closed`.
         """
         self._now_s = now_s
-        if now_s < self._look_due_s:
+        if now_s < self._next_check_s:
             return []
         self.shed(now_s)
         if not keep_closed:
             self._closed.clear()
         self._cut = {origin: until for origin, until in self._cut.items() if now_s < until}
         # With many connections, check less often: it takes about a microsecond for each.
-        self._look_due_s = now_s + max(READ_AHEAD_CHECK_MS, len(self._connections) / 4) / 1_000
+        self._next_check_s = now_s + max(READ_AHEAD_CHECK_MS, len(self._connections) / 4) / 1_000
         total = 0
         for descriptor, connection in list(self._connections.items()):
             if connection.parts:

@@ -1,8 +1,4 @@
-"""The settings that a gateway's process gets from its parent, as its only argument.
-
-A gateway serves Kafka or HTTP clients, and passes their requests to the shards, which are the
-nodes' worker processes.
-"""
+"""The settings that a gateway's process gets from its parent, as its only argument."""
 
 from __future__ import annotations
 

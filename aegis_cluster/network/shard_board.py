@@ -1,4 +1,4 @@
-"""A shared-memory table (board) of a node's worker processes (shards) and their heartbeats.
+"""A shared-memory table of a node's shards and their heartbeats.
 
 A shard notes here when its event loop has last turned (run an iteration).
 

@@ -13,7 +13,7 @@ from aegis_cluster.host import system
 
 T = TypeVar("T")
 
-IS_KNOWN: Final = system.counts_tcp_bytes()
+HAS_TCP_INFO: Final = system.counts_tcp_bytes()
 """Whether this system has these statistics."""
 
 
@@ -94,7 +94,7 @@ class PeerLiveness:
 
     def __init__(self, descriptor: int) -> None:
         self._connection: TcpConnection | None = None
-        if IS_KNOWN:
+        if HAS_TCP_INFO:
             with suppress(OSError):
                 self._connection = TcpConnection(descriptor)
 

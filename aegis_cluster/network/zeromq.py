@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.security.keys import NodeKeys
     from aegis_cluster.wire.protocol import WireBuffer
 
-FRAME_MS: Final = 60_000 if tcp_info.IS_KNOWN else 1_200
+FRAME_MS: Final = 60_000 if tcp_info.HAS_TCP_INFO else 1_200
 """libzmq's heartbeat timeout, which limits the time to receive one frame; see
 `tcp_info.PeerLiveness`."""
 FRAMING_BYTES: Final = 64

@@ -1,6 +1,6 @@
 """One node: its identity, its settings and the supervisor of its shard processes.
 
-Shards are the worker processes among which a node divides its partitions. A node's configuration
+A node's configuration
 file (`nodes/node-1.toml`) and its data directory determine what runs. The supervisor starts shard
 processes, restarts them and logs what happens to them. This package also has the commands that
 start and stop nodes on this machine. It never touches a partition's files or a shard's sockets. The

@@ -53,7 +53,7 @@ class ProcessExitLog:
         self._kills = self._group.memory_kills()
         self._last_kill_ms = 0
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Follow the kernel's count of kills. Call this about once a second."""
         with self._lock:
             if (kills := self._group.memory_kills()) > self._kills:
@@ -64,7 +64,7 @@ class ProcessExitLog:
         """Note the exit of a process. A negative code is a signal's number."""
         if code in _ASKED:
             return
-        self.look()
+        self.poll()
         if code == _SIGKILL and _now_ms() - self._last_kill_ms < _SAME_MOMENT_MS:
             self._add(Death(process, _now_ms(), "was killed for lack of memory", for_memory=True))
         elif code == _SIGKILL:
@@ -85,7 +85,6 @@ class ProcessExitLog:
             new.write_bytes(
                 msgspec.json.encode([*recent_process_exits(self._directory), death][-KEPT:])
             )
-            # If root has written the file, hand it to the owner of its directory.
             owners.give(new)
             new.replace(self._directory / DEATHS_NAME)
 

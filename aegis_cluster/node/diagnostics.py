@@ -35,7 +35,6 @@ def node_diagnostics(config: NodeConfig, *, is_embedded: bool = False) -> dict[s
 
     is_embedded: then nothing listens at the node's own address.
     """
-    # Shards are the node's broker processes.
     return {
         **machine_diagnostics(config.data, config.disk_warning_bytes),
         "shards": config.shards,
@@ -44,7 +43,6 @@ def node_diagnostics(config: NodeConfig, *, is_embedded: bool = False) -> dict[s
             "limit_bytes": config.memory_limit,
             "least_bytes": sizing.least_bytes(config.shards, config.gateway_count),
         },
-        # The node's listeners.
         "doors": [
             listener
             for listener in _listeners(config)
@@ -56,7 +54,6 @@ def node_diagnostics(config: NodeConfig, *, is_embedded: bool = False) -> dict[s
 def machine_diagnostics(directory: Path, warning_bytes: int | None = None) -> dict[str, Any]:
     """Return the diagnostics that need no configuration file. The directory need not exist yet."""
     wall_ms = time.time_ns() // 1_000_000
-    # Deaths are unexpected exits of the node's processes.
     diagnostics: dict[str, Any] = {
         "wall_ms": wall_ms,
         "is_clock_synchronised": system.is_clock_synchronised(),

@@ -58,7 +58,6 @@ class EmbeddedGateways:
 
         directory: the node's files, if the node is to run in the gateway's process.
         """
-        # `first_join_ms` is Kafka's initial rebalance delay of a consumer group.
         arguments = GatewayArguments(
             node=ONLY_NODE,
             nodes=(self.endpoints.control,),

@@ -92,7 +92,6 @@ def warnings_of(config: NodeConfig) -> Iterator[str]:
             yield f"HTTP from the proxy to {config.http} is not encrypted. Set `[node.tls]`."
     anything = "read and write everything"
     schemas = "read the metrics, and change and delete schemas"
-    # `serves_data` says whether HTTP clients may publish and read records.
     for key, name, at, acts in (
         ("http_users", "HTTP", config.http, anything if config.serves_data else schemas),
         ("kafka_users", "The Kafka listener", config.kafka, anything),
@@ -111,7 +110,6 @@ def warnings_of(config: NodeConfig) -> Iterator[str]:
 def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> GatewayArguments:
     """Return the arguments that all gateways of a node get."""
     others = [control_endpoint(*peer) for peer in config.others]
-    # Shards are the node's broker processes.
     plain = GatewayArguments(
         node=config.node_id,
         nodes=(config.endpoint, *others),

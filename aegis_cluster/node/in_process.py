@@ -120,7 +120,6 @@ class InProcessNode:
         belongs to a node of a larger cluster; `Corruption`; `StorageFailed`.
         """
         try:
-            # Root in another user's directory leaves the files to that user.
             gives_files = is_root_in_user_directory(str(self._directory))
             config, identity = self._take_directory(gives_files=gives_files)
             prepare_node_dir(RealDisk(), str(config.data), config.shards)
@@ -202,7 +201,6 @@ class InProcessNode:
             self.is_new = True
             write_identity(disk, directory, identity)
         elif gives_files:  # those that an earlier release has left
-            # Hand root's files to the owner, except the file system's own, such as lost+found.
             owners.chown_tree(directory, but=FILE_SYSTEM_ENTRIES)
         if not identity.is_only_initial_member or has_other_nodes(self._directory):
             raise _belongs_to_others(self._directory, identity.node)
@@ -308,7 +306,6 @@ def _lead(loop: ShardLoop) -> None:
     manager = loop.shard.manager
     for partition in list(manager.partitions.values()):
         partition.replica.campaign()
-        # Have the loop's next iteration process this partition.
         manager.due(partition)
 
 

@@ -50,7 +50,6 @@ class LeaseFile:
         result = self._table.apply(action, *lease, now_ms=now_ms, epoch=int(time.time()))
         if result.kind == REFUSED:
             raise NotReady("This directory has too many leases; release some.")
-        # `HELD`: another holder has the lease, so nothing was granted.
         if result.kind != HELD:
             self._save()
         return LeaseState(
@@ -71,7 +70,6 @@ class LeaseFile:
     def _save(self) -> None:
         new = self._path.with_suffix(".new")
         try:
-            # Files that root creates here go to the directory's owner.
             with owners.creating(new.parent):
                 new.parent.mkdir(0o700, exist_ok=True)
             with owners.creating(new):

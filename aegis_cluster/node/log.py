@@ -175,7 +175,6 @@ class NodeLog:
     def _open(self) -> BinaryIO:
         # Unbuffered, so that a written line is in the file even if this process is killed.
         file = self.path.open("ab", buffering=0)
-        # If root has written the file, hand it to the owner of its directory.
         owners.give(self.path)
         if self._takes_stderr:
             os.dup2(file.fileno(), _STDERR)

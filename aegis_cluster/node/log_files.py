@@ -88,7 +88,6 @@ def _of_path(path: Path) -> Target:
         return Target(_node_dir_above(path), segment=path)
     if _is_node_dir(path):
         return Target(path)
-    # The entry has the topic, partition and log id, which the directory's name encodes.
     entry = entry_from_directory(re.sub(r"^\d{6}-", "", path.name))
     if entry is None:
         raise ConfigError(
@@ -114,7 +113,6 @@ def _node_dir_above(path: Path) -> Path | None:
 
 
 def _replicas(node_dir: Path) -> list[LogFiles]:
-    # Each shard, a broker process of the node, has a list of its replicas.
     shards, _ = read_shards(str(node_dir))
     return replicas_of(str(node_dir), shards)
 
@@ -157,7 +155,7 @@ def unused(node_dir: Path | None) -> Iterator[None]:
 def inspect(target: Target, *, frames: bool = False) -> dict[str, Any]:
     """Return a report as plain values.
 
-    frames: also list every frame (log entry).
+    frames: also list every frame.
 
     Raises `CorruptLog`, `OSError`.
     """

@@ -72,7 +72,6 @@ def new_operator(config: NodeConfig) -> PublicKey | None:
     file = config.data / OPERATOR_NAME
     try:
         retry_with_reserve(RealDisk(), str(config.data), lambda: replace_pair(pair, file))
-        # If root has written the file, hand it to the owner of its directory.
         owners.give(file)
     except OSError as error:
         if error.errno not in NO_SPACE or not file.exists():
@@ -85,7 +84,6 @@ def operator_links(config: NodeConfig) -> LinkKeys | None:
     """Return the keys for requests to this node's own shards, or None if it has none. Raises
     `NotReady` before the node's first start, which stores the operator key."""
     if secrets := secrets_of(config):
-        # Derive the administrator's connection keys from the cluster's shared secret.
         return admin_links(secrets)
     if config.security.key is None:
         return None

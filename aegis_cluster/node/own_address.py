@@ -78,9 +78,7 @@ def require_no_original(config: NodeConfig, node_at: NodeAt, *, is_named: bool) 
         return
     if is_named and {*book.listed, *book.nodes.values()}.isdisjoint(config.others):
         return  # a copy of a whole cluster, which never meets its original
-    # A marker file records that an earlier start has found the original running.
     if not is_duplicate(disk, directory, config.name):
-        # The keys with which to connect to the original.
         links = operator_links(config) if config.has_secret else None
         if node_at(control_endpoint(*last), links, cluster_id_in(config.data)) != config.node_id:
             return

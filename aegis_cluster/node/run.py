@@ -6,8 +6,6 @@ number of shards may change, and the shards start.
 
 The rule it protects: no shard uses a directory that this process has not locked. The lock is lost
 if the directory is removed and created again while the node runs.
-
-A shard is one of the node's worker processes, and a journal is a shard's write-ahead log.
 """
 
 from __future__ import annotations
@@ -118,7 +116,6 @@ def run_node(
         load_identity(disk, config)
     else:
         _make_data_directory(config)
-    # Refuse a node that was decommissioned.
     require_member(config.data)
     lock = lock_directory(disk, directory)
     was_cut_short = _was_cut_short(config.data)
@@ -134,7 +131,6 @@ def run_node(
     stack.callback(log.close)
     say = partial(log.write, "supervisor")
     try:
-        # Records unexpected exits of the node's processes.
         deaths = ProcessExitLog(config.data)
         if was_cut_short:
             say(CUT_SHORT, "WARNING")
@@ -157,7 +153,6 @@ def run_node(
             is_named = config.name == written.name or written.id is not None
             # Refuse a copied directory whose original node still runs.
             require_no_original(config, node_at, is_named=is_named)
-        # A new key with which the supervisor authenticates to its own shards.
         operator = new_operator(config)
         links = operator_links(config)
         prepare_node_dir(disk, directory, config.shards)
@@ -172,7 +167,6 @@ def run_node(
             GatewayProcess(gateway, arguments, notify=partial(log.relay, gateway.name))
             for gateway in gateways_of(config)
         ]
-        # The cluster view is the process that keeps leases and the list of live nodes.
         command = view_command(config_file, identity, boot_id, board)
         supervisor = Supervisor(
             shards=config.shards,
@@ -185,7 +179,7 @@ def run_node(
             view=ViewProcess(command, [board.descriptor], notify=partial(log.relay, "view")),
             gateways=gateways,
             holds_files=lock.holds,
-            look=announce,
+            on_tick=announce,
             deaths=deaths,
             # Makes a directory that was restored from an old copy a new Raft member.
             renew=partial(

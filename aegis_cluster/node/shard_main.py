@@ -99,8 +99,6 @@ def open_shard(
     """Open the files of a shard, and create its loop and helper threads. The stack closes them all,
     and the sockets.
 
-    A shard is one of a node's broker processes.
-
     clients_remain: clients of the node's last run may still be alive.
     """
     disk = RealDisk()
@@ -132,7 +130,6 @@ def open_shard(
         first_nodes=identity.first_nodes,
         client_keys=sockets.client_keys,
         timeouts=Timeouts.of(config.election_timeout_ms, config.link_timeout_ms),
-        # `memory_share` scales caches and buffers down under a memory limit.
         memory_share=config.memory_share,
         leader_return_ms=config.leader_return_ms,
     )
@@ -162,7 +159,6 @@ def open_shard(
         else partial(write_address_book, store.disk, config.data),
     )
     after_workers.callback(loop.shard.events.close)
-    # `later` keeps delayed messages, and `producer_memory` the state of idempotent producers.
     after_workers.callback(loop.shard.later.close)
     after_workers.callback(loop.shard.producer_memory.scratch.close)
     return loop, workers
@@ -185,7 +181,6 @@ def _lead_what_is_alone(loop: ShardLoop) -> None:
     for partition in list(manager.partitions.values()):
         if partition.integrity.is_alone:
             manager.campaigns.want(partition)
-            # Have the loop's next iteration process this partition.
             manager.due(partition)
 
 
@@ -220,7 +215,6 @@ def run(
     stack = ExitStack()  # after an error, the process ends at once and closes nothing
     loop, _ = open_shard(stack, config, identity, shard, boot_id, sockets, supervisor=supervisor)
     if keys is not None:
-        # Also accept the client keys that are registered in the cluster's metadata.
         keys.issued = lambda: loop.shard.table.issued_keys
         keys.knows_all_issued = lambda: loop.shard.metadata.is_fresh
     signal.signal(signal.SIGTERM, lambda *_: loop.stop())
@@ -237,7 +231,6 @@ def run(
         f"with the public key {keys.own.public}" if keys else "without keys",
     )  # fmt: skip
     if supervisor is not None and board is not None:
-        # The board is shared memory, in which the supervisor sees this heartbeat.
         supervisor.send_heartbeat = partial(board.turned, shard)
     loop.run()
     stack.close()

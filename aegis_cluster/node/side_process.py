@@ -1,8 +1,5 @@
 """A process that runs beside the shards of a node: a gateway, or the cluster view.
 
-Shards are the node's worker processes, gateways serve Kafka and HTTP clients, and the view keeps
-leases and the list of live nodes.
-
 The idea: one thread starts it, copies its output to the log, and starts it again when it ends.
 
 The rules it protects:

@@ -1,4 +1,4 @@
-"""Decides when to start, restart, stop and kill the shards (worker processes) of a node.
+"""Decides when to start, restart, stop and kill the shards of a node.
 
 The idea: a plain object gets the time in milliseconds and reports about processes, and calls the
 supervisor's methods for every action. So every case of a crash or a stop can be tested without a
@@ -150,7 +150,7 @@ class Supervision:
         else:
             self._finish_step(now_ms)
 
-    def looked(self, shard: ShardId, stuck_ms: int, now_ms: int) -> None:
+    def shard_checked(self, shard: ShardId, stuck_ms: int, now_ms: int) -> None:
         """Report for how long this shard's loop has stood still; 0: it turns.
 
         A stuck shard is not killed: another process would wait for the same disk, and a paused one

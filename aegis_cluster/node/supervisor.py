@@ -38,7 +38,7 @@ STOP_SIGNALS: Final = system.signals("SIGTERM", "SIGINT", "SIGHUP")
 Signals that were ignored at the start stay ignored, so a node under `nohup` survives its terminal.
 """
 
-LOOK_MS: Final = 1_000
+CHECK_MS: Final = 1_000
 """The interval in ms between checks that the data directory exists and that no shard is stuck."""
 
 
@@ -53,7 +53,7 @@ class Supervisor:
     view: the process that tracks leases and live nodes.
     gateways: the processes that serve Kafka and HTTP clients.
     holds_files: whether this node still has the lock on its directory; if not, the node stops.
-    look: is called about once a second while it runs.
+    on_tick: is called about once a second while it runs.
     deaths: notes the processes that end by themselves.
     renew: gives a directory that was restored from an old copy a new member identity.
     """
@@ -69,7 +69,7 @@ class Supervisor:
         view: ViewProcess | None = None,
         gateways: Sequence[GatewayProcess] = (),
         holds_files: Callable[[], bool] = lambda: True,
-        look: Callable[[], None] = lambda: None,
+        on_tick: Callable[[], None] = lambda: None,
         deaths: ProcessExitLog | None = None,
         renew: Callable[[], None] = lambda: None,
     ) -> None:
@@ -81,7 +81,7 @@ class Supervisor:
         self._view = view
         self._gateways = gateways
         self._holds_files = holds_files
-        self._look = look
+        self._on_tick = on_tick
         self._deaths = deaths
         for process in (view, *gateways):
             if process is not None and deaths is not None:
@@ -125,22 +125,22 @@ class Supervisor:
             if self._core.phase is Phase.RUNNING and not self._holds_files():
                 self._core.give_up("the data directory was removed or replaced", _now_ms())
             if self._core.phase is Phase.RUNNING:
-                self._look()
+                self._on_tick()
                 if self._deaths is not None:
-                    self._deaths.look()
-                self._look_at_shards()
+                    self._deaths.poll()
+                self._check_stuck_shards()
             self._core.tick(_now_ms())
             if self._core.phase is Phase.ENDED:
                 return
             due_ms = self._core.due_in_ms(_now_ms())
-            event = self._inbox.get(LOOK_MS if due_ms is None else min(due_ms, LOOK_MS))
+            event = self._inbox.get(CHECK_MS if due_ms is None else min(due_ms, CHECK_MS))
             if event is not None:
                 event(_now_ms())
 
-    def _look_at_shards(self) -> None:
+    def _check_stuck_shards(self) -> None:
         if self._board is not None:
             for shard in self._board.shards:
-                self._core.looked(ShardId(shard), self._board.stuck_ms(shard), _now_ms())
+                self._core.shard_checked(ShardId(shard), self._board.stuck_ms(shard), _now_ms())
 
     def _exited(self, shard: ShardId, code: int, now_ms: int) -> None:
         if self._board is not None:
@@ -198,7 +198,6 @@ class Supervisor:
         inherited = {} if self._board is None else {"board": self._board.descriptor}
         with contextlib.ExitStack() as stack:
             if self._view is not None:
-                # The socket on which the shard sends requests to the view.
                 inherited["supervisor"] = stack.enter_context(self._view.open_line()).fileno()
             options = (f"--{name}-fd={number}" for name, number in inherited.items())
             return children.start_server([*command, *options], list(inherited.values()))

@@ -2,8 +2,8 @@
 
 The view is a table of live nodes and leases, which the Raft library pysyncobj replicates.
 
-The idea: one loop owns the sockets, pysyncobj and the load figures, and answers the requests of
-the node's shards (broker processes) in the native protocol.
+The idea: one loop owns the sockets, pysyncobj and the load figures, and answers the requests of the
+node's shards in the native protocol.
 
 The rule it protects: errors of the view are written to the log and to replies. What ends the
 process all the same, such as an abort in libzmq, ends nothing else.
@@ -158,7 +158,6 @@ class ViewHost:
         from aegis_cluster.node.view.transport import Setup
         from aegis_cluster.node.view.view import View
 
-        # `numbered_peers` are the peers whose positions in the list are their node ids.
         first = self._config.numbered_peers[:METADATA_VOTERS]
         identity = read_identity(ReadOnlyDisk(), str(self._config.data))
         # This node has found its cluster by itself, so positions in `peers` are not ids.

@@ -1,7 +1,5 @@
 """The messages between the supervisor and the view's process: requests of shards, and answers.
 
-The view keeps leases and the list of live nodes, and shards are the node's worker processes.
-
 Each packet begins with the number of the line (socket pair) on which the request came from its
 shard.
 """

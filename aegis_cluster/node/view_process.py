@@ -1,7 +1,6 @@
 """Runs the process of the cluster view (`view_host`), and connects the node's shards to it.
 
-The view keeps leases and the list of live nodes. A line is a socket pair to the view or to a shard,
-which is one of the node's broker processes.
+The view keeps leases and the list of live nodes. A line is a socket pair to the view or to a shard.
 
 The idea: clients cannot connect to the view itself, whose socket is for nodes. They ask any shard,
 and the shard asks over a pair of local sockets that it inherited (`open_line`). A thread of the

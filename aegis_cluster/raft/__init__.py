@@ -9,8 +9,8 @@ How a shell drives a `Replica`
 Start. Call `Replica(config, me, term=, vote=, log=RaftLog(...), membership=, membership_entries=,
 commit_index=, rng=random.Random(seed), damaged=)` with the state that storage recovered.
 `membership` is the one in effect at the start of the log (from the manifest or snapshot),
-`membership_entries` are the membership frames (encoded log entries) found in the log, committed or
-not. `rng` must differ between replicas.
+`membership_entries` are the membership frames found in the log, committed or not. `rng` must differ
+between replicas.
 
 Each round (iteration of the shell's loop). Pass the inbox to `receive(sender, message)`, call
 `propose`, `read_index` and so on, and call `tick()` if a tick is due (after a stall, pass the inbox
@@ -69,6 +69,4 @@ Recovery. After a majority is lost for good, call `take_over` on the most comple
 
 A `quiet` replica needs no ticks; any other input wakes it. Drive a replica from one loop, and never
 from inside one of its own calls.
-
-A shard is one of a node's broker processes.
 """

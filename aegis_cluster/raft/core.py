@@ -74,7 +74,7 @@ class Core:
         """The leader of the current term, if known."""
         self.previous_leader: Member | None = None
         """The last leader that this replica has followed, or itself after it has led."""
-        self.slowdown = 1
+        self.timeout_factor = 1
         """The factor by which the waits for other members are longer now; see `Replica.tick`."""
         self.damaged = damaged
         """Acknowledged data is missing, so the replica neither votes nor acknowledges."""

@@ -91,7 +91,7 @@ class LazyReplication:
         last_sent = LogIndex(progress.next_index - 1)
         waits = (
             self.slow_commits.ask_all_until <= log.last_index < last_sent + config.lazy_entries
-            and progress.next_index >= log.tail_first
+            and progress.next_index >= log.first_cached_index
             and log.bytes_between(last_sent, log.last_index) < config.lazy_bytes
         )
         self.holds_back |= waits

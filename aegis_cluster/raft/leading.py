@@ -7,11 +7,7 @@ The rules it protects: a leader counts replicas only for entries of its own term
 figure 8), and counts a replica, itself included, only for entries on that replica's disk. Only one
 membership change is in progress at a time, and none before the leader's own no-op is committed.
 Otherwise two leaders could each have an uncommitted change and form majorities without a common
-voter (the bug in the thesis's single-server change, raft-dev 2015).
-
-The shell is the caller that does all I/O, as the effects describe it. A quiet log is idle, and has
-stopped its heartbeats. With lazy replication, members that no majority needs get entries later.
-"""
+voter (the bug in the thesis's single-server change, raft-dev 2015)."""
 
 from __future__ import annotations
 
@@ -112,9 +108,11 @@ class Leadership:
     def _quorum_ticks(self) -> int:
         """The time for which a member counts as heard. Overload explains no lost links."""
         core = self._core
-        # `slowdown` is the factor by which overload lengthens the timeouts.
-        if core.slowdown > 1 and sum(v not in core.links_lost for v in core.voters) >= core.quorum:
-            return self._config.quorum_ticks * core.slowdown
+        if (
+            core.timeout_factor > 1
+            and sum(v not in core.links_lost for v in core.voters) >= core.quorum
+        ):
+            return self._config.quorum_ticks * core.timeout_factor
         return self._config.quorum_ticks
 
     def _is_established(self) -> bool:
@@ -133,8 +131,7 @@ class Leadership:
         return self.append(kind, size, None)
 
     def _uncommitted_bytes(self) -> int:
-        # `tail_first` is the first entry whose size is in memory.
-        after = max(self._core.commit_index, LogIndex(self._log.tail_first - 1))
+        after = max(self._core.commit_index, LogIndex(self._log.first_cached_index - 1))
         return self._log.bytes_between(after, self._log.last_index)
 
     def append_noop(self) -> None:
@@ -209,7 +206,10 @@ class Leadership:
         log = self._log
         last_index = log.last_index
         while progress.next_index <= last_index:
-            if progress.next_index < log.tail_first or progress.matched < log.tail_first - 1:
+            if (
+                progress.next_index < log.first_cached_index
+                or progress.matched < log.first_cached_index - 1
+            ):
                 # The sizes of these entries are not in memory, so only one append is sent at a
                 # time.
                 if not progress.in_flight:
@@ -233,7 +233,7 @@ class Leadership:
 
     def _probe_end(self, progress: MemberProgress) -> LogIndex:
         """Return the end of a probe, which is small because its start is a guess."""
-        if progress.next_index < self._log.tail_first:
+        if progress.next_index < self._log.first_cached_index:
             return LogIndex(progress.next_index - 1)
         return self._log.fit(progress.next_index, self._config.probe_bytes_max)
 
@@ -352,7 +352,7 @@ class Leadership:
                 progress.probe(LogIndex(progress.matched + 1))
                 self._replicate_soon()
             return
-        in_memory = progress.matched >= self._log.tail_first - 1
+        in_memory = progress.matched >= self._log.first_cached_index - 1
         # A new learner gets what was there before it one append at a time, so it can be slowed.
         is_new = matched < self._core.membership_index and progress.member not in self._core.voters
         progress.become(REPLICATE if in_memory and not is_new else ReplicationState.CATCH_UP)
@@ -460,7 +460,9 @@ class Leadership:
         if to == self._core.me or to not in self._core.voters:
             raise Misuse("leadership goes to another voter", to=to)
         self.successor = to
-        self._transfer_deadline = self._core.now + self._config.transfer_ticks * self._core.slowdown
+        self._transfer_deadline = (
+            self._core.now + self._config.transfer_ticks * self._core.timeout_factor
+        )
         self._active()
         self._push_transfer()
         return to
@@ -590,7 +592,7 @@ class Leadership:
 
     def _is_stalled(self, progress: MemberProgress) -> bool:
         """Whether a reply is overdue because a message was lost or the member's disk is slow."""
-        resend_ticks = self._config.resend_ticks * self._core.slowdown
+        resend_ticks = self._config.resend_ticks * self._core.timeout_factor
         return (
             progress.owes_answer()
             and progress.state is not ReplicationState.SNAPSHOT

@@ -47,8 +47,8 @@ class RaftLog:
         self._run_starts: list[LogIndex] = [index for index, _ in term_runs]
         self._run_terms: list[Term] = [term for _, term in term_runs]
         self.last_term: Term = self._run_terms[-1] if self._run_terms else previous_term
-        # _ends[i] = bytes of all entries from the tail's start through tail_first + i.
-        self.tail_first: LogIndex = LogIndex(last_index + 1)
+        # _ends[i] = bytes of all entries from the tail's start through first_cached_index + i.
+        self.first_cached_index: LogIndex = LogIndex(last_index + 1)
         self._ends: list[int] = []
         self._tail_base = 0
         self._check_runs()
@@ -139,7 +139,7 @@ class RaftLog:
     def _trim_tail(self, dropped: int) -> None:
         self._tail_base = self._ends[dropped - 1]
         del self._ends[:dropped]
-        self.tail_first = LogIndex(self.tail_first + dropped)
+        self.first_cached_index = LogIndex(self.first_cached_index + dropped)
 
     def truncate(self, from_index: LogIndex) -> None:
         """Remove the entries from `from_index` on."""
@@ -151,13 +151,13 @@ class RaftLog:
             self._run_starts.pop()
             self._run_terms.pop()
         self.last_term = self._run_terms[-1] if self._run_terms else self.previous_term
-        if from_index < self.tail_first:
+        if from_index < self.first_cached_index:
             self._forget_tail()
         else:
-            del self._ends[from_index - self.tail_first :]
+            del self._ends[from_index - self.first_cached_index :]
 
     def _forget_tail(self) -> None:
-        self.tail_first = LogIndex(self.last_index + 1)
+        self.first_cached_index = LogIndex(self.last_index + 1)
         self._ends.clear()
         self._tail_base = 0
 
@@ -174,8 +174,8 @@ class RaftLog:
         if upto == self.last_index:
             self._run_starts.clear()
             self._run_terms.clear()
-        if self.tail_first < self.first_index:
-            self._trim_tail(self.first_index - self.tail_first)
+        if self.first_cached_index < self.first_index:
+            self._trim_tail(self.first_index - self.first_cached_index)
 
     def reset(self, index: LogIndex, term: Term) -> None:
         """Replace the log by a snapshot up to and including `index`."""
@@ -191,10 +191,10 @@ class RaftLog:
         return self._end_of(upto) - self._end_of(after)
 
     def _end_of(self, index: LogIndex) -> int:
-        position = index - self.tail_first
+        position = index - self.first_cached_index
         if position >= 0:
             return self._ends[position]
-        invariant(position == -1, "size no longer known", index=index, tail=self.tail_first)
+        invariant(position == -1, "size no longer known", index=index, tail=self.first_cached_index)
         return self._tail_base
 
     def fit(self, first: LogIndex, bytes_max: int) -> LogIndex:
@@ -202,4 +202,4 @@ class RaftLog:
         limit = self._end_of(LogIndex(first - 1)) + bytes_max
         if not self._ends or self._ends[-1] <= limit:
             return self.last_index
-        return LogIndex(self.tail_first + bisect_right(self._ends, limit) - 1)
+        return LogIndex(self.first_cached_index + bisect_right(self._ends, limit) - 1)

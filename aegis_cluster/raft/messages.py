@@ -1,8 +1,5 @@
 """The messages between replicas of one log, and the entries that they name.
 
-The core is the Raft state machine, and the shell is its caller, which does all I/O. A frame is an
-entry as the shell encodes it.
-
 The idea: every message is a value with the sender's term, so a receiver recognises old
 messages (Raft §5.1). Messages refer to entries by index and term; the core never sees the bytes of
 an entry.

@@ -84,7 +84,7 @@ class Replica(Core):
         """
         if self.quiet:
             return
-        self.slowdown = self.config.busy_factor if has_long_timeouts else 1
+        self.timeout_factor = self.config.busy_factor if has_long_timeouts else 1
         self.now += 1
         if self.leadership is not None:
             self.leadership.tick()
@@ -254,7 +254,9 @@ class Replica(Core):
     def _tick_election(self) -> None:
         if self.role is Role.CANDIDATE and self.me not in self._votes:
             return  # its own vote is not on disk yet, so no other voter was asked
-        if self.now % self.slowdown and (self.role is Role.CANDIDATE or not self.lacks_leader):
+        if self.now % self.timeout_factor and (
+            self.role is Role.CANDIDATE or not self.lacks_leader
+        ):
             return
         self._elapsed += 1
         if self._elapsed >= self._timeout:

@@ -61,9 +61,9 @@ class ReloadingTlsContext(ssl.SSLContext):
         """Never returns. The files are read in a thread, because their disk may stall."""
         while True:
             await asyncio.sleep(LOOK_S)
-            await asyncio.to_thread(self.look)
+            await asyncio.to_thread(self.reload_if_changed)
 
-    def look(self) -> None:
+    def reload_if_changed(self) -> None:
         """Use the files if they have changed, and have then stayed the same since the last look."""
         before = self._seen
         self._seen = _contents(self._files)

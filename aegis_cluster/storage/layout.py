@@ -1,4 +1,4 @@
-"""The division of a node's logs among its shards (worker processes), and changes of it.
+"""The division of a node's logs among its shards, and changes of it.
 
 The idea: segments belong to the node and not to a shard; only journals and checkpoints belong to
 shards. To change the number of shards, every old shard is recovered, which empties its journal.
@@ -155,7 +155,6 @@ def write_layout(disk: Disk, node_dir: str, shards: int, logs: Sequence[LogState
 
 def _write_shard(disk: Disk, directory: str, state: CheckpointState) -> None:
     disk.make_dir(directory)
-    # Checkpoints alternate between two files, the slots.
     file = disk.open(f"{directory}/{SLOT_NAMES[slot_of(state.sequence)]}", create=True)
     file.pwrite(encode_checkpoint(state), 0)
     file.fdatasync()

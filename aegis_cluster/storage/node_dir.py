@@ -1,4 +1,4 @@
-"""Prepares a node's directory for the shards (worker processes) that are about to start.
+"""Prepares a node's directory for the shards that are about to start.
 
 The idea: the number of shards may differ between starts, but journals and checkpoints belong to
 shards. So the supervisor calls `prepare_node_dir` once, before any shard starts. `recovery` does
@@ -34,7 +34,6 @@ def prepare_node_dir(
     of shards cannot be determined.
     """
     try:
-        # On a full disk, this frees some of the space that the shards have reserved.
         retry_with_reserve(disk, node_dir, partial(_prepare, disk, node_dir, shards, limits))
     except OSError as error:
         raise StorageFailed(
@@ -44,7 +43,6 @@ def prepare_node_dir(
 
 def _prepare(disk: Disk, node_dir: str, shards: int, limits: StoreLimits | None) -> None:
     make_node_dirs(disk, node_dir)
-    # Completes or undoes an interrupted change of the number of shards.
     finish_change(disk, node_dir)
     old = settle_layout(disk, node_dir)
     if old == shards:

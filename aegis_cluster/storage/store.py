@@ -129,7 +129,6 @@ class ShardStore:
                 shorten_journals(files, limits, disk.reserve)
         recovered = recover_shard(files, self.cache)
         self.rounds.synced_round = files.rounds.round_max
-        # The two files between which checkpoints alternate.
         files.slots.prepare()
         self.rounds.opened_journal = open_journal(files, limits)
         for replica in recovered:
@@ -144,7 +143,7 @@ class ShardStore:
             )
         self.checkpoints.start(files.slots, files.checkpoint.sequence, (shard, shards))
         remove_marker(disk, files.directory)  # only now, when a checkpoint has replaced it
-        self.space.look(self._clock_ms())
+        self.space.refresh(self._clock_ms())
         return recovered
 
     def recovered(self, log_id: LogId) -> RecoveredLog:
@@ -255,8 +254,8 @@ class ShardStore:
     # ---- staging
 
     def append(self, log_id: LogId, frames: Sequence[bytes]) -> None:
-        """Stage frames (log entries) that follow the log's end. They are readable at once and
-        durable after a round."""
+        """Stage frames that follow the log's end. They are readable at once and durable after a
+        round."""
         self.append_framed(log_id, [*map(framed, frames)])
 
     def append_framed(self, log_id: LogId, frames: list[Framed]) -> None:

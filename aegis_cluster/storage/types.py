@@ -3,7 +3,7 @@
 The idea: all inputs and results of the package are plain immutable values, so tests, the simulator
 and the broker can compare them.
 
-A shard is one of a node's broker processes. Its logs share one write-ahead log, the journal.
+Its logs share one write-ahead log, the journal.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NO_HARD_STATE: Final = HardState(Term(0), None)
 
 
 class LogPoint(NamedTuple):
-    """The state of a log just after one of its frames (log entries)."""
+    """The state of a log just after one of its frames."""
 
     index: LogIndex  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
     """The index of that frame; 0 before the first."""

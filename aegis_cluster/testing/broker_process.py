@@ -23,7 +23,6 @@ def main(argument: str) -> None:
         Path(given.directory),
         durability="memory",
         on_failed=lambda _: os.kill(os.getpid(), signal.SIGTERM),
-        # The node's sockets for control requests and for records, which clients connect to.
         listens_also=OneNodeEndpoints(given.nodes[0], given.data),
     )
     with closing(node):

@@ -1,8 +1,4 @@
-"""Inspects the replicas of a simulated cluster after all faults: have they reached the same end?
-
-`Operations` finds the logs and their replicas, and `Plan` has the run's settings. A quiet replica
-has stopped its heartbeats, and `History.gone` lists the reads that were before the log start.
-"""
+"""Inspects the replicas of a simulated cluster after all faults: have they reached the same end?"""
 
 from __future__ import annotations
 
@@ -70,7 +66,6 @@ def flow_control_us(operations: Operations, nodes: Sequence[SimulatedNode], plan
         ]
         backlog = max(backlog, max(sizes, default=0) - min(sizes, default=0))
     appends = 2 * backlog // plan.raft.append_bytes_max
-    # A node's `traits` are the simulated properties of its machine, such as the time of an fsync.
     return appends * 3 * max(node.traits.sync_us for node in nodes)
 
 

@@ -60,8 +60,6 @@ class KafkaBroker:
         return self._http
 
 
-# An engine is the native client. In a shared data directory, one process runs an embedded node, and
-# the engines of all others connect to that node.
 class _OnlyEngine(engine.StreamingEngine):
     """The engine of the broker's node. It acts as one on a shared directory."""
 
@@ -97,10 +95,8 @@ def kafka_broker(*, directory: Path | None = None, **keywords: Any) -> Iterator[
             http = gateways.start(Gateway("http", HTTP_MODULE, HostPort("127.0.0.1", 0)))
         gateways.wait()
         brokers_at(address, START_S)
-        # The node has one socket for records, and this one for all other requests.
         control = gateways.endpoints.control
         only = _OnlyEngine(OneNodeRoutes(*gateways.endpoints), control, address)
-        # While the directory is `served`, `connect()` with its path reaches this node.
         with served(data, gateways.endpoints), sync.StreamingEngine(only) as blocking:
             options.create_in(blocking)
             yield KafkaBroker(

@@ -131,8 +131,6 @@ def kafka_cluster(*, directory: Path | None = None, **keywords: Any) -> Iterator
                 ClusterBroker(node_id, address, keeper)
                 for node_id, address in enumerate(started["kafka"], start=1)
             )
-            # The engine is the blocking native client, and `async_object_of` returns its asyncio
-            # client.
             with StreamingEngine.connect(started["nodes"], config=StreamingConfig()) as engine:
                 options.create_in(engine)
                 servers = ",".join(started["kafka"])

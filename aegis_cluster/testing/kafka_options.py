@@ -74,10 +74,9 @@ class KafkaOptions(Options):
 
     @property
     def settings(self) -> KafkaSettings:
-        # `plain_value` returns an option as it was parsed, here in milliseconds.
         return KafkaSettings(self.create_topics, self.partitions, plain_value(self, "first_join"))
 
     def create_in(self, engine: StreamingEngine) -> None:
-        """Create the topics through the native client (the engine)."""
+        """Create the topics through the native client."""
         for name, options in plain_value(self, "topics", {}).items():
             engine.create_topic(name, **{"partitions": self.partitions, **options})

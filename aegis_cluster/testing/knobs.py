@@ -1,7 +1,4 @@
-"""Replaces constants of the product during a simulation, so that short runs reach its limits.
-
-The `Plan` holds the settings that the run's seed has chosen.
-"""
+"""Replaces constants of the product during a simulation, so that short runs reach its limits."""
 
 from __future__ import annotations
 
@@ -70,8 +67,6 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
 
     They are not `Final`, since compiled modules do not look up the value of a `Final` name.
     """
-    # The time after which a node accepts a jump of its wall clock.
-    # The number of log entries (frames) between two snapshots.
     wanted: list[tuple[ModuleType, str, object]] = [
         (machine_clock, "DOUBT_TIMEOUT_MS", plan.wall_patience_ms),
         (last_snapshot, "SNAPSHOT_FRAMES", plan.snapshot_frames),
@@ -85,7 +80,6 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
         ]
     if plan.producers_known:
         wanted += [(producers, "PRODUCERS_MAX", plan.producers_known)]
-    # Makes partitions move the state of idle producers to their archives early.
     if plan.slice_rows or plan.producers_known:
         wanted += [
             (producer_archive, "PAGE_PRODUCERS", 3),

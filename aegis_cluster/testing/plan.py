@@ -2,10 +2,7 @@
 
 The idea, from FoundationDB and TigerBeetle: the seed also chooses the configuration, and many runs
 allow only some kinds of faults. So the system recovers from time to time, and rare combinations
-appear. A plan is plain data, which a test can change before it runs it.
-
-A shard is a worker process of a node, and its journal is its write-ahead log.
-"""
+appear. A plan is plain data, which a test can change before it runs it."""
 
 from __future__ import annotations
 

@@ -63,7 +63,6 @@ def _folders() -> list[Path]:
 def _version(folder: Path) -> int:
     """The major version of the server in a directory; 0 if the user who would run it cannot."""
     try:
-        # `runner()` has the arguments that choose the user who runs the server's programs.
         result = subprocess.run(
             [folder / "postgres", "--version"],
             check=True, capture_output=True, text=True, cwd="/", **runner(),

@@ -91,14 +91,12 @@ class Simulation:
         self.history = History(expires=plan.expires)
         self.topic = LoadTopic("numbers")
         self.report = Report(seed)
-        # Suspends the jobs of the nodes' helper threads at random lines.
         self.interruptions = ThreadPreemption(
             self.scheduler, random.Random(f"threads {seed}"), plan.interrupted
         )
         self.nodes = self._make_nodes()
         for node in self.nodes:
             node.run_job = self.interruptions.run
-        # The operator's view of the cluster: its logs, leaders and members.
         self.operations = Operations(self.nodes, self.topic)
         self.adversary = FaultScheduler(
             plan=self.plan,
@@ -108,7 +106,6 @@ class Simulation:
             nodes=self.nodes,
             operations=self.operations,
         )
-        # Creates the simulated processes of clients.
         self.programs = Programs(
             self.scheduler, self.network, random.Random(f"programs {self.seed}")
         )
@@ -146,22 +143,20 @@ class Simulation:
             self.plan.nodes,
             self._generator,
             self.node_kind,
-            # The broker processes of each node.
             shards=self.plan.shards,
             scheduler=self.scheduler,
             network=self.network,
             limits=self.plan.limits,
-            # The release whose formats the cluster writes.
             finalized=self.plan.finalized,
-            on_turn=self.look,
+            on_turn=self.check_turn,
         )
         for node, traits in zip(nodes, self.plan.machines, strict=False):
             node.traits = traits
         return nodes
 
-    def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
+    def check_turn(self, node: SimulatedNode, process: SimulatedProcess) -> None:
         """Check the invariants after one iteration of a process's loop."""
-        self.watch.look(node, process)
+        self.watch.check_turn(node, process)
 
     def _new_workload(self, name: str) -> Workload:
         rng = random.Random(f"workload {name} {self.seed}")
@@ -172,7 +167,6 @@ class Simulation:
 
     def run(self) -> Report:
         """Run both stages. Errors of the cluster are reported, not raised."""
-        # Knobs override constants of the product; `surroundings` patches clocks and randomness.
         of_workloads = [knob for workload in self.workloads.values() for knob in workload.knobs]
         try:
             with patched([*knobs(self.plan), *of_workloads]), self.programs.surroundings:
@@ -260,10 +254,10 @@ class Simulation:
         if plan.events:
             self._make_topic(self.events, partitions=1, kind=EVENT_STORE)
         for name, workload in self.workloads.items():
-            if not self._do(workload.prepare, workload, BOOTSTRAP_US):
+            if not self._run_step(workload.prepare, workload, BOOTSTRAP_US):
                 self.report.fail(Verdict.LIVENESS, [f"the workload {name} could not be prepared"])
 
-    def _do(
+    def _run_step(
         self,
         part: Callable[[StreamingEngine], Coroutine[Any, Any, None]],
         workload: Workload,
@@ -390,7 +384,6 @@ class Simulation:
         if self.transactions is not None:
             self.transactions.stop_faults()
         for workload in self.workloads.values():
-            # `calm` ends the faults of the workload's own processes.
             if workload.longer_us:
                 self.scheduler.after(workload.longer_us, workload.calm)
             else:
@@ -415,9 +408,9 @@ class Simulation:
             self._end_workload(name, workload)
         self._read_back(max(deadline_us, self.scheduler.now_us + READ_US))
         self._expire()
-        self._look_for_leftovers()
+        self._check_leftovers()
 
-    def _look_for_leftovers(self) -> None:
+    def _check_leftovers(self) -> None:
         """Check that idle clients hold no tasks, requests or messages."""
         if self.report.verdict is not Verdict.OK:
             return
@@ -443,7 +436,6 @@ class Simulation:
                 self._stuck(what)
                 return
             run.stop()
-        # Ends the processes of the transactional clients.
         run.go()
         repeats = self.network.repeats
         self.network.repeats = None
@@ -483,7 +475,7 @@ class Simulation:
 
     def _end_workload(self, name: str, workload: Workload) -> None:
         """Finish a workload, and let all of its processes end."""
-        if not self._do(workload.finish, workload, 2 * self.plan.heal_us):
+        if not self._run_step(workload.finish, workload, 2 * self.plan.heal_us):
             self._stuck(f"the workload {name} does not come to its end")
             return
         workload.leave()

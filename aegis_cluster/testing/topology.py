@@ -154,7 +154,6 @@ class TopologyTestDriver:
             partition,
             self._stores[topic, partition],
             on_error=self._settings.on_error,
-            # The upstream tasks that write to this topic, if it is a repartition topic.
             writers=self._layout.writers(topic),
             max_ahead_ms=self._settings.max_ahead_ms,
             ordered=self._layout.ordered,
@@ -222,7 +221,6 @@ class TopologyTestDriver:
         self._idle_ms = 0
         by_partition: dict[int, _InputBatch] = {}
         for key, value, time, given in rows:
-            # `marks` are the headers that record the key's type.
             name, marks = encode_key(key)
             chosen = 0 if name is None else partition_for(name, self._partitions)
             number = chosen if partition is None else partition
@@ -365,7 +363,6 @@ class TopologyTestDriver:
 
     def _join_held(self) -> bool:
         """Move all sources past the records that wait for a join. Returns whether any has moved."""
-        # `wanted` is the stamp that all sources must reach before a task's held records are joined.
         self._reach(max(task.wanted for task in self._tasks.values()))
         return bool(self._waiting)
 

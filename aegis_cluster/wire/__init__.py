@@ -5,7 +5,6 @@ error: CorruptRecord for stored data, InvalidBatch or MessageTooLarge for a clie
 PeerViolation for a message from a peer or client. Memory is bounded on any input, and golden files
 prove that old bytes still read.
 
-Storage and the data path need only frames (Raft log entries) and headers (`frame`, `layout`,
-`crc`). Clients also use records, compression and payloads (`batch`, `records`, `compression`,
-`payload`).
+Storage and the data path need only frames and headers (`frame`, `layout`, `crc`). Clients also use
+records, compression and payloads (`batch`, `records`, `compression`, `payload`).
 """

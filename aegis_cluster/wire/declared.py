@@ -1,7 +1,7 @@
 """Finds where a JSON value has types that JSON lacks, such as decimals, UUIDs and times.
 
-The declaration comes from a JSON Schema, or from a change event in a feed (a CDC topic). `Types` is
-a tree with the shape of the value, whose leaves are type names from `TYPES`.
+The declaration comes from a JSON Schema, or from a change event in a feed. `Types` is a tree with
+the shape of the value, whose leaves are type names from `TYPES`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The annotation of an event store's frame: the streams of its events, and their versions.
 
-A frame is a Raft log entry with one record batch, and its annotation is metadata beside the batch.
-The leader chooses the versions and writes them there, so the broker never decodes a batch. Records
-follow the order of the streams: first all events of the first stream, then those of the second, and
-so on.
+A frame's annotation is metadata beside its batch. The leader chooses the versions and writes them
+there, so the broker never decodes a batch. Records follow the order of the streams: first all
+events of the first stream, then those of the second, and so on.
 
 The frame of a transaction may also list streams without events, whose version the transaction
 depends on. Its versions are valid only if a commit marker follows, whose annotation names the

@@ -1,10 +1,10 @@
 """Reads and writes the notes that a CDC connector appends to its writer name.
 
-Each partition of a feed (a CDC topic) stores its position in the source database and the name of
-its writer. Notes in that name say where the feed was restored from a backup (`@`), where a
-connector without notes last ran (`~`), at which offset the feed was consistent (`=`), and which
-catalog of table definitions applies (`^`). Every connector keeps the note of a restore, since the
-source and the databases that mirror it may be ahead of a restored feed.
+Each partition of a feed stores its position in the source database and the name of its writer.
+Notes in that name say where the feed was restored from a backup (`@`), where a connector without
+notes last ran (`~`), at which offset the feed was consistent (`=`), and which catalog of table
+definitions applies (`^`). Every connector keeps the note of a restore, since the source and the
+databases that mirror it may be ahead of a restored feed.
 """
 
 from __future__ import annotations

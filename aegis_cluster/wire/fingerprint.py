@@ -1,4 +1,4 @@
-"""Fingerprints, which distinguish frames (Raft log entries) that have had the same offsets.
+"""Fingerprints, which distinguish frames that have had the same offsets.
 
 A restore, a recovery or a disk's snapshot takes a log back, and offsets and terms then repeat.
 A fingerprint is a number of 63 bits, so it fits a column of any database:

@@ -1,4 +1,4 @@
-"""The gap: one frame (Raft log entry) in the place of a run of frames removed by compaction.
+"""The gap: one frame in the place of a run of frames removed by compaction.
 
 The idea: a gap has the index, term, time and chain (the hash over all frames so far) of the last
 frame of its run. So the next frame follows it as it followed that one, and everybody who walks a

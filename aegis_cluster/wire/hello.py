@@ -1,8 +1,4 @@
-"""The handshake that opens a link (a connection), and the negotiation of its protocol version.
-
-A sender is a client or a shard, which is one broker process of a node. A cluster is finalized at a
-release once the upgrade to it can no longer be rolled back.
-"""
+"""The handshake that opens a link (a connection), and the negotiation of its protocol version."""
 
 from __future__ import annotations
 

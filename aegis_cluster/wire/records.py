@@ -131,7 +131,7 @@ class RecordColumns:
     _headers: list[Headers] | None
     """The headers; None if no record has any. Records may share a list, so none is changed."""
     annotation: bytes = b""
-    """The metadata in the batch's frame (its Raft log entry), if the reader has set it."""
+    """The metadata in the batch's frame, if the reader has set it."""
     base_offset: int = 0
     """The batch's first offset, even if that record was removed."""
     appended_ms: int | None = None

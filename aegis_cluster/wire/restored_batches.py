@@ -21,7 +21,7 @@ from aegis_cluster.wire.layout import (
 )
 from aegis_cluster.wire.records import NO_TIMESTAMP
 
-RESTORING: Final = ProducerId(0)
+RESTORE_PRODUCER_ID: Final = ProducerId(0)
 SEQUENCES: Final = 2**31
 BATCHES_MAX: Final = 256
 """The most batches in one request."""
@@ -37,7 +37,7 @@ def as_restored(batch: bytes) -> bytes:
         batch,
         header._replace(
             attributes=header.attributes & ~TRANSACTIONAL_BIT,
-            producer_id=RESTORING,
+            producer_id=RESTORE_PRODUCER_ID,
             producer_epoch=0,
             base_sequence=header.base_offset % SEQUENCES,
         ),
@@ -49,6 +49,6 @@ def empty_batches(first: int, end: int) -> Iterator[bytes]:
     for offset in range(first, end, _OFFSETS_MAX):
         head = (offset, BATCH_HEADER_BYTES - BATCH_LENGTH_END, 0, MAGIC, 0, 0)
         delta = min(end - offset, _OFFSETS_MAX) - 1
-        producer = (RESTORING, 0, offset % SEQUENCES)
+        producer = (RESTORE_PRODUCER_ID, 0, offset % SEQUENCES)
         header = BatchHeader(*head, delta, NO_TIMESTAMP, NO_TIMESTAMP, *producer, 0)
         yield with_header(b"", header)

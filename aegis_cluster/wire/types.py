@@ -1,7 +1,7 @@
 """The table of the types that JSON lacks, and their text.
 
-Payloads, keys, feeds (CDC topics), state, sinks and SQL all take these types. In JSON such a value
-is text, and its type is declared beside the JSON: by a header, a schema or a feed's envelope.
+Payloads, keys, feeds, state, sinks and SQL all take these types. In JSON such a value is text, and
+its type is declared beside the JSON: by a header, a schema or a feed's envelope.
 
 The rule it protects: text becomes another type only where that is declared, never by its looks.
 """

@@ -110,7 +110,7 @@ class Life:
 
     def begin(self, step: str) -> None:
         """Name what happens from now on, for the findings and the report."""
-        self._look_at_nodes()
+        self._check_exits()
         self._step = step
         self.acts.append(f"day {self.world.now / DAY_S:.1f}: {step}")
 
@@ -250,7 +250,7 @@ class Life:
         ends = (end.partition(" shard 0: ")[2] for end in node.ends[self._ends[node] :])
         return [why for why in ends if why]
 
-    def _look_at_nodes(self) -> None:
+    def _check_exits(self) -> None:
         """Judge the ends of shards and gateways. A shard may stop when a write finds no space, but
         has to stay up after its next start."""
         for node in self._ends:

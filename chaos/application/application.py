@@ -114,7 +114,7 @@ class Application:
 
     def _is_open(self, feature: Feature, began: float) -> bool:
         """Look at a result. Returns whether it is wrong, and still has time to become right."""
-        wrong = _look_at(feature)
+        wrong = _try_differences(feature)
         if not wrong:
             return False
         finding = self.finding(feature.name, ", ".join(wrong), str([*wrong.values()]))
@@ -167,7 +167,7 @@ class Application:
             self._give_up(reader)
 
 
-def _look_at(feature: Feature) -> dict[str, list[int]]:
+def _try_differences(feature: Feature) -> dict[str, list[int]]:
     try:
         return differences(feature)
     except (AegisError, sqlite3.OperationalError) as error:

@@ -47,8 +47,8 @@ class BackupWatch(ReplicaWatch):
         self.turn = 0
         self._shown: defaultdict[LogId, list[int]] = defaultdict(lambda: [0])
 
-    def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
-        super().look(node, process)
+    def check_turn(self, node: SimulatedNode, process: SimulatedProcess) -> None:
+        super().check_turn(node, process)
         self.turn += 1
         partitions = process.shard.manager.partitions if process.shard is not None else {}
         for log_id, partition in partitions.items():

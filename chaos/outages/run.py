@@ -140,7 +140,7 @@ class Run:
         )
 
     def _behind(self, since: float) -> Callable[[], Awaitable[list[str]]]:
-        async def look() -> list[str]:
+        async def find_problems() -> list[str]:
             for name, producer in self._producers.items():
                 news = producer.deliveries[self._heard[name] :]
                 self._heard[name] += len(news)
@@ -149,7 +149,7 @@ class Run:
                         self._progress.note(name, delivery.partition, delivery.at, delivery.at)
             return self._progress.behind(since)
 
-        return look
+        return find_problems
 
     async def _unbalanced(self) -> list[str]:
         """What keeps the next fault from hitting a node that leads a part of everything."""

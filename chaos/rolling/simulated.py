@@ -93,10 +93,14 @@ class RolledProcess(SimulatedProcess):
             note_release=node.note_release,
         )
 
+    def read_later(self, job: Any, done: Any) -> None:
+        """Accept the name that `run_in_thread` has in the releases up to 0.6."""
+        self.run_in_thread(job, done)
+
     def compact_later(self, job: Any, done: Any) -> None:
         compact = module(self.node.release, "broker.maintenance.compaction").compact_here
         store = self._running.store
-        self.read_later(lambda: compact(store, job), done)
+        self.run_in_thread(lambda: compact(store, job), done)
 
 
 class RolledNode(SimulatedNode):

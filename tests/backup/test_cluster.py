@@ -331,7 +331,9 @@ def test_a_cut_has_the_logs_that_the_controller_knows_and_nobody_knows_more():
     def judge(logs, index=5, voters=(me,)):
         led = [LogCut(n, "t", 0, 1, voters, LOG_BEGIN, LOG_BEGIN, 0, 0, 0, 0) for n in logs]
         controller = ShardCut(me, 5, 3, [7], dict.fromkeys(logs, 1), led)
-        return list(cutter._judge({"a": controller, "b": ShardCut(me, index, 3, [], {}, [])}))
+        return list(
+            cutter._consistent_logs({"a": controller, "b": ShardCut(me, index, 3, [], {}, [])})
+        )
 
     assert judge([METADATA_LOG, 7, 8]) == judge([7, METADATA_LOG], 4) == [METADATA_LOG, 7]
     for says, *wrong in [

@@ -149,7 +149,7 @@ class Transport:
     def unsent_total(self) -> int:
         return sum(self.waiting.values())
 
-    def read_later(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+    def run_in_thread(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
         self.reads.append((job, done))
 
     def compact_later(
@@ -157,7 +157,7 @@ class Transport:
     ) -> None:
         store = self.host.store
         assert store is not None
-        self.read_later(lambda: compact_here(store, job), done)
+        self.run_in_thread(lambda: compact_here(store, job), done)
 
 
 @dataclass(eq=False)

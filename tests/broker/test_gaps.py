@@ -185,7 +185,11 @@ def test_a_replica_that_was_not_asked_copies_its_log_anew(feed):
         lambda: former.partition(log_id).integrity.damage == COPYING_AS_NEW_MEMBER, "it notices"
     )
     cluster.until(settled(cluster, log_id), "it is back", 1_000)
-    assert [host.store.logs.get(log_id).installs for host in (leader, other, former)] == [0, 0, 1]
+    assert [host.store.logs.get(log_id).install_count for host in (leader, other, former)] == [
+        0,
+        0,
+        1,
+    ]
 
 
 def test_a_replica_with_gaps_and_without_its_snapshot_is_rebuilt(feed):
@@ -255,5 +259,5 @@ def test_a_copy_goes_on_when_its_source_is_compacted_beyond_the_state(feed, monk
         feed.fill(30)
         cluster.until(lambda: is_small(cluster.elect(log_id), log_id), "the leader compacts")
     cluster.until(lambda: holds_there(new, cluster, log_id), "it has all", 1_000)
-    assert new.store.logs.get(log_id).installs == 1
+    assert new.store.logs.get(log_id).install_count == 1
     assert values(new, log_id) == feed.wanted

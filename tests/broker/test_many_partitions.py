@@ -56,7 +56,7 @@ def test_a_topic_deleted_while_it_is_opened_leaves_no_replica(
     slow = next(host for host in cluster.alive if host is not controller)
     assert slow.transport is not None
     held: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
-    monkeypatch.setattr(slow.transport, "read_later", lambda job, done: held.append((job, done)))
+    monkeypatch.setattr(slow.transport, "run_in_thread", lambda job, done: held.append((job, done)))
     cluster.topic("short", partitions=3)
     assert Client(cluster, controller).ask(Api.DELETE_TOPIC, ["short"]).code == 0
     cluster.tick(5)

@@ -215,10 +215,10 @@ def test_a_backlog_that_was_taken_for_heartbeats_leaves_no_lasting_error() -> No
         raw.sendall(b"\x00\x01x" * 2)
         wait_until(takes_one, "the first message")
         (connection,) = guard._connections.values()
-        guard.look(time.monotonic() + 1)
+        guard.enforce_limits(time.monotonic() + 1)
         wait_until(takes_one, "the second message")
         assert connection.taken == connection.handle.traffic().received + 3
-        guard.look(time.monotonic() + 2)
+        guard.enforce_limits(time.monotonic() + 2)
         assert connection.taken == connection.handle.traffic().received
 
 

@@ -110,7 +110,7 @@ def test_frames_deleted_before_a_fetch_has_read_them_are_left_out(
     client, partition = Client(cluster, leader), leader.partition(log_id)
     start, held = partition.log_start_offset, []
     with monkeypatch.context() as slow:
-        slow.setattr(leader.transport, "read_later", lambda *read: held.append(read))
+        slow.setattr(leader.transport, "run_in_thread", lambda *read: held.append(read))
         number = client.send(Api.FETCH, [0, [[log_id, start, 1_000]]])
         cluster.settle()
     ((job, done),) = held

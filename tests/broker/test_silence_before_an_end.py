@@ -34,9 +34,9 @@ class SilentConnection:
         assert self._router.poll(round(WAIT_MAX_S * 1_000))
         self.read_ahead.heard(self._router.recv_multipart(copy=False))
 
-    def look(self, *times_s: float) -> None:
+    def enforce_limits(self, *times_s: float) -> None:
         for now_s in times_s:
-            self.read_ahead.look(now_s, keep_closed=True)
+            self.read_ahead.enforce_limits(now_s, keep_closed=True)
 
     def was_silent(self) -> bool:
         """Closes the client and returns what the router concludes."""
@@ -55,20 +55,20 @@ class SilentConnection:
 def line() -> Iterator[SilentConnection]:
     line = SilentConnection()
     line.say()
-    line.look(1.0)
+    line.enforce_limits(1.0)
     yield line
     line.close()
 
 
 def test_a_connection_that_talks_to_the_end_was_not_silent(line: SilentConnection) -> None:
-    line.look(1.5)
+    line.enforce_limits(1.5)
     line.say()
-    line.look(2.0, 2.5)
+    line.enforce_limits(2.0, 2.5)
     assert not line.was_silent()
 
 
 def test_a_connection_without_traffic_was_silent(line: SilentConnection) -> None:
-    line.look(1.5, 2.0)
+    line.enforce_limits(1.5, 2.0)
     assert line.was_silent()
 
 
@@ -76,21 +76,21 @@ def test_a_message_that_comes_with_the_end_does_not_break_the_silence(
     line: SilentConnection,
 ) -> None:
     """The other machine's kernel resends it once the network works again."""
-    line.look(2.0)
+    line.enforce_limits(2.0)
     line.say()
-    line.look(2.1)
+    line.enforce_limits(2.1)
     assert line.was_silent()
 
 
 def test_a_connection_that_has_talked_again_for_long_was_not_silent(line: SilentConnection) -> None:
-    line.look(2.0)
+    line.enforce_limits(2.0)
     for now_s in (2.5, 3.0, 3.5, 4.0, 4.5):
         line.say()
-        line.look(now_s)
+        line.enforce_limits(now_s)
     assert not line.was_silent()
 
 
 def test_a_pause_of_this_process_does_not_count_as_silence(line: SilentConnection) -> None:
     line.say()
-    line.look(60.0)
+    line.enforce_limits(60.0)
     assert not line.was_silent()

@@ -31,7 +31,9 @@ def a_member_says_that_it_is_as_far_as_its_leader(patch):
 
 def tombstones_go_at_their_first_pass(patch):
     patch.setattr(
-        CleanPoint, "timed", lambda self, *_: self._replace(expired_to=self.clean_to + 100)
+        CleanPoint,
+        "with_tombstone_times",
+        lambda self, *_: self._replace(expired_to=self.clean_to + 100),
     )
 
 

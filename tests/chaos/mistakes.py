@@ -236,7 +236,7 @@ def members_change_before_the_noop(patch: pytest.MonkeyPatch) -> None:
     def tick(self: MemberReconciler) -> None:
         for partition in self._env.partitions.values():
             if partition.leads:
-                self._mend(partition)
+                self._repair(partition)
 
     patch.setattr(Leadership, "_may_change_membership", lambda self: True)
     patch.setattr(MemberReconciler, "tick", tick)

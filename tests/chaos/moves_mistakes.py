@@ -52,4 +52,6 @@ def a_silent_leader_counts_as_done(patch):
 def a_node_goes_before_its_replicas(patch):
     """A node is removed as soon as the metadata places no partition on it."""
     patch.setattr(Mover, "waits_of", lambda *_: [])
-    patch.setattr(moves, "is_empty", lambda table, node: all(m.node != node for m in table.holds))
+    patch.setattr(
+        moves, "is_empty", lambda table, node: all(m.node != node for m in table.replica_counts)
+    )

@@ -86,7 +86,9 @@ def differing(old, new):
 def test_the_counts_of_the_table_are_those_of_its_topics(seed):
     for table in tables(random.Random(seed)):
         rows = [partition for _, _, partition in by_log(table).values()]
-        assert dict(table.holds) == Counter(member for row in rows for member in row.replicas)
+        assert dict(table.replica_counts) == Counter(
+            member for row in rows for member in row.replicas
+        )
         assert dict(table.leads) == Counter(row.replicas[0] for row in rows)
         users = [info for info in table.topics.values() if info.role.replicas == "user"]
         assert dict(table.widths) == Counter(info.replication_factor for info in users)

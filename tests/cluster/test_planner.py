@@ -98,7 +98,7 @@ def test_new_nodes_get_their_share_with_the_fewest_moves():
     cluster.add()
     steps = cluster.rebalance()
     assert sum(len(step.receivers) for step in steps) == 24
-    assert set(cluster.table.holds.values()) == {12}
+    assert set(cluster.table.replica_counts.values()) == {12}
     assert set(cluster.table.leads.values()) == {4}
 
 
@@ -162,7 +162,7 @@ def test_a_rebalance_parts_replicas_that_share_a_rack():
 def test_only_the_replicas_of_a_leaving_node_move_and_they_keep_their_racks():
     cluster = Cluster(racks="abcab")
     cluster.topic("t", 30, size=lambda: MIB)
-    held = cluster.table.holds[cluster.table.nodes[1].member]
+    held = cluster.table.replica_counts[cluster.table.nodes[1].member]
     cluster.act("node-1", "decommission")
     assert moves.remove_node(cluster.table, 1) is None
     assert [step.receivers for step in cluster.carry_out()] == [[4]] * held

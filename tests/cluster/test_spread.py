@@ -105,7 +105,7 @@ def test_small_topics_even_out_the_cluster(rng):
         cluster.topic(str(number), rng.randint(1, 2), replicas)
     members = [info.member for info in cluster.table.nodes.values()]
     assert difference(cluster.table.leads.elements(), members) <= 1
-    assert difference(cluster.table.holds.elements(), members) <= 2
+    assert difference(cluster.table.replica_counts.elements(), members) <= 2
 
 
 @for_seeds

@@ -134,10 +134,10 @@ def test_while_memory_is_short_a_slow_request_loses_its_turn(progress):
             memory_pool.MemoryPool(Mock(settings=Settings())),
             limits.READ_AHEAD_BYTES_TOTAL_MAX // 8,
         )
-        assert shared.for_records() == eighth
+        assert shared.available_for_fetches() == eighth
         assert (shared.may_gather(2 * eighth), shared.may_gather(2 * eighth + 1)) == (True, False)
         shared.count(5 * eighth, 4 * eighth)
-        assert (shared.is_short, shared.for_records()) == (False, 0)
+        assert (shared.is_short, shared.available_for_fetches()) == (False, 0)
         shared.count(1, 0)
         first, second, third = Mock(), Mock(), Mock()
         assert shared.may_read(first, 2 * eighth - 2)

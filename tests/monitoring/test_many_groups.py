@@ -137,7 +137,7 @@ def test_timers_look_at_no_unused_group_until_it_expires(world, monkeypatch):
     run(world, report)
     pass_hours(6)
     looks = [
-        spy(monkeypatch, Expiry, "_look_at"),
+        spy(monkeypatch, Expiry, "_expire_if_unused"),
         spy(monkeypatch, GroupTable, "logs_of"),
         spy(monkeypatch, Reports, "to_store"),
     ]

@@ -23,7 +23,7 @@ from aegis_cluster.security.keys import KeyList, LinkKeys, NodeKeys, new_pair, w
 from chaos.hostile import GREETING
 from tests.waiting import WAIT_MAX_S, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not tcp_info.IS_KNOWN, reason="no TCP_INFO")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not tcp_info.HAS_TCP_INFO, reason="no TCP_INFO")]
 
 LISTENER = """
 import zmq

@@ -134,7 +134,7 @@ def test_a_kill_for_memory_needs_attention_for_an_hour_and_is_reported_for_a_day
     assert lines.startswith("a: Kafka was killed (SIGKILL), ")
     for kills in (4, 5):
         group(tmp_path, "0::/", V2, {"memory.events": f"oom 9\noom_kill {kills}"})
-        noted.look()
+        noted.poll()
         noted.died("shard 0", -9)
     verdict, lines, codes = seen()
     assert verdict == ["processes of a were killed for lack of memory"]

@@ -70,8 +70,8 @@ def test_every_shard_is_started_once_at_first() -> None:
 def test_a_stuck_shard_is_reported_once_and_so_is_the_end_of_that() -> None:
     core = started(2)
     for now_ms, stuck_ms in ((1_000, 0), (3_000, 2_000), (4_000, 3_000), (8_000, 0), (9_000, 0)):
-        core.looked(S0, 0, now_ms)
-        core.looked(S1, stuck_ms, now_ms)
+        core.shard_checked(S0, 0, now_ms)
+        core.shard_checked(S1, stuck_ms, now_ms)
     stuck, again = reports(core)
     assert stuck.startswith("shard 1 is stuck: its loop has not turned for 2 s.")
     assert again == "shard 1 works again after about 7 s"
@@ -79,9 +79,9 @@ def test_a_stuck_shard_is_reported_once_and_so_is_the_end_of_that() -> None:
 
 def test_a_stuck_shard_that_is_killed_is_not_said_to_work_again() -> None:
     core = started(1)
-    core.looked(S0, 2_000, 3_000)
+    core.shard_checked(S0, 2_000, 3_000)
     core.exited(S0, -9, 3_500)
-    core.looked(S0, 0, 3_500)
+    core.shard_checked(S0, 0, 3_500)
     assert "SIGKILL" in reports(core)[-1]
 
 

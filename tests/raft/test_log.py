@@ -68,8 +68,8 @@ def test_the_log_agrees_with_a_plain_list(seed: int) -> None:
         upto, term = rng.randint(slow.first - 1, last), Term(rng.randint(0, 20))
         expected = slow.last_with_term_at_most(term, upto)
         assert log.last_with_term_at_most(term, LogIndex(upto)) == expected
-        if log.tail_first <= last:
-            first = rng.randint(log.tail_first, last)
+        if log.first_cached_index <= last:
+            first = rng.randint(log.first_cached_index, last)
             limit = rng.randint(0, 300)
             assert log.fit(LogIndex(first), limit) == slow.fit(first, limit)
 
@@ -78,9 +78,9 @@ def test_the_tail_of_sizes_is_bounded() -> None:
     log = RaftLog()
     for index in range(1, 3 * TAIL_ENTRIES_MIN):
         log.append(LogIndex(index), Term(1), 10)
-    kept = log.last_index - log.tail_first + 1
+    kept = log.last_index - log.first_cached_index + 1
     assert TAIL_ENTRIES_MIN <= kept <= 2 * TAIL_ENTRIES_MIN
-    assert log.bytes_between(LogIndex(log.tail_first - 1), log.last_index) == 10 * kept
+    assert log.bytes_between(LogIndex(log.first_cached_index - 1), log.last_index) == 10 * kept
 
 
 def test_is_newer_compares_last_term_then_length() -> None:

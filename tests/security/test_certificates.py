@@ -42,8 +42,8 @@ def swap(tmp_path, name):
 
 
 def settle(server):
-    server.look()
-    server.look()
+    server.reload_if_changed()
+    server.reload_if_changed()
 
 
 def connects(server, trusted, client_pair=None):
@@ -110,9 +110,9 @@ def test_bad_files_are_logged_once_and_the_earlier_ones_stay(tmp_path, pairs, fa
 
     certificate.write_text(new)
     key.write_text(pairs[1][1].read_text())
-    server.look()
+    server.reload_if_changed()
     assert connects(server, old), "more may still be written"
-    server.look()
+    server.reload_if_changed()
     assert connects(server, new)
     assert not connects(server, old)
 

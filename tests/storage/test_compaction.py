@@ -184,7 +184,7 @@ def job_of(
     memory_bytes: int = 300,
     tombstones_to: int = 0,
     disk_bytes: int = 1_000_000,
-    shrinking: ShrinkSettings | None = None,
+    shrink_settings: ShrinkSettings | None = None,
 ) -> CompactionJob:
     below = stable_offset(log)
     return CompactionJob(
@@ -200,7 +200,7 @@ def job_of(
         memory_bytes=memory_bytes,
         index_interval_bytes=512,
         disk_bytes=disk_bytes,
-        shrinking=shrinking,
+        shrink_settings=shrink_settings,
     )
 
 

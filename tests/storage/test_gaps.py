@@ -44,8 +44,10 @@ from tests.storage.test_compaction import (
 SHRINKING = ShrinkSettings(LogIndex(0), 6_000)
 
 
-def shrink(store, shrinking=SHRINKING, **options):
-    return one_pass(store, job_of(store.logs.get(LOG_ID).log, shrinking=shrinking, **options))
+def shrink(store, shrink_settings=SHRINKING, **options):
+    return one_pass(
+        store, job_of(store.logs.get(LOG_ID).log, shrink_settings=shrink_settings, **options)
+    )
 
 
 def kinds(log):
@@ -94,7 +96,7 @@ def test_only_records_and_their_markers_are_left_in_few_files(seed):
                 (with_records.discard if batch.is_control else with_records.add)(batch.producer_id)
     assert log.end == end
     assert len(log.segments) < count
-    assert not store.compactions.run(job_of(log, shrinking=SHRINKING)).rewritten
+    assert not store.compactions.run(job_of(log, shrink_settings=SHRINKING)).rewritten
     run_checkpoint(store)
     names = disk.list_dir(DIRECTORY)
     assert len([name for name in names if name.endswith(".log")]) == len(log.segments)
@@ -200,7 +202,7 @@ def test_segments_that_retention_will_delete_keep_their_ages():
 
 def test_a_pass_whose_segment_was_deleted_is_void():
     disk, store, log = one_key([1] * 9)
-    job = job_of(log, shrinking=SHRINKING)
+    job = job_of(log, shrink_settings=SHRINKING)
     store.drop_before(LOG_ID, log.segments[1].base_index)
     run_checkpoint(store)
     assert store.compactions.run(job).is_void

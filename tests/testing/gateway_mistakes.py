@@ -244,7 +244,7 @@ def an_abort_of_nothing_lets_a_late_write_in(patch):
 
 
 def a_takeover_is_taken_for_the_result_of_an_end(patch):
-    edit(patch, Transaction.has_just_left, "bool(self.serial)", "bool(self.outcomes)")
+    edit(patch, Transaction.has_just_given_up, "bool(self.serial)", "bool(self.outcomes)")
 
 
 # The registry

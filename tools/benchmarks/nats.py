@@ -204,7 +204,7 @@ class Nats:
         sizes: asyncio.Queue[int] = asyncio.Queue()
         left = size = 0
 
-        async def look(message: Any) -> None:
+        async def on_message(message: Any) -> None:
             nonlocal left, size
             size += len(message.data)
             left -= 1
@@ -215,7 +215,7 @@ class Nats:
         for name in self._streams[topic]:
             left = (await self._stream.stream_info(name)).state.messages
             subscription = await self._stream.subscribe(
-                name, stream=name, cb=look, config=ConsumerConfig(ack_policy=AckPolicy.NONE),
+                name, stream=name, cb=on_message, config=ConsumerConfig(ack_policy=AckPolicy.NONE),
                 pending_msgs_limit=left, pending_bytes_limit=PENDING_BYTES,
             )  # fmt: skip
             try:

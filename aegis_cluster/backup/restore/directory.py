@@ -114,7 +114,6 @@ def restore_directory(
                         restored._replace(has_keys=secure),
                     )
                     _write_node_files(disk, Path(folder), wanted, restored.security)
-                    # Under root, `owners` gives new files to the owner of their directory.
                     owners.chown_tree(folder)
     return restored
 
@@ -132,7 +131,6 @@ def writing(path: str) -> Iterator[None]:
 
 
 def _configs(folder: Path, wanted: ClusterOptions | None) -> list[NodeConfig]:
-    # An embedded engine is a single node inside an application's process.
     if wanted is None:
         return [NodeConfig(NODE_NAME, FIRST_ADDRESS.base_port, folder, (FIRST_ADDRESS,))]
     nodes = new_nodes(folder, wanted)
@@ -182,7 +180,6 @@ def write_node_directories(
     nodes = []
     for config, initial_member in zip(configs, initial_members, strict=True):
         make_directory(disk, str(config.data))
-        # A shard is one of a node's broker processes.
         info = NodeInfo(
             *initial_member.member, config.name, *config.address, config.shards, "restored"
         )
@@ -212,7 +209,6 @@ def _write_node_files(
 ) -> None:
     write_nodes(folder, wanted)
     if wanted.secure and security.local_administrator is not None:
-        # Makes local commands use a key of this user.
         act_as(folder / NODES_DIRECTORY, security.local_administrator)
     tops = [path for path in folder.iterdir() if path.name not in (DATA_DIRECTORY, DOWNLOADS)]
     for path in (inner for top in tops for inner in (top, *top.rglob("*"))):

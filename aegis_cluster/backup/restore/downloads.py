@@ -1,8 +1,7 @@
 """A local cache of a backup's data files (chunks), so that a resumed restore reads none again.
 
-The idea: a chunk stays here until its log entries (frames) are in a replica's segments. Frames keep
-their bytes, so the next attempt cuts those segments into chunks again, whatever nodes it restores
-to.
+The idea: a chunk stays here until its frames are in a replica's segments. Frames keep their bytes,
+so the next attempt cuts those segments into chunks again, whatever nodes it restores to.
 
 The rule it protects: a local file counts only if it has its chunk's digest. So none needs a sync.
 """

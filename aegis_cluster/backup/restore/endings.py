@@ -4,11 +4,7 @@ The idea: a transaction is committed if its coordinator had decided so, and abor
 log gets its markers here, and not from the coordinator, whose log was cut at another moment and may
 not know that this one takes part.
 
-The rule it protects: nothing in the new cluster waits for a client of the old one.
-
-A `Replay` is one log of the backup with its state, to which entries (frames) can be added. A
-`POSITION` frame holds a command for a state machine, and an annotation is metadata beside a batch.
-"""
+The rule it protects: nothing in the new cluster waits for a client of the old one."""
 
 from __future__ import annotations
 
@@ -77,7 +73,6 @@ def _open_transactions(log: Replay) -> Iterator[tuple[ProducerId, int]]:
 def _add_marker(log: Replay, marker: Marker) -> None:
     annotation = b""
     if marker.committed and not is_internal_topic(log.name.topic):
-        # In an event store, a commit marker names the entry with its transaction's events.
         prepared = log.state.of(EventStateMachine).prepared_by(ProducerId(marker.producer_id))
         annotation = b"" if prepared is None else encode_committed(prepared.index)
     log.add_batch(encode_marker(marker, log.time_ms), annotation)

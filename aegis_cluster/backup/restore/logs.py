@@ -1,8 +1,8 @@
 """Writes all logs of a backup into the directories of new nodes, one log at a time.
 
-Users' logs keep their entries (frames). The cluster's own logs (table topics) keep only a snapshot
-of their state, so a replica that joins later copies that state, and never applies a command about
-the old cluster.
+Users' logs keep their frames. The cluster's own logs (table topics) keep only a snapshot of their
+state, so a replica that joins later copies that state, and never applies a command about the old
+cluster.
 
 A `Replay` computes the state of one saved log, and `OpenWorkResolver` ends its open transactions.
 An event store keeps its table of streams in sorted files (runs), which every replica gets.
@@ -173,7 +173,6 @@ def _summary(old: MetadataTable, new: MetadataTable, aborted: int) -> RestoreSum
     counts = {
         topic.name: (
             old.topics[topic.name].replication_factor,
-            # `factors` has the replication factors that topics get once more nodes have joined.
             new.factors.get(topic.name, topic.replication_factor),
         )
         for topic in topics

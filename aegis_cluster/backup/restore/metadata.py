@@ -40,7 +40,6 @@ def table_for(
         if is_internal_topic(topic.name):
             count = size_for(table, len(nodes))
         else:
-            # `factors` has the replication factors of topics that wait for more nodes.
             had = old.factors.get(topic.name, topic.replication_factor)
             wanted = replicas or replicas_for(
                 had, len(old.hosting_nodes()), max(len(nodes), grows_to)

@@ -1,17 +1,11 @@
-"""Replays one Raft log of a backup to compute its state, and appends entries (frames) to it.
+"""Replays one Raft log of a backup to compute its state, and appends frames to it.
 
 The idea: frames keep their bytes, so offsets, terms and checksums stay as they were. What has to
 differ in the new cluster is said by further frames, in a new term. A replica that joins later
 applies the same frames, and so gets the same state.
 
 The rule it protects: the time between the backup and the new cluster's start does not count towards
-the age of any record.
-
-The saved snapshot has a header (package) and parts (slices). A frame's `chain` is a hash chained
-over the log, its annotation is metadata beside its batch, and a `POSITION` frame holds a command
-for a state machine. Marks are the entries that set the log's clock, and the `Timeline` has the
-times of past terms.
-"""
+the age of any record."""
 
 from __future__ import annotations
 

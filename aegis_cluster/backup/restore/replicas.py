@@ -58,7 +58,6 @@ class NewNode:
         """List the logs that were written. All is synced when this returns."""
         self.disk.sync_dir(f"{self.directory}/{PARTITIONS_DIR}")
         write_manifests(self.disk, self.directory, [entry for entry, _ in self.logs])
-        # A shard is one of a node's broker processes.
         write_layout(self.disk, self.directory, self.info.shards, [state for _, state in self.logs])
 
 

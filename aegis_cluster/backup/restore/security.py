@@ -44,7 +44,6 @@ class SavedSecurity(NamedTuple):
 
 def security_of(table: MetadataTable, had_keys: bool | None) -> SavedSecurity:
     rules = table.acls.rules
-    # `ANY` is the wildcard, and `CLIENT` the user of a local cluster's default key.
     named = {user_of(rule.principal) or ANY for rule in rules} - {ANY, CLIENT}
     administrators = [
         user

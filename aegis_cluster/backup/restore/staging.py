@@ -31,7 +31,6 @@ MOVED: Final = "moved"
 """A folder in that of the restore. It has an empty file for each name that is moved out."""
 DOWNLOADS: Final = "downloads"
 """A folder in that of the restore, which outlives an attempt that fails."""
-# An embedded engine is a single node inside an application's process.
 _STARTS: Final = (NODES_DIRECTORY, IDENTITY_NAME)
 """The entries that mark a directory as a cluster's, or as an embedded engine's."""
 _HARMLESS: Final = {RESTORE_NAME, LOCK_NAME, *FILE_SYSTEM_ENTRIES}

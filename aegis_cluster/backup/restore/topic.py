@@ -4,8 +4,8 @@ The idea: batches are sent as they are stored, with their offsets. One without r
 the offsets of markers and of aborted or removed records. A leader takes a batch only at its offset,
 and says how far it has them. So a repeated command goes on where the last one has ended.
 
-A backup yields each log in runs of entries (frames). `OpenWorkResolver` commits or aborts the
-transactions that were open when the backup was taken.
+A backup yields each log in runs of frames. `OpenWorkResolver` commits or aborts the transactions
+that were open when the backup was taken.
 """
 
 from __future__ import annotations

@@ -67,12 +67,10 @@ def restore_node(
         ):
             alone = replace(config, id=1, data=Path(folder))
             nodes = len(config.others) + 1
-            # Writes the node's data into the staging folder.
             restored = write_node_directories(
                 saved, disk, folder, [alone], replicas=replicas, progress=progress, grows_to=nodes
             )
             _store_name(alone)
-            # Under root, `owners` gives new files to the owner of their directory.
             owners.chown_tree(folder)
             asyncio.run(_require_waiting_peers(config))
     return restored._replace(has_keys=bool(secrets_of(config)))

@@ -37,7 +37,6 @@ class AuditedChange(NamedTuple):
 
 def changes_of(request: Request[Any], reply: list[Any]) -> list[AuditedChange]:
     """Return the entries for a request that was answered with these fields."""
-    # An append is audited if its marks (changes of stream settings) delete or truncate a stream.
     if isinstance(request, AppendEvents):
         return [
             AuditedChange(
@@ -73,7 +72,6 @@ def _details(request: Request[Any]) -> list[str]:
 
 def _parts(request: Request[Any]) -> list[str]:
     """Only plain names and numbers are logged, because other fields may hold secrets."""
-    # These rules are ACLs; those of `OpenSubscription` are a queue's options.
     if isinstance(request, ChangeRules):
         parts = [f"added {rule}" for rule in request.added]
         parts += [f"removed {rule}" for rule in request.removed]

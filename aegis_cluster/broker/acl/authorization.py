@@ -1,9 +1,8 @@
 """Identifies the caller of each request and checks its ACLs, before any handler runs.
 
 A caller is the owner of the connection's key. A node's own keys are trusted: that of its operator,
-and those of all gateways (the Kafka and HTTP front ends), which either authorize their clients
-themselves or name the user for whom they act. Without keys, nothing distinguishes one client from
-another, so all are trusted.
+and those of all gateways, which either authorize their clients themselves or name the user for whom
+they act. Without keys, nothing distinguishes one client from another, so all are trusted.
 
 The rule it protects: no handler gets a request whose permissions (needs) are undeclared or unmet.
 
@@ -106,7 +105,6 @@ class Authorization:
     def identify(self, client: Client) -> None:
         """Set the caller of a connection, from its key and the user that its hello has named."""
         if not client.proof:
-            # The hello is the handshake request. `UNKNOWN` is the trusted, anonymous caller.
             client.caller = client.named or UNKNOWN
             return
         owner = KeyOwner.read(client.proof)
@@ -165,10 +163,8 @@ class Authorization:
             return True
         if client.is_revoked:
             raise self._revoked_key(client.caller, request.api.name)
-        # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh:
-            # `repairs` marks the requests that an operator needs to repair a cluster.
-            self._require_rules(declared.repairs)
+            self._require_rules(declared.is_for_repair)
         if declared.for_gateways:
             self._authorizer.refuse(client.caller, request.api.name, _AS_GATEWAY)
             raise Forbidden(f"Only a gateway may send {request.api.name}.", user=client.caller.user)
@@ -177,7 +173,6 @@ class Authorization:
         if client.named is not None and client.caller is client.key_owner:
             self._refuse_impersonation(client.caller, request)
         self._check_request(client, request, declared)
-        # The name of a list in the request whose items are authorized one by one.
         if declared.items:
             return self._admit_items(exchange, request, declared)
         self._follow(exchange, request, declared)
@@ -192,8 +187,7 @@ class Authorization:
         needs = declared.needs
         if isinstance(request, CreateTopic):
             self._report_if_existing(caller, request.name, needs[0])
-        # `write` on the cluster is enough to operate nodes, unless an ACL about `alter` applies.
-        if declared.operates and decide(table.acls.rules, caller, ADMINISTER).rule is None:
+        if declared.is_node_operation and decide(table.acls.rules, caller, ADMINISTER).rule is None:
             needs = OPERATING
         self._check(client, request, needs, request)
         if isinstance(request, AlterTopic):
@@ -237,7 +231,7 @@ class Authorization:
         if (client.caller, Operation.READ, Kind.TOPIC, log_id) not in self._allowed:
             self._require(client.caller, "FETCH", _READ, log_id)
 
-    def _require_rules(self, repairs: bool) -> None:
+    def _require_rules(self, is_for_repair: bool) -> None:
         """Raise `NotReady`, because the rules may have changed while this process was down."""
         env = self._env
         if not versions.supports_feature(
@@ -245,7 +239,7 @@ class Authorization:
         ):
             return
         is_starting = env.now_ms - self._started_ms < STARTING_MS
-        if not repairs or (is_starting and self._metadata.reader is not None):
+        if not is_for_repair or (is_starting and self._metadata.reader is not None):
             raise NotReady(not_caught_up(env))
 
     def _refuse_impersonation(self, caller: Caller, request: Request[Any]) -> None:
@@ -259,8 +253,7 @@ class Authorization:
         """Programs make sure of a topic by creating it, which needs no ACL if it is there."""
         table = self._env.metadata
         if name in table.topics:
-            # `instead` lists other permissions, each of which is enough.
-            needs = Permission(creating.operation, Kind.TOPIC, name), *creating.instead
+            needs = Permission(creating.operation, Kind.TOPIC, name), *creating.alternatives
             may_create = any(decide(table.acls.rules, caller, need).is_allowed for need in needs)
             seeing = Permission(Operation.DESCRIBE, Kind.TOPIC, name)
             if not may_create and decide(table.acls.rules, caller, seeing).is_allowed:
@@ -274,7 +267,7 @@ class Authorization:
         allowed = self._allowed
         for on in needs:
             if on.or_on_queue is not None:
-                on = on._replace(instead=(Permission(on.or_on_queue, Kind.QUEUE, of.name),))
+                on = on._replace(alternatives=(Permission(on.or_on_queue, Kind.QUEUE, of.name),))
             for name in on.names(of):
                 if isinstance(name, str | int) and (
                     on.for_any or (caller, on.operation, on.kind, name) not in allowed
@@ -289,16 +282,15 @@ class Authorization:
             return  # there is no replica here, and the handler says so
         need = Permission(on.operation, on.kind, name)
         rules = self._env.metadata.acls.rules
-        # The permission on any resource of this kind is enough.
         if on.for_any:
-            if not self._authorizer.allows_any(caller, request, need, *on.instead):
+            if not self._authorizer.allows_any(caller, request, need, *on.alternatives):
                 raise self._authorizer.forbidden(caller, need)
         elif decide_implied(rules, caller, need).is_allowed:
             if len(self._allowed) >= ALLOWED_KEPT_MAX:
                 self._allowed.clear()
             if len(name) <= NAME_KEPT_CHARS_MAX:
                 self._allowed.add((caller, on.operation, on.kind, resource))
-        elif not self._authorizer.allows(caller, request, need, *on.instead):
+        elif not self._authorizer.allows(caller, request, need, *on.alternatives):
             is_named = name is resource or self._authorizer.sees(caller, on.kind, name)
             raise self._authorizer.forbidden(caller, need, is_named=is_named)
 
@@ -361,7 +353,6 @@ class Authorization:
             request.topics = without_reader(request.topics)
             if is_enforced and any(map(is_pattern, request.topics)):
                 request.topics = with_reader(request.topics, caller)
-        # The mode "have" creates a queue unless it exists.
         if isinstance(request, OpenSubscription) and request.mode == "have":
             _then_edit(exchange, partial(self._report_dead_letter, caller))
         if declared.waits:

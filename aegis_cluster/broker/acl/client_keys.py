@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.metadata.controller import Controller
     from aegis_cluster.broker.network.exchange import Exchange
 
-LOOK_MS: Final = 1_000
+CHECK_MS: Final = 1_000
 ISSUED: Final = "credential"
 """Stands for the file of a key that the cluster has issued."""
 
@@ -36,7 +36,7 @@ class KeyRequests:
         self._warned: set[str] = set()
         env.registry.register(
             handlers={AskKeys: self._ask, IssueKey: self._issue, RevokeKeys: self._revoke},
-            jobs=[] if env.context.shard else [(LOOK_MS, self._warn)],
+            jobs=[] if env.context.shard else [(CHECK_MS, self._warn)],
         )
 
     def _ask(self, exchange: Exchange, request: AskKeys) -> None:
@@ -81,7 +81,6 @@ class KeyRequests:
         for key in (key for key in active if key.file != ISSUED):
             stem = key.file.removesuffix(".pub")
             is_additional = counts[key.user] > 1 and stem != key.user
-            # Whether the ACLs let this user change the ACLs.
             if is_additional and has_administrator(rules, KeyUsers([key.user], "")):
                 key.warning = f"{key.file!r} holds a further key of the administrator {key.user!r}."
             elif not stem.lower().startswith(key.user.lower()):

@@ -15,19 +15,17 @@ log = logging.getLogger(__name__)
 
 
 class ListenerWarnings:
-    """Logs the warnings once for each node, in its first shard (worker process)."""
+    """Logs the warnings once for each node, in its first shard."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._mode = Mode.OFF
         if env.context.shard == 0:
-            env.registry.register(tick=self._look)
+            env.registry.register(tick=self._warn_if_acls_enabled)
 
-    def _look(self) -> None:
+    def _warn_if_acls_enabled(self) -> None:
         before = self._mode
         self._mode = self._env.metadata.acls.mode
         if self._mode not in (before, Mode.OFF):
-            # `machine()` returns the node's diagnostics, which describe its listeners.
             for listener in open_listeners(self._env.context.machine()):
-                # `what` describes the risk, and `do` the remedy.
                 log.warning("The cluster has ACLs in use. %s %s", listener.what, listener.do)

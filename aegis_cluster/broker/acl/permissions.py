@@ -2,12 +2,7 @@
 to all users.
 
 The rule it protects: a partition is authorized by the topic of its log id, never by a name that the
-request claims.
-
-In the names of requests, `Later` means delayed messages, `Letters` dead letters, `Parked` failed
-messages that a queue has set aside, and `Feed` a CDC topic. `Stamps` are the logical timestamps of
-events, and `hosted` groups are those of Kafka clients.
-"""
+request claims."""
 
 from __future__ import annotations
 
@@ -59,7 +54,7 @@ class ResourcePermission(NamedTuple):
     """An operation on the resources that `names` finds in a request. A number is a log id, and
     stands for its topic; None and `UNSET` stand for nothing.
 
-    instead: each of these will do, too.
+    alternatives: each of these will do, too.
     for_any: some resource of the kind is enough.
     or_on_queue: this operation on the request's queue will do, too.
     """
@@ -67,7 +62,7 @@ class ResourcePermission(NamedTuple):
     operation: Operation
     kind: Kind
     names: Names
-    instead: tuple[Permission, ...] = ()
+    alternatives: tuple[Permission, ...] = ()
     for_any: bool = False
     or_on_queue: Operation | None = None
 
@@ -79,13 +74,13 @@ class RequestPermissions(NamedTuple):
     reply_filter: removes what the caller may not see.
     is_audited: its success is recorded in the audit log.
     waits: it is checked again if the rules change before its reply.
-    repairs: an operator needs the request to repair a cluster. A shard serves it by the ACLs that
-        the shard has, even before catching up with the cluster.
+    is_for_repair: an operator needs the request to repair a cluster. A shard serves it by the ACLs
+        that the shard has, even before catching up with the cluster.
     for_gateways: no user may send it, in any mode.
     producer: returns the producer whose transaction the request enters, if any; its transactional
         id needs `write`.
     audits: whether this very request is audited.
-    operates: `write` on the cluster is enough, unless an ACL about `alter` on it applies.
+    is_node_operation: `write` on the cluster is enough, unless an ACL about `alter` on it applies.
     """
 
     needs: tuple[ResourcePermission, ...] = ()
@@ -94,11 +89,11 @@ class RequestPermissions(NamedTuple):
     reply_filter: reply_filters.ReplyFilter | None = None
     is_audited: bool = False
     waits: bool = False
-    repairs: bool = False
+    is_for_repair: bool = False
     for_gateways: bool = False
     producer: Callable[[Any], object] | None = None
     audits: Callable[[Any], bool] | None = None
-    operates: bool = False
+    is_node_operation: bool = False
 
 
 def _cluster(operation: Operation) -> ResourcePermission:
@@ -144,7 +139,6 @@ def _needs_consumer(request: subscriptions.OpenSubscription) -> bool:
     return request.mode != "look" and (bool(request.definition) or any(map(request.sets, others)))
 
 
-# `without_reader` drops the entry of its topics that names the user.
 def _named_topics(request: groups.GroupHeartbeat) -> Iterable[str]:
     return (topic for topic in without_reader(request.topics) if not is_pattern(topic))
 
@@ -180,7 +174,6 @@ def _dead_letter(request: subscriptions.OpenSubscription) -> list[str | None]:
 
 
 def _logs_with_deletions(append: events.Append) -> list[int]:
-    # Marks change a stream's settings, and hide events if they delete or truncate it.
     return [append.log for stream in append.streams if stream.marks and stream.hides_events]
 
 
@@ -214,7 +207,7 @@ def _consumer(
 OPERATING: Final = (_cluster(WRITE),)
 _ADMINISTER: Final = (_cluster(ALTER),)
 _ADMIN_CHANGE: Final = RequestPermissions(_ADMINISTER, is_audited=True)
-_NODE_CHANGE: Final = _ADMIN_CHANGE._replace(operates=True)
+_NODE_CHANGE: Final = _ADMIN_CHANGE._replace(is_node_operation=True)
 _AS_CLUSTER: Final = RequestPermissions((_cluster(Operation.CLUSTER_ACTION),))
 """The permission for what only gateways and backups ask."""
 _SEE_QUOTAS: Final = RequestPermissions((_cluster(Operation.DESCRIBE_CONFIGS),))
@@ -226,13 +219,14 @@ _REPAIR: Final = (_topic(WRITE, "topic")._replace(or_on_queue=ALTER), *_queue(RE
 
 REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     # ---- topics
-    records.AskMetadata: RequestPermissions(repairs=True),  # its handler leaves out what is hidden
-    # Creates an internal topic unless it exists.
+    records.AskMetadata: RequestPermissions(
+        is_for_repair=True
+    ),  # its handler leaves out what is hidden
     records.EnsureInternalTopic: RequestPermissions(),
     records.CreateTopic: RequestPermissions(
         (
             _topic(Operation.CREATE, "name")._replace(
-                instead=(Permission(Operation.CREATE, Kind.CLUSTER),)
+                alternatives=(Permission(Operation.CREATE, Kind.CLUSTER),)
             ),
         ),
         is_audited=True,
@@ -419,31 +413,27 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     # Its handler makes pages of what is not hidden.
     transactions.ListTransactions: RequestPermissions(),
     # ---- the cluster
-    records.AskStatus: RequestPermissions(reply_filter=reply_filters.status, repairs=True),
-    records.AskNodeState: RequestPermissions(repairs=True),
-    # The view is the agreed list of live nodes.
-    records.AskView: RequestPermissions(reply_filter=reply_filters.view, repairs=True),
-    records.StepDown: _NODE_CHANGE._replace(repairs=True),
-    # Completes an upgrade, after which no downgrade is possible.
+    records.AskStatus: RequestPermissions(reply_filter=reply_filters.status, is_for_repair=True),
+    records.AskNodeState: RequestPermissions(is_for_repair=True),
+    records.AskView: RequestPermissions(reply_filter=reply_filters.view, is_for_repair=True),
+    records.StepDown: _NODE_CHANGE._replace(is_for_repair=True),
     records.Finalize: _NODE_CHANGE,
     joining.AddNode: _NODE_CHANGE,
-    bootstrap.AskBootstrapStatus: RequestPermissions((_cluster(DESCRIBE),), repairs=True),
-    bootstrap.BootstrapCluster: RequestPermissions(_ADMINISTER, repairs=True),
+    bootstrap.AskBootstrapStatus: RequestPermissions((_cluster(DESCRIBE),), is_for_repair=True),
+    bootstrap.BootstrapCluster: RequestPermissions(_ADMINISTER, is_for_repair=True),
     moves.AskMoves: RequestPermissions((_cluster(DESCRIBE),), reply_filter=reply_filters.moves),
     moves.ChangeNode: _NODE_CHANGE,
     moves.Rebalance: _NODE_CHANGE,
     moves.Reassign: _NODE_CHANGE,
     moves.LimitMoves: _NODE_CHANGE,
     moves.ElectPreferred: _NODE_CHANGE,
-    recovery.AskInventory: RequestPermissions(_ADMINISTER, repairs=True),
-    recovery.RecoverLogs: _ADMIN_CHANGE._replace(repairs=True),
-    # A backup suspends retention (pin), pauses the logs (hold), and takes a consistent cut.
+    recovery.AskInventory: RequestPermissions(_ADMINISTER, is_for_repair=True),
+    recovery.RecoverLogs: _ADMIN_CHANGE._replace(is_for_repair=True),
     backups.PinLogs: _AS_CLUSTER,
     backups.HoldLogs: _AS_CLUSTER,
     backups.CutLogs: _AS_CLUSTER._replace(is_audited=True),
     backups.ReadState: _AS_CLUSTER,
     backups.NoteBackup: _AS_CLUSTER,
-    # Frames are log entries.
     backups.ReadFrames: _AS_CLUSTER,
     # ---- users and rules
     users.SetUser: _ADMIN_CHANGE,
@@ -464,7 +454,6 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     quotas.ChangeQuotas: RequestPermissions((_cluster(Operation.ALTER_CONFIGS),), is_audited=True),
     quotas.AskQuotas: _SEE_QUOTAS,
     quotas.AskUsages: _SEE_QUOTAS,
-    # Charges bytes to a quota.
     quotas.ReserveQuota: RequestPermissions(for_gateways=True),
     audit.RecordAudit: RequestPermissions(for_gateways=True),
 }

@@ -1,8 +1,8 @@
 """Finds the transactional id of a producer, for requests that name only the producer.
 
 Offsets and dead letters enter a transaction by its producer's id, which anybody can guess. A shard
-(broker process) needs the transactional id to decide. A producer id never changes its transactional
-id, so the answer is cached.
+needs the transactional id to decide. A producer id never changes its transactional id, so the
+answer is cached.
 """
 
 from __future__ import annotations

@@ -88,7 +88,6 @@ def groups(visibility: Visibility, reply: of_groups.ListedGroups) -> None:
         row.hosted = b""  # the Kafka gateway's state of the group, which may name topics
 
 
-# The status reports that consumers send for monitoring.
 def reports(visibility: Visibility, reply: Reports) -> None:
     def permits(operation: Operation, kind: Kind, name: str) -> bool:
         return visibility.authorizer.permits(visibility.caller, Permission(operation, kind, name))
@@ -100,7 +99,6 @@ def dead_letter(
     visibility: Visibility,
     reply: subscriptions.OpenReply | subscriptions.PollReply | subscription_admin.SubscriptionState,
 ) -> None:
-    # `rules` are the queue's options.
     if reply.rules.dead_letter and not visibility.topic(reply.rules.dead_letter):
         reply.rules.dead_letter = HIDDEN_TOPIC
 
@@ -121,7 +119,6 @@ def queues(visibility: Visibility, reply: subscription_admin.ListedSubscriptions
 
 
 def waiting(visibility: Visibility, reply: delayed.Counts) -> None:
-    # The counts of delayed messages, by topic.
     reply.topics = [row for row in reply.topics if visibility.topic(row.topic)]
 
 
@@ -160,14 +157,12 @@ def _filter_problem(visibility: Visibility, row: dict[str, Any]) -> dict[str, An
 
 
 def view(visibility: Visibility, reply: records.View) -> None:
-    # The view is the agreed list of live nodes, with the leases that clients hold.
     leases = reply.view.get("leases", ())
     reply.view["leases"] = [lease for lease in leases if visibility.sees(Kind.GROUP, lease[0])]
 
 
 def moves(visibility: Visibility, reply: of_moves.Moves) -> None:
     reply.moves = [row if visibility.topic(row.topic) else row.anonymous() for row in reply.moves]
-    # `waits` has the reasons why a node cannot be drained or removed yet.
     if any(node.waits for node in reply.nodes) and not visibility.sees_all:
         for node in reply.nodes:
             node.waits = [_REDACTED] if node.waits else []

@@ -1,8 +1,4 @@
-"""Handles requests about ACL rules: the controller changes them, and every shard can list them.
-
-A grant records the preset or ACL that a user was given with `aegis acl add`. Key users are those
-who can log in with a client key; one of them has to remain an administrator.
-"""
+"""Handles requests about ACL rules: the controller changes them, and every shard can list them."""
 
 from __future__ import annotations
 
@@ -100,7 +96,6 @@ class AclRequests:
 
     def _ask(self, exchange: Exchange, request: AskAcls) -> None:
         acls = self._env.metadata.acls
-        # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh or (request.version or 0) > acls.version:
             raise NotReady("This node has not caught up with the cluster's metadata.")
         changed = None if request.version is None else acls.changes.since(request.version)

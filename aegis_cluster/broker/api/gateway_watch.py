@@ -1,8 +1,8 @@
 """Reports to the Kafka gateways of other nodes whether this node's gateway works.
 
 The idea: the kernel accepts connections for a gateway that is paused or stuck, so only its loop can
-show that it works. It calls the first shard (broker process) once a second. If those calls stop,
-the other gateways stand in for it (`kafka.brokers`).
+show that it works. It calls the first shard once a second. If those calls stop, the other gateways
+stand in for it (`kafka.brokers`).
 
 The rule it protects: a gateway that has never called is not judged, and a pause of this shard does
 not count against it.

@@ -1,4 +1,4 @@
-"""Checks the sender of every request to a shard (broker process) and calls the handler.
+"""Checks the sender of every request to a shard and calls the handler.
 
 The control and data listeners accept the same client requests. They use two sockets, so that a
 flood of data never delays a request about the cluster. The peers listener has its own requests.
@@ -41,7 +41,6 @@ WAITING_BYTES: Final = 1 * KIB
 """The least memory that a waiting request is assumed to take."""
 WAITING_GROWTH: Final = 8
 """The estimated limit for how many times its encoded size a request's fields take in memory."""
-# A feed is a CDC topic.
 HAVE_CREDITS: Final = frozenset(
     {Api.PRODUCE, Api.FETCH, Api.FEED_APPEND, Api.EVENT_APPEND, Api.RESTORE_BATCHES}
 )
@@ -143,7 +142,6 @@ class ClientListeners(_Listeners):
         self._take(self._clients.at(listener, origin, proof), message)
 
     def _greet(self, client: Client, hello: Hello) -> None:
-        # Raises unless the protocol versions of both sides are compatible.
         agree(hello)
         cluster_id = self._env.context.cluster_id
         if hello.cluster_id not in ("", cluster_id):
@@ -161,7 +159,6 @@ class ClientListeners(_Listeners):
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:
         if self._env.metadata.quotas:
-            # Delays the reply if the client exceeds a quota.
             self._delays.arrive(api, exchange)
         if api not in HAVE_CREDITS:
             size = WAITING_BYTES + WAITING_GROWTH * size

@@ -1,4 +1,4 @@
-"""Reports the status of a shard (broker process) and its replicas."""
+"""Reports the status of a shard and its replicas."""
 
 from __future__ import annotations
 
@@ -65,9 +65,7 @@ class StatusRequests:
             # The release whose formats the cluster has irreversibly upgraded to.
             "release": self.finalizing.release,
             "metadata_index": env.metadata.index,
-            # The number of messages that broke the protocol.
             "violations": self.violations.count,
-            # Rounds are group commits.
             "syncs": env.store.rounds.syncs,
             "leader_changes": self.replicas.changes.counts,
             "corruptions": self.replicas.corruptions,
@@ -112,7 +110,6 @@ class StatusRequests:
         for partition in partitions:
             report = _replica_status(partition)
             report.compaction = self.compaction.report(partition)
-            # A summary of the log's history. Its `tail` caches the last offsets without records.
             timeline = partition.applier.timeline
             state = partition.state
             end = report.high_watermark
@@ -178,8 +175,7 @@ def _limits(partition: Partition) -> list[str]:
 
 
 def _lagging(partition: Partition) -> list[tuple[NodeId, str, int]]:
-    """Return the nodes that do not keep up, each with the reason and the frames (log entries) that
-    it lacks."""
+    """Return the nodes that do not keep up, each with the reason and the frames that it lacks."""
     replica = partition.replica
     rows: list[tuple[NodeId, str, int]] = []
     for member, progress in replica.progress.items():

@@ -1,8 +1,4 @@
-"""Forwards requests about leases and the cluster view to the node's supervisor process.
-
-The view is the agreed list of live nodes, which `node.view_host` keeps. `line` is the channel to
-that process.
-"""
+"""Forwards requests about leases and the cluster view to the node's supervisor process."""
 
 from __future__ import annotations
 

@@ -55,7 +55,6 @@ def table_sizes(env: Environment) -> dict[str, int]:
         quotas=len(table.quotas),
         acls=len(table.acls.rules),
         revoked_keys=len(table.revoked_keys),
-        # Frames are log entries.
         cached_frames=len(env.store.cache),
     )
     sizes.update({name: count() for name, count in env.registry.sizes.items()})
@@ -85,7 +84,6 @@ def _count(state: PartitionState, sizes: Counter[str]) -> None:
         sizes["deleted_queues"] += len(state_machine.table.left)
         for queue in state_machine.table.subscriptions.values():
             sizes["unsettled_messages"] += queue.unsettled
-            # Parked messages have failed for good, and wait for an operator.
             sizes["parked_messages"] += queue.parked
         for tasks in state_machine.table.task_tables.values():
             sizes["task_results_in_memory"] += len(tasks.rows)

@@ -1,8 +1,8 @@
 """Sends and receives outbox batches: batches that one log has decided to append to another.
 
-The idea: a log has one outbox batch at a time for each other log, named by the frame (log entry)
-that has decided it. The receiving log notes that name in the batch's own frame, and keeps the last
-one of each source. Unlike a producer, a source is never forgotten.
+The idea: a log has one outbox batch at a time for each other log, named by the frame that has
+decided it. The receiving log notes that name in the batch's own frame, and keeps the last one of
+each source. Unlike a producer, a source is never forgotten.
 
 The rule it protects: an outbox batch is appended once, however often and late it is sent.
 

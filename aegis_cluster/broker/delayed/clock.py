@@ -1,8 +1,8 @@
 """A replicated monotonic clock (`lived_ms`), by which delayed messages become due.
 
 The idea: it does not follow the time of day. A leader runs it by its machine's monotonic clock, and
-notes it in every frame (log entry). The next leader goes on from the last note, and adds only what
-is known to have passed since; see `replica.log_time`.
+notes it in every frame. The next leader goes on from the last note, and adds only what is known to
+have passed since; see `replica.log_time`.
 
 The rule it protects: between any two notes it moves by no more than the time that has passed. So
 a wrong clock can make a message late, but never early.
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.delayed.commands import ClockReading, decode_note
 from aegis_cluster.broker.machine_clock import UTC
-from aegis_cluster.broker.replica.log_time import OFF_MS
+from aegis_cluster.broker.replica.log_time import CLOCK_TOLERANCE_MS
 from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 
 if TYPE_CHECKING:
@@ -92,7 +92,9 @@ class ElapsedClock:
         lived_ms = machine.steady_ms() + self._ahead_ms
         # NTP may need a while after a boot, and a restored log has forgotten all clocks.
         missed_ms = (wall_ms - noted.wall_ms) - (lived_ms - noted.lived_ms) - ROUNDING_MS
-        if is_kept and noted.is_kept and missed_ms >= OFF_MS:  # beyond the tolerated clock skew
+        if (
+            is_kept and noted.is_kept and missed_ms >= CLOCK_TOLERANCE_MS
+        ):  # beyond the tolerated clock skew
             self._ahead_ms += missed_ms
             lived_ms += missed_ms
         return ClockReading(lived_ms, wall_ms, is_kept)
@@ -107,7 +109,7 @@ class ElapsedClock:
         now = self.now()
         noted = self.noted
         passed_ms = now.lived_ms - noted.lived_ms
-        return passed_ms >= NOTE_MS or now.wall_ms - noted.wall_ms - passed_ms >= OFF_MS
+        return passed_ms >= NOTE_MS or now.wall_ms - noted.wall_ms - passed_ms >= CLOCK_TOLERANCE_MS
 
     def note(self) -> ClockReading:
         """Return the time for a frame."""
@@ -137,6 +139,6 @@ def due_of(schedule: Schedule, stored: ClockReading) -> DueTime:
     by_leader_ms = max(0, at_ms - stored.wall_ms)
     if stored.is_kept:
         return DueTime(begin_ms + by_leader_ms)
-    if by_leader_ms < schedule.delay_ms + OFF_MS:
+    if by_leader_ms < schedule.delay_ms + CLOCK_TOLERANCE_MS:
         return DueTime(begin_ms + max(by_leader_ms, schedule.delay_ms))
     return DueTime(begin_ms + by_leader_ms, at_ms, begin_ms + schedule.delay_ms)

@@ -1,9 +1,5 @@
 """The commands in the logs of `__later+`, the internal topic that holds delayed messages.
 
-These logs also have transaction markers and the clients' `Schedule` records, each a message with
-its due time. The timetable is their index by due time. An outbox batch is a batch of due messages
-that is being delivered.
-
 A message is named by the offset of its `Schedule`. Its *target* is the first log of its topic,
 which no other topic ever has, not even one of the same name.
 """
@@ -36,7 +32,7 @@ class ClockReading(NamedTuple):
 
 
 class DelayAnnotation(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The metadata of a frame (log entry), or the payload of one that only notes the time.
+    """The metadata of a frame, or the payload of one that only notes the time.
 
     target, topic: of the `Schedule` records in the frame; without them it has the commands below.
     dropped: the number of messages that it cancels because their topic is gone.

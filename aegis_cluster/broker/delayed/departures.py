@@ -44,13 +44,12 @@ class DepartingTask(NamedTuple):
     known_until_ms: int
 
 
-def leaving(
+def departing_tasks(
     timetable: Timetable, messages: Iterable[tuple[TimetableEntry, Headers]]
 ) -> list[DepartingTask]:
     """Return those of the messages that are named tasks."""
     named = []
     for place, (entry, headers) in enumerate(messages):
-        # `terms` are the task's options.
         if headers and (header := header_in(headers)) is not None and header.terms.name:
             key = key_named(header.terms.name)
             until_ms = timetable.name_known_until(entry.target, key)

@@ -1,8 +1,5 @@
 """Keeps the timetable of one replica up to date, and runs work on it in the helper thread.
 
-The timetable is the SQLite index of delayed messages by due time. A target is the topic that a
-message is for.
-
 Followers keep theirs, too, so that a new leader need not read a million messages first.
 """
 
@@ -26,8 +23,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 EVERY_MS: Final = 250
-"""How long new frames (log entries) may wait. A few large transactions cost less than many small
-ones."""
+"""How long new frames may wait. A few large transactions cost less than many small ones."""
 AGAIN_MS: Final = 1_000
 
 log = logging.getLogger(__name__)
@@ -105,7 +101,7 @@ class TimetableReplica:
             done(result)
 
         is_deleted = self._deleted_topics() if self._should_check else None
-        self._env.transport.read_later(partial(self._step, upto, work, is_deleted), finish)
+        self._env.transport.run_in_thread(partial(self._step, upto, work, is_deleted), finish)
 
     def _step(
         self,
@@ -134,7 +130,6 @@ class TimetableReplica:
                 reached = self.timetable.follow(self.partition.log, upto)
                 self.timetable.file.shrink(at_once=space.is_full)
             except IndexUnavailable:
-                # Frees some of the space that is reserved for a full disk.
                 if not space.lend():
                     raise
             else:

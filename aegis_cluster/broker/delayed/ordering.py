@@ -57,7 +57,6 @@ def put_in_order(db: sqlite3.Connection, entry: TimetableEntry, schedule: Schedu
     own_reach_ms = TOPIC_REACH_MS if schedule.key is None else KEY_REACH_MS
     due = entry.due_ms
     for line, reach_ms in ((_WHOLE_TOPIC, TOPIC_REACH_MS), (spread, own_reach_ms)):
-        # `target` is the destination topic, and `at_ms` the requested time of day.
         place = entry.target, line, schedule.at_ms, entry.id
         db.execute("INSERT INTO lines (target, line, at, id) VALUES (?, ?, ?, ?)", place)
         for _, before, before_due, _ in db.execute(_BEFORE, place).fetchall():

@@ -42,9 +42,9 @@ class OutboxSender:
         self._batch_forwarder = batch_forwarder
         self._under_way: set[LogId] = set()
         self._create_ms = 0
-        env.registry.register(jobs=[(EVERY_MS, self._look)])
+        env.registry.register(jobs=[(EVERY_MS, self._send_pending)])
 
-    def _look(self) -> None:
+    def _send_pending(self) -> None:
         later = self._env.metadata.topics.get(DELAYED_TOPIC)
         for coordinator in list(self._subscriptions):
             if not coordinator.is_current:
@@ -73,7 +73,6 @@ class OutboxSender:
         later = self._env.metadata.topics.get(DELAYED_TOPIC)
         if not outbox or later is None or source.log_id in self._under_way:
             return
-        # `target` is the topic of a batch of tasks; None for spilled messages.
         term, index, batch, target = outbox[0]
 
         def done(reply: AegisError | BatchForwarded) -> None:

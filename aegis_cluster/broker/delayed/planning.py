@@ -17,7 +17,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.delayed.commands import Cancel, CopyForward, Send, Sent
-from aegis_cluster.broker.delayed.departures import DepartingTask, leaving
+from aegis_cluster.broker.delayed.departures import DepartingTask, departing_tasks
 from aegis_cluster.broker.delayed.timetable import CANCELLED, FILED, SENDING, STAGED, within
 from aegis_cluster.limits import KIB, MIB, TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.batch import encode_batch
@@ -79,7 +79,7 @@ class RoundInputs(NamedTuple):
 class DueBatch(NamedTuple):
     """A batch of due messages.
 
-    first: its first message, which names its log and the frame (log entry) that has decided it.
+    first: its first message, which names its log and the frame that has decided it.
     tasks: those of its messages that are tasks with a caller-chosen id (named tasks).
     """
 
@@ -168,8 +168,7 @@ def _cancel(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[i
             plan.foreign.add(place)
         if not (inputs.is_enforced and place in plan.foreign):
             cancelled.add(entry.id)
-            # `leaving` selects the messages that are named tasks.
-            if tasks := leaving(timetable, [(entry, schedule.headers)]):
+            if tasks := departing_tasks(timetable, [(entry, schedule.headers)]):
                 plan.cancelled_tasks.setdefault(entry.target, []).extend(tasks)
     if cancelled:
         plan.commands.append(Cancel(sorted(cancelled)))
@@ -186,7 +185,6 @@ def _ship(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[Log
         route = inputs.routes.get(first.target)
         assert log is not None
         if log in inputs.arrived:
-            # `Send` has formed the outbox batch, and `Sent` records its delivery.
             plan.commands.append(Sent(log))
             continue
         busy.add(log)
@@ -197,7 +195,7 @@ def _ship(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[Log
         elif size < ROUND_BYTES:
             entries = list(timetable.due_batch(log))
             rows = [_row_of(entry, inputs.now) for entry in entries]
-            tasks = leaving(timetable, zip(entries, (row[3] for row in rows), strict=True))
+            tasks = departing_tasks(timetable, zip(entries, (row[3] for row in rows), strict=True))
             batch = encode_batch(rows, compression=route.compression)
             plan.due_batches.append(DueBatch(first, batch, tuple(tasks)))
             size += len(batch) + len(rows) * (ROUND_BYTES // ROUND_MESSAGES)

@@ -118,7 +118,7 @@ class DelayRequests(Coordinators[Scheduler]):
                 self._absent.add(log_id)
                 follower = self._followers.pop(log_id, None)
                 timetable = self._timetable(log_id) if follower is None else follower.timetable
-                env.transport.read_later(partial(_delete, timetable), lambda _: None)
+                env.transport.run_in_thread(partial(_delete, timetable), lambda _: None)
 
     # ---- messages
 
@@ -142,7 +142,6 @@ class DelayRequests(Coordinators[Scheduler]):
                     partition.on_commit(index, scheduler.hurry, lambda _: None)
                 return index, 0
             if partition.name.topic == SUBSCRIPTIONS_TOPIC:
-                # Messages with long retry delays are due, and return to their queues.
                 returns = [CODEC.decode(value or b"") for value in decode_columns(batch).values]
                 long_delays = self._subscriptions.leading(partition).long_delays
                 return long_delays.take_returns(returns, note.encode()), 0

@@ -1,8 +1,8 @@
 """Accepts delayed messages and delivers them when due, as leader of a partition of `__later+`.
 
 The timetable indexes the messages by due time, on the monotonic clock `lived_ms`. A target is a
-destination topic, and an outbox batch has the due messages for one of its partitions. A frame is a
-log entry, and a `DelayAnnotation` ("note") its metadata. `clock.note()` returns a frame's time.
+destination topic, and an outbox batch has the due messages for one of its partitions. A
+`DelayAnnotation` ("note") is a frame's metadata. `clock.note()` returns a frame's time.
 
 It works in rounds, one at a time:
 
@@ -62,7 +62,7 @@ AGAIN_MS: Final = 100
 STUCK_MS: Final = 10_000
 STUCK_AGAIN_MS: Final = 1_000
 """An outbox batch that has failed for `STUCK_MS` is logged, and tried less often."""
-LOOK_MS: Final = 1_000
+CHECK_MS: Final = 1_000
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +86,6 @@ class Scheduler(Coordinator[Any]):
         batch_forwarder: BatchForwarder,
         machine: MachineClock,
     ) -> None:
-        # The follower keeps the timetable up to date with the log.
         partition = follower.partition
         super().__init__(partition, partition.state.of(DelayStateMachine))
         self.follower = follower
@@ -108,7 +107,7 @@ class Scheduler(Coordinator[Any]):
         """The indexes of this log and of the metadata that the last round has seen."""
         self._due_ms = NEVER
         """When the next message is due, on `clock`."""
-        self._not_before_ms = self._look_ms = 0
+        self._not_before_ms = self._next_check_ms = 0
 
     # ---- new messages and cancels
 
@@ -191,7 +190,7 @@ class Scheduler(Coordinator[Any]):
     def _count_dropped(self, targets: list[TargetTopic]) -> None:
         """Count the messages that have gone with a timetable, and look at the log's space anew."""
         self._planned = None
-        self._look_ms = 0
+        self._next_check_ms = 0
         with suppress(Refused):  # the next tick tries again
             count = sum(target.waiting for target in targets)
             self.partition.append_state_entry(
@@ -208,7 +207,7 @@ class Scheduler(Coordinator[Any]):
             or (self._due_ms != NEVER and self._due_ms <= self.clock.now().lived_ms)
             or any(failing.again_ms <= now_ms for failing in self._failing.values())
             or self._forwarder.has_work()
-            or 0 < self._look_ms <= now_ms
+            or 0 < self._next_check_ms <= now_ms
         )
 
     def _begin_round(self) -> None:
@@ -238,7 +237,7 @@ class Scheduler(Coordinator[Any]):
         )
         exchanges = [exchange for exchange, _ in cancels]
         work = partial(planning.plan_round, inputs=inputs)
-        self.follower.run(work, partial(self._carry_out, inputs, exchanges))
+        self.follower.run(work, partial(self._apply_plan, inputs, exchanges))
 
     def _route(self, target: LogId) -> Route | None:
         """Return None for a topic that is too new for this shard."""
@@ -251,7 +250,7 @@ class Scheduler(Coordinator[Any]):
         logs = tuple(partition.log_id for partition in topic.partitions)
         return Route(logs, topic.settings.compression)
 
-    def _carry_out(
+    def _apply_plan(
         self, inputs: RoundInputs, exchanges: list[Exchange], plan: RoundPlan | AegisError
     ) -> None:
         def committed(answers: list[bool]) -> None:
@@ -309,12 +308,12 @@ class Scheduler(Coordinator[Any]):
         for log_id in [log_id for log_id in self._failing if self._env.topic_of(log_id) is None]:
             del self._failing[log_id]
         now_ms = self._env.now_ms
-        if now_ms >= self._look_ms:
+        if now_ms >= self._next_check_ms:
             size = sum(target.size for target in plan.targets.values())
-            self._space.look(plan.needed_from, size)
+            self._space.reclaim(plan.needed_from, size)
             is_tidy = not plan.commands and self._space.horizon <= self.partition.log_start_offset
             is_tidy &= self.partition.log.last_index == self.partition.applied
-            self._look_ms = 0 if is_tidy else now_ms + LOOK_MS
+            self._next_check_ms = 0 if is_tidy else now_ms + CHECK_MS
 
     # ---- outbox batches
 

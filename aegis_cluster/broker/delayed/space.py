@@ -33,7 +33,7 @@ class SpaceReclaimer:
         self.horizon = 0
         """The messages before this offset are to be copied."""
 
-    def look(self, needed_from: int, needed_bytes: int) -> None:
+    def reclaim(self, needed_from: int, needed_bytes: int) -> None:
         """Move the start of the log or the horizon.
 
         needed_from: the first offset that a waiting message needs.

@@ -80,7 +80,6 @@ class Forwarder:
     def forward(self, entries: Sequence[TimetableEntry]) -> None:
         """Try once to have the coordinator store these tasks of one topic."""
         target = entries[0].target
-        # A schedule is a delayed message with its due time.
         schedules = [SCHEDULE.decode(entry.schedule) for entry in entries]
         tasks = tuple(NAMED_TASK.decode(schedule.staged_task) for schedule in schedules)
         request = EnqueueTasks(entries[0].topic, self._queues.get(target, ""), target, tasks)

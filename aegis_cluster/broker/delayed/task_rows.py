@@ -118,8 +118,6 @@ def _listed_as(row: TaskRow) -> tuple[str, int, int] | tuple[None, None, None]:
     """Return the state, major and minor under which a row is indexed."""
     if row.state and (position := position_in(row.key)):
         return row.state, *position
-    # A departure records where a task's message was delivered; without an arrival, it was
-    # cancelled.
     if row.slot == Slot.DEPARTURE:
         departure = TaskRecords.decode([row]).departure
         if departure is not None and departure.arrival is None:
@@ -175,8 +173,7 @@ def find(
         age_ms = schedule.delay_ms - (due_ms - lived_ms)
         for *_, place in message_rows:
             if age_ms < rows[place].keep_ms:  # its neighbors may be kept for longer
-                # `within` omits the row's data if that exceeds the budget.
-                found.append(rows[place].within(size))
+                found.append(rows[place].fitted_to(size))
                 size -= len(found[-1].data or b"")
     return found
 

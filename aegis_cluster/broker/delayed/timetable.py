@@ -1,9 +1,9 @@
 """The SQLite index of one replica's delayed messages, by topic, partition and due time.
 
 The idea: the file is computed from the log, together with how far that was read. It holds the
-messages themselves, because those of one second may be spread over thousands of large frames (log
-entries). Any end of the log that includes its start gives the same messages, so a file that is
-lost, damaged or from another log is built again.
+messages themselves, because those of one second may be spread over thousands of large frames. Any
+end of the log that includes its start gives the same messages, so a file that is lost, damaged or
+from another log is built again.
 
     OPEN ──its transaction commits──▶ WAITING ──Send──▶ SENDING ──Sent──▶ (deleted)
       └───── aborts, or Cancel ─────────┴──▶ CANCELLED ──a day after its time──▶ (deleted)
@@ -41,7 +41,7 @@ from aegis_cluster.broker.delayed.commands import (
     decode_note,
 )
 from aegis_cluster.broker.index_file import IndexDamaged, IndexFile, IndexUnavailable
-from aegis_cluster.broker.replica.log_time import OFF_MS
+from aegis_cluster.broker.replica.log_time import CLOCK_TOLERANCE_MS
 from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import DELAYED_CANCELLED_KEPT_MS, KIB
@@ -409,8 +409,10 @@ class Timetable:
             task_rows.forget(db, self._filed(forgotten))
             db.executemany("DELETE FROM messages WHERE id = ?", zip(forgotten))
         ahead = {"ahead": wall_ms - lived_ms - clock.ROUNDING_MS}
-        # `OFF_MS` is the tolerance for differences between clocks.
-        late = f"WHERE doubted IS NOT NULL AND due > least AND doubted - due <= :ahead - {OFF_MS}"
+        late = (
+            "WHERE doubted IS NOT NULL AND due > least"
+            f" AND doubted - due <= :ahead - {CLOCK_TOLERANCE_MS}"
+        )
         if moved := set(db.execute(f"SELECT target, partition FROM messages {late}", ahead)):
             db.execute(f"UPDATE messages SET due = max(least, doubted - :ahead) {late}", ahead)
             self._touched |= moved

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 CACHE_ROWS = limits.EVENT_STREAMS_CACHED
 CHANGED_ROWS_MAX: Final = 8_192
-"""Writing this number of rows delays the shard (broker process) by about ten milliseconds."""
+"""Writing this number of rows delays the shard by about ten milliseconds."""
 CHANGES_PER_STEP: Final = 64
 """Writing and merging keep up with appends, because each does a step after this many changes."""
 SHARE_ROWS_MIN = 256

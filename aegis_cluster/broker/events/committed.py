@@ -53,7 +53,6 @@ class CommittedStreams:
 
     def __init__(self, backing: TableStorage | None, remembered: int) -> None:
         self.stamp = 0  # the highest hybrid logical timestamp of an append
-        # A `DiskDict` is an LSM tree, whose memtable is `changed`.
         self.streams: DiskDict[str, StreamState] = DiskDict(
             backing, key_of_name, _state, cache_share=1
         )

@@ -1,8 +1,8 @@
 """Updates a shard's stream index from its logs, and reads streams through it.
 
-The index maps the versions of event streams to frames (log entries). A frame's annotation lists its
-streams, and a `VersionSpan` is the consecutive events of one stream in one frame. The chain is the
-log's running hash, and a `GAP` frame replaces those that compaction has removed.
+The index maps the versions of event streams to frames. A frame's annotation lists its streams, and
+a `VersionSpan` is the consecutive events of one stream in one frame. The chain is the log's running
+hash, and a `GAP` frame replaces those that compaction has removed.
 
 The idea: the index is only updated from the log, never from memory. A helper thread reads a chunk
 of the log, turns its annotations into rows, and writes these together with its progress. This also
@@ -105,10 +105,10 @@ class Indexer:
     """
 
     def __init__(
-        self, partitions: Mapping[LogId, Partition], read_later: RunInThread, path: str | None
+        self, partitions: Mapping[LogId, Partition], run_in_thread: RunInThread, path: str | None
     ) -> None:
         self._partitions = partitions
-        self._read_later = read_later
+        self._run_in_thread = run_in_thread
         self._index = StreamIndex(path)
         self._done: dict[LogId, int] = {}
         """The last indexed frame of each partition, as far as it is known here."""
@@ -147,7 +147,7 @@ class Indexer:
 
         def done(lost: int, result: object) -> None:
             if self._partitions.get(partition.log_id) is not partition:
-                refuse(_gone())
+                refuse(_partition_gone_error())
             elif isinstance(result, IndexDamaged) and tries:
                 self._start_over(result, lost)
                 self.read(partition, index, find, answer, refuse, tries - 1)
@@ -196,7 +196,7 @@ class Indexer:
         for log_id in sorted(gone):
             self._done.pop(log_id, None)
             self._starts.pop(log_id, None)
-            self._answer(log_id, _gone())
+            self._answer(log_id, _partition_gone_error())
             self._free(partial(self._index.forget, log_id))
         self._ticks += 1
         for log_id, partition in list(self._behind.items()):
@@ -244,7 +244,7 @@ class Indexer:
             self._catching_up.discard(log_id)
             if self._partitions.get(log_id) is not partition:
                 # The replica was removed or reopened; `tick` starts again.
-                self._answer(log_id, _gone())
+                self._answer(log_id, _partition_gone_error())
                 return
             if lost != self._lost:
                 self._follow(partition)
@@ -283,7 +283,7 @@ class Indexer:
     ) -> None:
         """Run `work` in the helper thread. `done` gets its result or its error; without one, the
         next use of the index shows the error."""
-        self._read_later(partial(_guarded, work), done)
+        self._run_in_thread(partial(_guarded, work), done)
 
     def _free(self, delete: Callable[[], None]) -> None:
         """Delete entries, or the whole index if the disk has no space even for that."""
@@ -312,7 +312,7 @@ def _guarded(work: Callable[[], object]) -> object:
         return error
 
 
-def _gone() -> NotReady:
+def _partition_gone_error() -> NotReady:
     return NotReady("This shard no longer has the partition; ask again.")
 
 

@@ -1,8 +1,4 @@
-"""Serves reads of event streams at a leader: by name, by prefix, and lists of names.
-
-Replies carry whole frames (log entries), and spans that locate a stream's events in them. The stamp
-is the partition's hybrid logical timestamp.
-"""
+"""Serves reads of event streams at a leader: by name, by prefix, and lists of names."""
 
 from __future__ import annotations
 
@@ -204,7 +200,6 @@ def read_prefix(
     indexer: Indexer, partition: Partition, exchange: Exchange, asked: ReadPrefix
 ) -> None:
     """Answer with the frames that hold some streams, unless reading the log costs as little."""
-    # The fingerprint identifies the history of the log that the client has read.
     partition.check_fetch(asked.offset, asked.fingerprint)
     if any(frame > partition.applied for frame in asked.frames):
         raise OffsetOutOfRange("A read names a frame that is not committed.")

@@ -1,7 +1,5 @@
 """A leader's cache of recent spans, for reading active event streams without the index.
 
-A span locates consecutive events of one stream in a frame (log entry).
-
 The rule it protects: cached spans last for one term, in which the last append that got a version is
 the one that has it. So the span of an aborted transaction is replaced before anybody asks for it.
 """
@@ -33,7 +31,6 @@ class RecentSpans:
 
     def appended(self, numbered: Sequence[StreamEvents], frame: int, offset: int) -> None:
         spans = []
-        # `first` is the version of the first event, and `ids` are the concatenated event ids.
         for stream, first, ids, _ in numbered:
             if count := len(ids) // EVENT_ID_BYTES:
                 spans.append(VersionSpan(stream, first, count, frame, offset))
@@ -58,7 +55,6 @@ class RecentSpans:
             if span.frame not in frames.taken:
                 at = LogIndex(span.frame)
                 cached = log.read_cached(at, at, 1) if at >= log.first_index else None
-                # A gap is a placeholder for frames that compaction has removed.
                 if cached is None or cached.may_have_gaps or frames.bytes_left <= 0:
                     return None
                 frames.take(at, cached.data)

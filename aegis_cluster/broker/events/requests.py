@@ -1,7 +1,7 @@
 """Handles requests about event streams, which `wire.messages.events` declares.
 
-An append is one batch and therefore one frame (log entry), so either all of its events are stored
-or none. Its records are ordered by stream.
+An append is one batch and therefore one frame, so either all of its events are stored or none. Its
+records are ordered by stream.
 
 With a transactional id, the batch belongs to that transaction, and is its only one in this
 partition. Its streams are locked until the transaction ends. Until then, clients that read or
@@ -109,9 +109,11 @@ class EventRequests:
         self._env = env
         self._clients = clients
         self._admit = admit
-        self._indexer = Indexer(env.partitions, env.transport.read_later, env.context.event_index)
+        self._indexer = Indexer(
+            env.partitions, env.transport.run_in_thread, env.context.event_index
+        )
         self.removed = self._indexer.removed
-        self._led: dict[LogId, _LeaderState] = {}
+        self._leader_states: dict[LogId, _LeaderState] = {}
         self._newest: dict[str, int] = {}
         """By topic, the highest stamp of the replicas here. It is looked up once in a tick."""
         env.registry.register(
@@ -130,16 +132,16 @@ class EventRequests:
     def advanced(self, partition: Partition) -> None:
         """Note that a partition has applied frames, or has changed its role."""
         self._indexer.advanced(partition)
-        if (led := self._led.get(partition.log_id)) is not None:
+        if (led := self._leader_states.get(partition.log_id)) is not None:
             led.sequencer.advance()
 
     def _tick(self) -> None:
         self._indexer.tick()
         self._newest.clear()
-        for log_id, led in list(self._led.items()):
+        for log_id, led in list(self._leader_states.items()):
             led.sequencer.advance()
             if not led.sequencer.is_current:
-                del self._led[log_id]
+                del self._leader_states[log_id]
 
     def close(self) -> None:
         """Close the index, after all helper threads have ended."""
@@ -159,14 +161,14 @@ class EventRequests:
     def _lead(self, partition: Partition) -> _LeaderState:
         if not partition.is_ready_leader:
             raise partition.integrity.not_serving_error()
-        led = self._led.get(partition.log_id)
+        led = self._leader_states.get(partition.log_id)
         if led is not None and led.sequencer.is_current:
             return led
         if led is not None:
             led.sequencer.advance()
         sequencer = Sequencer(self._env, partition)
         led = _LeaderState(sequencer, RecentSpans(sequencer.state_machine.remembered // 8 + 2))
-        self._led[partition.log_id] = led
+        self._leader_states[partition.log_id] = led
         return led
 
     # ---- stamps

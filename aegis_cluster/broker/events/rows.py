@@ -1,8 +1,4 @@
-"""The rows that describe a partition's event streams.
-
-Snapshots and SSTables store their fields in order. Hidden events are logically deleted, until
-compaction removes them.
-"""
+"""The rows that describe a partition's event streams."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ class StreamState(NamedTuple):
     """The end of a stream.
 
     version: the version of the last event.
-    index: the frame (log entry) that holds it.
+    index: the frame that holds it.
     """
 
     version: int

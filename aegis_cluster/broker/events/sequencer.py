@@ -157,8 +157,7 @@ class Sequencer:
     def seal(
         self, stamp: int, answer: Callable[[], None], refuse: Callable[[AegisError], None]
     ) -> None:
-        """Call `answer` once every frame (log entry) up to this stamp that will ever exist is
-        committed."""
+        """Call `answer` once every frame up to this stamp that will ever exist is committed."""
         self.observe(stamp)
         self.in_turn(stamp + 1, partial(self._seal, stamp, answer, refuse), refuse)
 

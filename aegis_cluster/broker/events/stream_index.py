@@ -1,4 +1,4 @@
-"""Maps event streams to frames (log entries), in one SQLite file for all partitions of a shard.
+"""Maps event streams to frames, in one SQLite file for all partitions of a shard.
 
 The idea: the index only repeats what the log contains, so it may be lost. Rows and the progress of
 each partition are written in one transaction, which a crash may undo. Entries are compared

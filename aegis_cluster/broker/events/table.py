@@ -1,8 +1,8 @@
 """The event streams of one partition: their versions, their settings, and the newest event ids.
 
-The idea: every replica builds the same table from committed frames (log entries). A leader decides
-on the table together with the *overlay*, which holds its uncommitted appends (the `_ahead` fields).
-An answer that depends on the overlay, even a refusal, waits for the commit of that entry.
+The idea: every replica builds the same table from committed frames. A leader decides on the table
+together with the *overlay*, which holds its uncommitted appends (the `_ahead` fields). An answer
+that depends on the overlay, even a refusal, waits for the commit of that entry.
 
 A transaction's append *holds* its streams until the marker is written, including streams that are
 only conditions (version checks without events). Nothing else is appended to them in the meantime.
@@ -115,7 +115,6 @@ class EventStateMachine:
     ) -> None:
         self._streams_max = streams_max
         self.remembered = remembered
-        # The files and the memory budget of the tables, which are LSM trees.
         self.backing: TableStorage | None = None
         self._table = CommittedStreams(None, remembered)
         self._ahead: dict[str, StreamState] = {}

@@ -1,9 +1,4 @@
-"""Handles the requests that write change feeds (CDC topics), by the rules in `table`.
-
-Each append stores a point: the connector's fencing epoch, its position (`major`, `minor`) in the
-source database, and opaque data of its own (`mark`). `ahead_index` is the log index of the newest
-uncommitted point, and `moved_in` the term in which the position last advanced.
-"""
+"""Handles the requests that write feeds, by the rules in `table`."""
 
 from __future__ import annotations
 
@@ -44,7 +39,7 @@ class FeedRequests:
             handlers={FenceFeed: self._fence, AppendToFeed: self._append, ReadFeed: self._read}
         )
 
-    def _of(self, log_id: LogId) -> tuple[Partition, TopicSettings]:
+    def _feed_partition(self, log_id: LogId) -> tuple[Partition, TopicSettings]:
         """Return the partition of a request, which this shard leads, and its topic's settings."""
         settings = self._env.settings_of(log_id)
         if settings.kind != FEED_KIND:
@@ -54,14 +49,14 @@ class FeedRequests:
         return self._env.leader(log_id), settings
 
     def _read(self, exchange: Exchange, request: ReadFeed) -> None:
-        partition, _ = self._of(request.log)
+        partition, _ = self._feed_partition(request.log)
         feed = partition.state.of(FeedTable)
         partition.after_read_index(
             lambda: exchange.reply(_position(feed.committed).without_defaults()), exchange.refuse
         )
 
     def _fence(self, exchange: Exchange, request: FenceFeed) -> None:
-        partition, _ = self._of(request.log)
+        partition, _ = self._feed_partition(request.log)
         feed = partition.state.of(FeedTable)
         try:
             point = feed.fence(request.epoch, request.writer)
@@ -81,10 +76,9 @@ class FeedRequests:
 
     def _append(self, exchange: Exchange, request: AppendToFeed) -> None:
         size = sum(map(len, exchange.parts))
-        # Counts the bytes against the client's memory limit.
         self._clients.take(exchange.client, size)
         exchange.on_answer(partial(self._clients.give_back, exchange.client, size))
-        partition, settings = self._of(request.log)
+        partition, settings = self._feed_partition(request.log)
         position = request.major, request.minor
         batch = bytes(exchange.parts[0]) if exchange.parts else b""
         header = check_batch(batch, settings.max_message_bytes) if exchange.parts else None

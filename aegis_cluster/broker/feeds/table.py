@@ -1,9 +1,9 @@
 """The source position of a change feed, which is built up from the feed's own frames.
 
 The idea: a connector copies the changes of a database into a feed. The annotation (metadata) of
-each frame (log entry) says how far into the source it reaches. The leader refuses every frame whose
-*position* is not above the current one. So a connector that crashes and repeats what it has already
-sent neither loses a change nor writes one twice. A connector starts with a *fence*, a frame without
+each frame says how far into the source it reaches. The leader refuses every frame whose *position*
+is not above the current one. So a connector that crashes and repeats what it has already sent
+neither loses a change nor writes one twice. A connector starts with a *fence*, a frame without
 records that carries its epoch. After that, frames with an older epoch are refused. The leader
 decides on the state that includes uncommitted frames, and an answer that depends on these waits for
 their commit.

@@ -1,7 +1,6 @@
 """The commands in the log of `__groups`, which hold the results of decisions.
 
-One frame (log entry) holds all commands of one decision, one record each, so that they are applied
-together.
+One frame holds all commands of one decision, one record each, so that they are applied together.
 """
 
 from __future__ import annotations
@@ -90,7 +89,6 @@ class PutMember(Command, frozen=True, tag="put_member"):
 class DropMember(Command, frozen=True, tag="drop_member"):
     group: str
     name: str
-    # A command that frees space is accepted even on a full disk.
     frees_space = True  # only an empty group can be deleted
 
 

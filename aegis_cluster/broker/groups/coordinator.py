@@ -1,4 +1,4 @@
-"""Coordinates the groups of one partition of `__groups` while this shard (broker process) leads it.
+"""Coordinates the groups of one partition of `__groups` while this shard leads it.
 
 It appends what `decisions` returns, and answers once that is committed.
 
@@ -104,7 +104,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
         except Refused as refusal:
             self.refuse(beat.group, exchange, refusal)
             return
-        self._carry_out(decision)
+        self._apply_decision(decision)
         before = self.sessions.get(beat.group, beat.member)
         session = MemberSession(
             beat.session,
@@ -167,7 +167,6 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
         notes = tuple(OffsetMetadata(row.leader_epoch, row.note) for row in rows)
         session = request.host if request.member else ""
         command = CommitOffsets(request.group, session, request.number, positions, notes)
-        # `serial` numbers the transactions of one producer epoch.
         check = partial(_check_hosted, request)
         self._commit(exchange, _in_transaction(request, command), check, request.serial)
 
@@ -246,7 +245,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
             waiting = self.sessions.waiting(name)
             decision = decisions.topics_changed(self.state_machine.get(name), topics, waiting)
             with suppress(Refused):  # the group's next heartbeat decides again
-                self._carry_out(decision)
+                self._apply_decision(decision)
                 self._answer_changed(name)
 
     def client_gone(self, origin: object, *, was_silent: bool) -> None:
@@ -318,7 +317,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
     def _remove(self, group: str, names: list[str]) -> None:
         """Remove members. Raises `NotLeader` or `Throttled` if nothing was changed."""
         waiting = self.sessions.waiting(group)
-        self._carry_out(
+        self._apply_decision(
             decisions.leave(self.state_machine.get(group), names, self._topics, waiting)
         )
         for name in names:
@@ -327,7 +326,7 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
                 self.refuse(group, session.exchange, decisions.fenced(group, name))
         self._answer_changed(group)
 
-    def _carry_out(self, decision: GroupDecision) -> None:
+    def _apply_decision(self, decision: GroupDecision) -> None:
         if decision.commands:
             self.append(decision.group.name, decision.commands)
 

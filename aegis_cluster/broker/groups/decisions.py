@@ -228,7 +228,6 @@ def _admit(
     """Add a new member, or replace the dead process of a member with the same name."""
     if beat.version != VERSION_AT_JOIN:
         raise fenced(beat.group, beat.member)
-    # Hosted members are Kafka clients, which a gateway coordinates.
     if decision.group.hosted.members:
         raise MemberInUse(
             f"Kafka clients are members of group {beat.group}, and a group has members of one"

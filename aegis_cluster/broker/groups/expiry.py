@@ -75,13 +75,13 @@ class Expiry:
         names += self._checks.pop_due(now_ms, GROUPS_PER_TICK - len(names))
         for name in names:
             try:
-                is_settled = self._look_at(name, is_needed)
+                is_settled = self._expire_if_unused(name, is_needed)
             except Refused:
                 is_settled = False
             if not is_settled:
                 self.changed(name, now_ms)
 
-    def _look_at(self, name: str, is_needed: Callable[[str], bool]) -> bool:
+    def _expire_if_unused(self, name: str, is_needed: Callable[[str], bool]) -> bool:
         """Note or delete an unused group. Return False if it has to be checked again."""
         coordinator = self._coordinator
         state_machine = self._coordinator.state_machine
@@ -98,7 +98,6 @@ class Expiry:
         elif is_needed(name):
             return False
         else:
-            # The status reports of the group's consumers are deleted with it.
             if reports := self._reports.forget_group(name):
                 coordinator.write(reports)
             coordinator.append(name, [DropGroup(name)])

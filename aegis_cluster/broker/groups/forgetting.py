@@ -89,7 +89,6 @@ def to_forget(
 
     logs: those in which it has offsets.
     """
-    # `group.logs` has the id of the first partition's log of each topic that the group has read.
     topics = {name for name, log in group.logs.items() if is_gone(log)}
     if topics:
         for member in group.members.values():

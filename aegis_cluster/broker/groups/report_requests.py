@@ -71,7 +71,6 @@ class ReportRequests:
 
     def _maintain(self) -> None:
         for coordinator in (known for known in self._coordinators if known.is_current):
-            # Leftovers are old errors, and old reports about deleted topics.
             if old := coordinator.reports.forget_leftovers(self._env.metadata.topics.__contains__):
                 with suppress(Refused):  # the next coordinator finds them again
                     coordinator.write(old)

@@ -1,11 +1,7 @@
 """Handles requests about consumer groups, which `wire.messages.groups` declares.
 
-Every answer about a group's state depends on a committed frame (log entry) or a confirmed
-leadership (read index).
-
-Hosted members are Kafka clients, whose group protocol a gateway (their host) runs. The heading is
-the gateway's state of such a group as a whole.
-"""
+Every answer about a group's state depends on a committed frame or a confirmed leadership (read
+index)."""
 
 from __future__ import annotations
 
@@ -57,7 +53,6 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         ReportRequests(env, self)
         env.registry.register(
             handlers={
-                # A member's heartbeat.
                 messages.GroupHeartbeat: self.delegating_handler(GroupCoordinator.beat),
                 messages.LeaveGroup: self.delegating_handler(GroupCoordinator.leave),
                 messages.CommitOffsets: self.delegating_handler(GroupCoordinator.commit),
@@ -161,7 +156,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         return hosted.MembersState(
             coordinator=self._node,
             exists=request.group in table.groups,
-            natives=len(group.members),
+            native_members=len(group.members),
             host=host,
             revision=revision,
             heading=heading,
@@ -226,8 +221,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         is_old = known is not None and group.has_left(partition, known.log)
         if known is not None and not is_old and not self._is_gone(known.log):
             return known.offset, known.time_ms
-        # `is_later`: the partition was created after the group subscribed to its topic.
-        return (FROM_BEGINNING if group.is_later(partition) else NO_POSITION), 0
+        return (FROM_BEGINNING if group.is_added_later(partition) else NO_POSITION), 0
 
     def _is_gone(self, log: LogId) -> bool:
         """Whether the log's topic was deleted.
@@ -310,7 +304,6 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             client=member.client,
             static=member.static,
             epoch=member.epoch,
-            # Without the entry that names the member's user for ACL checks.
             topics=without_reader(member.topics),
             assigned_by_topic=messages.numbers_by_topic(member.assigned),
             revoking_by_topic=messages.numbers_by_topic(member.revoking),

@@ -119,7 +119,6 @@ class StoredGroup:
     def is_settled(self) -> bool:
         """Whether every member holds exactly its target."""
         if self.hosted.members:
-            # The heading is the gateway's state of the group as a whole.
             return self.hosted.heading.settled
         return all(
             member.epoch == self.epoch
@@ -159,7 +158,7 @@ class StoredGroup:
                     self.first_seen.pop(topic, None)
                     self.logs.pop(topic, None)
 
-    def is_later(self, partition: TopicPartition) -> bool:
+    def is_added_later(self, partition: TopicPartition) -> bool:
         """Whether the partition was created after the group began to follow its topic."""
         return partition.partition >= self.first_seen.get(partition.topic, partition.partition + 1)
 
@@ -178,7 +177,6 @@ class GroupTable:
         self.configs: dict[str, dict[str, str]] = {}
         """The configs by the names of groups, which need not exist. A change replaces all of a
         group's."""
-        # The last status report of each consumer, for monitoring.
         self.reports: dict[ConsumerIdentity, StoreReport] = {}
 
     def get(self, name: str) -> StoredGroup:
@@ -203,7 +201,7 @@ class GroupTable:
     def apply(self, command: GroupCommand | StoreReport | DropReport, time_ms: int) -> None:
         """Apply one committed command.
 
-        time_ms: the append time of its frame (log entry).
+        time_ms: the append time of its frame.
         """
         match command:
             case CommitOffsets():
@@ -242,7 +240,6 @@ class GroupTable:
         rows = self._positions_to_change(command.group)
         session = command.session
         number = command.number
-        # A note has the leader epoch and metadata that a Kafka client commits.
         for row, note in _noted(command):
             before = rows.get(row.topic_partition)
             if before is not None and _is_late(before, command):

@@ -1,4 +1,4 @@
-"""Frees what a shard (broker process) keeps only for speed, once that is old.
+"""Frees what a shard keeps only for speed, once that is old.
 
 Caches and the cluster's own logs have limits by size. A cluster with little traffic takes months to
 reach them, and would grow all that time. So they also have a limit by age.
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
 
 GENERATION_MS: Final = 30_000
-"""A frame (log entry) is cached for one to two such intervals. Slower readers use the disk."""
+"""A frame is cached for one to two such intervals. Slower readers use the disk."""
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS
 FRAMES_PER_TICK: Final = 2_000
@@ -99,8 +99,9 @@ class IdleEviction:
             if isinstance(events, EventStateMachine):
                 with suppress(Corruption):  # it was reported, and the replica will be rebuilt
                     has_written = events.free_memory()
-        # `is_table`: the log holds commands, which a snapshot of their result replaces.
-        has_commands = partition.is_table and partition.high_watermark > partition.snapshot.offset
+        has_commands = (
+            partition.is_command_log and partition.high_watermark > partition.snapshot.offset
+        )
         if has_written or has_commands:
             partition.want_snapshot()
         if partition.is_internal and _has_only_elections(partition):

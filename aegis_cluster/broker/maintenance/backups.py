@@ -1,8 +1,8 @@
 """A shard's part in backups, which copy a consistent cut: all logs as of one instant.
 
-The idea: no frame (log entry) is visible before its leader has applied it. So while all shards
-(broker processes) are *held*, and apply nothing, their leaders have the cluster of one instant. A
-*pin* keeps retention and compaction from the frames of that instant while they are copied.
+The idea: no frame is visible before its leader has applied it. So while all shards are *held*, and
+apply nothing, their leaders have the cluster of one instant. A *pin* keeps retention and compaction
+from the frames of that instant while they are copied.
 
 The rules it protects: holds and pins end by themselves, and with their client's connection. A
 client learns up to where compaction has left its cut intact.
@@ -226,7 +226,7 @@ class Backups:
         return cut
 
     def _installs(self, log_id: LogId) -> int:
-        return self._env.store.logs.get(log_id).installs
+        return self._env.store.logs.get(log_id).install_count
 
     # ---- what the client copies
 
@@ -252,7 +252,6 @@ class Backups:
             raise partition.log.out_of_range(first, last)
 
         def done(result: ReadResult | None) -> None:
-            # Counts the bytes against the client's memory limit.
             self._clients.set_aside(exchange.client, -FRAMES_BYTES)
             if result is not None:
                 exchange.reply(
@@ -264,7 +263,7 @@ class Backups:
                 exchange.refuse(partition.log.out_of_range(first, last))
 
         self._clients.set_aside(exchange.client, FRAMES_BYTES)
-        partition.integrity.read_later(
+        partition.integrity.read_in_thread(
             partial(partition.log.read_range, first, last, FRAMES_BYTES), done
         )
 
@@ -288,10 +287,9 @@ def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
         partition=partition.name.partition,
         term=partition.replica.term,
         voters=list(partition.replica.membership.voters),
-        # A table (a log of commands) is backed up as its state alone.
-        begin=end if partition.is_table else log.begin,
+        begin=end if partition.is_command_log else log.begin,
         end=end,
-        size=0 if partition.is_table else log.size,
+        size=0 if partition.is_command_log else log.size,
         # All replicas are compacted below `clean_to`; tombstones below `expired_to` may be gone.
         clean_to=partition.settled.clean_to,
         expired_to=partition.settled.expired_to if is_settled else end.offset,

@@ -1,7 +1,7 @@
 """Keeps the caches of producers, event streams and frames within one budget for a shard.
 
-The first two have limits of their own, and frames (log entries) get what these leave. Frames yield
-because they are the cheapest to read again: the operating system has usually cached them too.
+The first two have limits of their own, and frames get what these leave. Frames yield because they
+are the cheapest to read again: the operating system has usually cached them too.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
 """Compacts topics to the latest record of each key, and event stores to their visible events.
 
-The idea: each replica compacts its own closed segments, with one pass at a time in the whole shard
-(broker process). The pass runs elsewhere (`transport.compact_later`), in a child process if there
-is one. It is due when half of the closed data was never compacted, when some has waited for an
-hour, or when tombstones have expired; Kafka's configs can make it due sooner or later. The new
-segments replace the old ones from the oldest on, and each is durable before the next. No write is
-needed for any of this: each replica also closes its growing segment when that is due.
+The idea: each replica compacts its own closed segments, with one pass at a time in the whole shard.
+The pass runs elsewhere (`transport.compact_later`), in a child process if there is one. It is due
+when half of the closed data was never compacted, when some has waited for an hour, or when
+tombstones have expired; Kafka's configs can make it due sooner or later. The new segments replace
+the old ones from the oldest on, and each is durable before the next. No write is needed for any of
+this: each replica also closes its growing segment when that is due.
 
 The rules it protects: only data is compacted that is committed here and covered by a checkpoint.
-Frames (log entries) only go ("shrinking") if a durable snapshot covers them. What other replicas
-may need only goes once it is settled: all have compacted that far (`settling.py`).
-Scavenging removes hidden events, such as those of deleted streams. A stop is a shard's shutdown.
+Frames only go ("shrinking") if a durable snapshot covers them. What other replicas may need only
+goes once it is settled: all have compacted that far (`settling.py`). Scavenging removes hidden
+events, such as those of deleted streams. A stop is a shard's shutdown.
 """
 
 from __future__ import annotations
@@ -272,8 +272,10 @@ class Compaction:
     def last_pass(self, partition: Partition) -> LastPass | None:
         """Return the last pass of this process over the log that the replica has now."""
         state = self._states.get(partition.log_id)
-        # `installs` counts how often an installed snapshot has replaced the log.
-        if state is None or state.installs != self._env.store.logs.get(partition.log_id).installs:
+        if (
+            state is None
+            or state.install_count != self._env.store.logs.get(partition.log_id).install_count
+        ):
             return None
         return state.last
 
@@ -332,11 +334,11 @@ class Compaction:
         return versions.supports_feature(versions.GAPS, self._env.metadata.release)
 
     def _state(self, partition: Partition) -> CompactionState:
-        installs = self._env.store.logs.get(partition.log_id).installs
+        install_count = self._env.store.logs.get(partition.log_id).install_count
         state = self._states.get(partition.log_id)
-        if state is None or state.installs != installs:
+        if state is None or state.install_count != install_count:
             state = CompactionState(
-                installs, compacted_to(partition), self._env.now_ms, self._shrinks
+                install_count, compacted_to(partition), self._env.now_ms, self._shrinks
             )
             if state.clean_to:  # an earlier process has compacted it
                 state.hidden_events = partition.state.of(EventStateMachine).hidden_events
@@ -413,7 +415,9 @@ class Compaction:
             hidden=partition.state.of(EventStateMachine).hidden(partition.time.ago)
             if scavenges
             else None,
-            shrinking=self._shrinking(partition, settings, settled) if self._shrinks else None,
+            shrink_settings=self._shrinking(partition, settings, settled)
+            if self._shrinks
+            else None,
         )
 
     def _shrinking(
@@ -533,7 +537,7 @@ class Compaction:
             return
         under_way.state.saved_bytes += rewritten.bytes_before - rewritten.end
         under_way.state.dropped += rewritten.records_dropped
-        self._env.transport.read_later(
+        self._env.transport.run_in_thread(
             lambda: store.compactions.sync(job), lambda _: self._put(under_way, result, left)
         )
 
@@ -542,12 +546,12 @@ class Compaction:
         job = under_way.job
         if not self._env.has(partition):
             return False
-        is_alone = job.shrinking is None and job.tombstones_to > 0
+        is_alone = job.shrink_settings is None and job.tombstones_to > 0
         return not is_alone or all_hold(partition, job.segments[-1].after.index)
 
     def _discard(self, job: CompactionJob) -> None:
         compactions = self._env.store.compactions
-        self._env.transport.read_later(lambda: compactions.discard(job), self._idle)
+        self._env.transport.run_in_thread(lambda: compactions.discard(job), self._idle)
 
     def _idle(self, _: None) -> None:
         self._busy = False
@@ -559,7 +563,7 @@ class Compaction:
         now_ms = self._env.now_ms
         end = job.segments[-1].after
         state.clean_to = result.clean_to
-        state.shrinks = job.shrinking is not None
+        state.shrinks = job.shrink_settings is not None
         if job.hidden is not None:
             self._on_removed(job.log_id, result.removed_events)
             if job.hidden.before_ms and result.rewritten and self._env.has(under_way.partition):

@@ -2,9 +2,9 @@
 
 `compaction` schedules and runs the passes by this state.
 
-`CleanPoint` is what the log records about all replicas: the frames (log entries) that they
-hold, how far they have compacted, and which tombstones have expired. A cluster writes it only once
-its upgrade is finalized. What a `CleanPoint` covers is called settled.
+`CleanPoint` is what the log records about all replicas: the frames that they hold, how far they
+have compacted, and which tombstones have expired. A cluster writes it only once its upgrade is
+finalized. What a `CleanPoint` covers is called settled.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class LastPass(NamedTuple):
 class CompactionState:
     """The state of one partition's compaction since this process started."""
 
-    installs: int
+    install_count: int
     """The store's count of installed snapshots. A new log starts over."""
     clean_to: RecordOffset
     since_ms: int
@@ -93,8 +93,7 @@ def settled_alone(
     last = state.last
     if last is None:
         return NO_CLEAN_POINT
-    # `timed` starts the retention of new tombstones, and lets old ones expire.
-    state.own = state.own._replace(clean_to=last.clean_to).timed(
+    state.own = state.own._replace(clean_to=last.clean_to).with_tombstone_times(
         last.last_tombstone, partition.time, settings.tombstone_retention_ms
     )
     closed = partition.log.segments[-1].header.before.index
@@ -121,7 +120,10 @@ def frees_tombstones(last: LastPass, settled: CleanPoint) -> bool:
 def has_expired(partition: Partition, settings: TopicSettings) -> bool:
     """Whether the time of some tombstones is over, and the log does not say so yet."""
     settled = partition.settled
-    return settled.timed(None, partition.time, settings.tombstone_retention_ms) != settled
+    return (
+        settled.with_tombstone_times(None, partition.time, settings.tombstone_retention_ms)
+        != settled
+    )
 
 
 def old_enough_to(

@@ -33,7 +33,6 @@ def advice_for(env: Environment) -> str:
     sizes: Counter[str] = Counter()
     for partition in env.partitions.values():
         size = partition.snapshot.size_bytes + sum(each.end for each in partition.log.segments)
-        # Delayed messages are stored again in their SQLite index.
         sizes[partition.name.topic] += size * (2 if partition.name.topic == DELAYED_TOPIC else 1)
     for name, size in sizes.most_common():
         topic = env.metadata.topics.get(name)
@@ -45,7 +44,6 @@ def advice_for(env: Environment) -> str:
 
 
 def _how_to_shrink(topic: TopicInfo) -> str:
-    # A topic that a stream processor keeps for itself, such as a changelog.
     if topic.role is PROCESSOR:
         return "It belongs to a processor, whose state `aegis stream delete APP` removes."
     if topic.role is not USER:

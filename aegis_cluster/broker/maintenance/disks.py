@@ -1,4 +1,4 @@
-"""Tracks whether the disks of this shard (broker process) and of others are full or slow.
+"""Tracks whether the disks of this shard and of others are full or slow.
 
 The idea: a shard sends the state of its disk with each heartbeat (`liveness`), and at once when
 the disk becomes full or has space again. So a leader sends nothing to a follower whose disk is
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import Member
 
-LOOK_EVERY_MS: Final = 250
+CHECK_EVERY_MS: Final = 250
 VALID_MS: Final = 5_000
 """Older reports are ignored."""
 SYNCS_KEPT: Final = 64
@@ -71,7 +71,7 @@ class Disks:
         self._was_full = False
         self._holds_back = False
         """Whether any follower gets nothing because its disk is full."""
-        env.registry.register(jobs=[(LOOK_EVERY_MS, self.tick)], report=self.report)
+        env.registry.register(jobs=[(CHECK_EVERY_MS, self.tick)], report=self.report)
 
     # ---- our own disk
 
@@ -114,7 +114,6 @@ class Disks:
 
     def _why_full(self) -> str:
         store = self._env.store
-        # The reserve is the space that is set aside for work on a full disk.
         has_free = store.space.free_bytes >= max(
             2 * store.limits.reserve_bytes, store.space.snapshot_space
         )
@@ -170,7 +169,7 @@ class Disks:
         rounds = self._env.store.rounds
         was_stuck = self.is_stuck_here
         is_waiting = bool(rounds.open) and rounds.syncs == self._syncs_seen
-        self._waited_ms = self._waited_ms + LOOK_EVERY_MS if is_waiting else 0
+        self._waited_ms = self._waited_ms + CHECK_EVERY_MS if is_waiting else 0
         self._syncs_seen = rounds.syncs
         if self.is_stuck_here and not was_stuck:
             log.error("%s", self._why_stuck())

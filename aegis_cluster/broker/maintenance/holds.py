@@ -1,8 +1,8 @@
 """Asks the coordinators of queues before retention deletes records by age.
 
 A queue with `keep_unfinished` holds back the deletion of its unacknowledged messages. It may be in
-any partition of `__subscriptions`, so all are asked, once for all logs of this shard (broker
-process) that have something to delete.
+any partition of `__subscriptions`, so all are asked, once for all logs of this shard that have
+something to delete.
 
 The rule it protects: no record is deleted by age without a fresh answer from every coordinator.
 """

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId, Member
 
-LOOK_EVERY_MS: Final = 1_000
+CHECK_EVERY_MS: Final = 1_000
 STEADY_MS: Final = 5_000
 """The time for which the preferred replica must have kept up before it becomes the leader."""
 SLOW_FOR_MS: Final = 3_000
@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 
 class Leadership:
-    """Moves the leadership of partitions that this shard (broker process) leads."""
+    """Moves the leadership of partitions that this shard leads."""
 
     def __init__(self, env: Environment, disks: Disks, liveness: Liveness) -> None:
         self._env = env
@@ -61,10 +61,10 @@ class Leadership:
         env.registry.register(
             handlers={StepDown: self.step_down, ElectPreferred: self._elect},
             tick=self.tick,
-            jobs=[(LOOK_EVERY_MS, self.look)],
+            jobs=[(CHECK_EVERY_MS, self.rebalance)],
         )
 
-    def look(self) -> None:
+    def rebalance(self) -> None:
         """Move partitions that other nodes should lead."""
         is_full = self._env.store.space.is_full
         is_slow = self._is_slow()
@@ -159,7 +159,7 @@ class Leadership:
         best = [voter for voter in able if self._leads_well(voter, partition)]
         return next(iter(best + able if must_go else best), None)
 
-    def is_passing_on(self, partition: Partition) -> bool:
+    def is_about_to_transfer(self, partition: Partition) -> bool:
         """Whether this leader is about to hand over, for a move or because its node is drained."""
         metadata = self._env.metadata
         is_requested = partition.log_id in metadata.moves or not metadata.may_lead(

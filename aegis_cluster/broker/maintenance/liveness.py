@@ -1,4 +1,4 @@
-"""Detects which other shards (broker processes) work, which are stuck, and which are only busy.
+"""Detects which other shards work, which are stuck, and which are only busy.
 
 The idea: an open connection proves nothing, because other threads answer its pings. So each shard's
 own loop sends its state to all linked shards once a second, and their loops reply. A shard that
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import AegisError
     from aegis_cluster.ids import Member
 
-LOOK_EVERY_MS: Final = 250
+CHECK_EVERY_MS: Final = 250
 COUNTED_MS_MAX: Final = 400
 """No more of the time between two checks counts, since our own pause says nothing about others."""
 ANNOUNCE_EVERY_MS: Final = 1_000
@@ -70,7 +70,7 @@ class Liveness:
         self._stuck_ms = env.context.timeouts.stuck_ms
         self.clock_ms = 0
         """The time in which this shard's own loop has run."""
-        self._looked_ms = env.now_ms
+        self._checked_ms = env.now_ms
         self._announced_ms = env.now_ms - ANNOUNCE_EVERY_MS
         self._announced_full = False
         self._answered_ms: dict[PeerKey, int] = {}
@@ -84,7 +84,8 @@ class Liveness:
         self._loss = PacketLoss(env.now_ms)
         self._late_ms = self._busy_until_ms = env.now_ms - LATE_AGAIN_MS
         env.registry.register(
-            peer_handlers={ShardState: self._state_heard}, jobs=[(LOOK_EVERY_MS, self._look)]
+            peer_handlers={ShardState: self._state_heard},
+            jobs=[(CHECK_EVERY_MS, self._check_liveness)],
         )
 
     # ---- overload
@@ -195,7 +196,6 @@ class Liveness:
 
     def heard(self, client: Client) -> PeerKey:
         """Note a message from the loop of another shard, and return that shard."""
-        # The peer's handshake message.
         hello = client.hello
         member = client.member
         assert hello is not None, "a peer has greeted"
@@ -227,10 +227,10 @@ class Liveness:
 
     # ---- regular work
 
-    def _look(self) -> None:
+    def _check_liveness(self) -> None:
         env = self._env
-        self.clock_ms += min(env.now_ms - self._looked_ms, COUNTED_MS_MAX)
-        self._looked_ms = env.now_ms
+        self.clock_ms += min(env.now_ms - self._checked_ms, COUNTED_MS_MAX)
+        self._checked_ms = env.now_ms
         since_ms = self.clock_ms - self._stuck_ms
         for key in [key for key, at_ms in self._answered_ms.items() if at_ms <= since_ms]:
             self._give_up_link(key)

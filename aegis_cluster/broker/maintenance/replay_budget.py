@@ -1,9 +1,9 @@
 """Limits what the replicas of one shard together have to apply again at their next start.
 
-The idea: a shard (broker process) serves only when all its replicas have caught up with their logs,
-so a limit for each replica bounds nothing. When the sum is over the budget, the replicas with the
-most frames (log entries) get snapshots. The budget grows with the number of replicas, as the rest
-of a start does. So a snapshot always covers enough frames to be worth its two syncs.
+The idea: a shard serves only when all its replicas have caught up with their logs, so a limit for
+each replica bounds nothing. When the sum is over the budget, the replicas with the most frames get
+snapshots. The budget grows with the number of replicas, as the rest of a start does. So a snapshot
+always covers enough frames to be worth its two syncs.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Deletes old records. The leader decides what to delete, and every replica deletes it.
 
 The idea: only whole segments are deleted, from the oldest on. The leader appends a LOG_START frame
-(log entry) with the new start of the log. Once that is committed, every replica deletes the
-segments below it. A segment is too old if its last record was *appended* before the limit, so
-records with a wrong date have no effect.
+with the new start of the log. Once that is committed, every replica deletes the segments below it.
+A segment is too old if its last record was *appended* before the limit, so records with a wrong
+date have no effect.
 
 Partitions with few writes also have to delete their old records. So a segment only spans a part of
 the time limit. If even the newest record is too old, the log starts at its end, and the LOG_START
@@ -16,8 +16,8 @@ A follower whose disk is full lags, so it does not get that frame. It asks its l
 The rules it protects: the start of a log never moves back under any leader. Only data is deleted
 that is committed and durable here, and covered by the snapshot on disk.
 
-The reserve is the space that a shard (broker process) sets aside for a full disk. A table
-(`is_table`) is a log of commands, which a snapshot replaces.
+The reserve is the space that a shard sets aside for a full disk. A table (`is_command_log`) is a
+log of commands, which a snapshot replaces.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Retention:
             return
         try:
             partition.keep_time()  # updates the clock by which the log's records age
-            self._look_at(partition)
+            self._apply_retention(partition)
         except Corruption as error:
             partition.integrity.record_corruption(error)
 
@@ -128,7 +128,7 @@ class Retention:
         self._large = {log_id for log_id in self._large if log_id in partitions}
         sizes = {log_id: 3 * partitions[log_id].snapshot.size_bytes for log_id in self._large}
         space.snapshot_space = max(sizes.values(), default=0)
-        tables = (log for log in sizes if partitions[log].is_table and log != METADATA_LOG)
+        tables = (log for log in sizes if partitions[log].is_command_log and log != METADATA_LOG)
         space.coordinator_space = max((sizes[log_id] for log_id in tables), default=0)
 
     def _snapshot_tables(self) -> None:
@@ -137,7 +137,7 @@ class Retention:
         for partition in self._env.partitions.values():
             last = partition.snapshot
             is_large = last.size_bytes + last.bytes_since > least
-            if partition.is_table and is_large and partition.high_watermark > last.offset:
+            if partition.is_command_log and is_large and partition.high_watermark > last.offset:
                 partition.want_snapshot()
 
     def prepare_all(self) -> None:
@@ -151,10 +151,12 @@ class Retention:
         if topic is not None and not partition.is_internal and not topic.role.forbids_removal:
             _set_rolls(partition, topic.settings)
 
-    def _look_at(self, partition: Partition) -> None:
+    def _apply_retention(self, partition: Partition) -> None:
         topic = self._env.topic_of(partition.log_id)
         if partition.is_internal:
-            if not partition.is_table:  # delayed messages: their scheduler moves the log start
+            if (
+                not partition.is_command_log
+            ):  # delayed messages: their scheduler moves the log start
                 partition.log.roll_bytes = compaction.SEGMENT_BYTES
             elif partition.is_ready_leader:
                 self._cut_to_snapshot(partition)
@@ -164,7 +166,7 @@ class Retention:
             if partition.is_ready_leader and settings.deletes:
                 self._decide(partition, settings)
         if len(partition.log.segments) > 1:
-            self._carry_out(partition, partition.log_start_offset)
+            self._delete_segments(partition, partition.log_start_offset)
             if partition.admission.lacks_space and not partition.leads:
                 self._ask_leader(partition)
 
@@ -274,7 +276,9 @@ class Retention:
             with suppress(Refused, PeerViolation, Corruption):  # the next check asks again
                 for result in read(Results, reply.fields).results:
                     start = _start_in(result)
-                    self._carry_out(partition, RecordOffset(min(start, partition.high_watermark)))
+                    self._delete_segments(
+                        partition, RecordOffset(min(start, partition.high_watermark))
+                    )
 
         if leader is not None:
             request = Fetch(0, [FetchItem(partition.log_id, partition.high_watermark, 0)])
@@ -285,10 +289,10 @@ class Retention:
                 wait_ms=FETCH_TIMEOUT_MS,
             )
 
-    def _carry_out(self, partition: Partition, start: RecordOffset) -> None:
+    def _delete_segments(self, partition: Partition, start: RecordOffset) -> None:
         """Delete the segments below a start that is committed."""
         below = [s for s in partition.log.segments if s.header.before.offset <= start]
-        if len(below) > 1 and (partition.is_table or not self._waits_for_backup()):
+        if len(below) > 1 and (partition.is_command_log or not self._waits_for_backup()):
             partition.drop_before(below[-1].base_index)
 
     def _waits_for_backup(self) -> bool:
@@ -321,7 +325,6 @@ def _set_rolls(partition: Partition, settings: TopicSettings) -> None:
         log.roll_bytes = compaction.SEGMENT_BYTES
         log.roll_ms = compaction.SEGMENT_MS
     elif settings.holds_events:
-        # Scavenging is the compaction of event stores.
         log.roll_bytes = scavenging.SEGMENT_BYTES
         log.roll_ms = scavenging.SEGMENT_MS
     else:

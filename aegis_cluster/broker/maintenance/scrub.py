@@ -1,10 +1,10 @@
 """Slowly rereads all stored data, to find damage while other replicas can still repair it.
 
-The idea: frames (log entries) that nobody reads can be damaged unnoticed, until the last good copy
-is gone. So each shard (broker process) checks its durable, committed frames again and again: the
-checksum, batch, chain (running hash of the log) and index of each, and then the runs (SSTables) of
-the log's snapshot. Damage is handled as if a client's read had found it: a leader hands over, and
-the replica is rebuilt (`repair`).
+The idea: frames that nobody reads can be damaged unnoticed, until the last good copy is gone. So
+each shard checks its durable, committed frames again and again: the checksum, batch, chain (running
+hash of the log) and index of each, and then the runs (SSTables) of the log's snapshot. Damage is
+handled as if a client's read had found it: a leader hands over, and the replica is rebuilt
+(`repair`).
 
 The rule it protects: other work has priority. There is at most one small read at a time, in the
 helper thread, and the bytes per second are limited.
@@ -68,7 +68,7 @@ class Scrub:
         elif partition is not None:
             self._busy = True
             read = partial(self._read_run, self._env.store.logs.get(self._log_id).runs)
-            self._env.transport.read_later(read, partial(self._run_done, partition))
+            self._env.transport.run_in_thread(read, partial(self._run_done, partition))
 
     def report(self) -> dict[str, Any]:
         """Return the progress of this pass and the result of the last one, for a status answer."""
@@ -137,7 +137,7 @@ class Scrub:
             self._next = LogIndex(last + 1)
             return
         self._busy = True
-        partition.integrity.read_later(planned_read.read, partial(self._done, partition, last))
+        partition.integrity.read_in_thread(planned_read.read, partial(self._done, partition, last))
 
     def _done(self, partition: Partition, last: LogIndex, result: ReadResult | None) -> None:
         self._busy = False
@@ -171,7 +171,6 @@ class Scrub:
         ref = self._runs.pop()
         if error is None or not self._env.has(partition):
             return
-        # The files of an event store's tables; `kept` are the runs that a restart needs.
         backing = partition.state.of(EventStateMachine).backing
         if backing is not None and ref in backing.files.kept:
             self._damages += 1

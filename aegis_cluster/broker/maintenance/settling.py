@@ -3,8 +3,7 @@
 The idea: after a pass of its own, the leader asks every member how far it has compacted. The
 request makes a pass due there. The least of all answers goes into the log (`replica/settled.py`).
 From that moment, the tombstones below it hide nothing on any replica, and their retention time
-begins. When it is over, by the log's clock, another frame (log entry) says so, and each replica
-removes them.
+begins. When it is over, by the log's clock, another frame says so, and each replica removes them.
 
 The rule it protects: a reader that began at the start of the log gets the tombstone of every value
 that it has seen, if it ends within the tombstones' time, whichever replicas it has read from.
@@ -87,10 +86,8 @@ class CompactionAgreement:
             if log_id in self._busy:
                 continue
             settled = partition.settled
-            # Starts the retention of new tombstones, and lets old ones expire.
             if (timed := self._timed(partition, settled, last_pass)) != settled:
                 self._write(partition, timed)
-            # `has_old_terms`: Raft still distinguishes several terms in the closed segments.
             elif last_pass.clean_to <= settled.clean_to and not has_old_terms(partition):
                 self._asked_ms.pop(log_id, None)
             elif self._may_ask(partition):
@@ -101,7 +98,7 @@ class CompactionAgreement:
         if topic is None:
             return settled
         kept_ms = topic.settings.tombstone_retention_ms
-        return settled.timed(local_pass.last_tombstone, partition.time, kept_ms)
+        return settled.with_tombstone_times(local_pass.last_tombstone, partition.time, kept_ms)
 
     def _may_ask(self, partition: Partition) -> bool:
         """Whether all members can answer. The longer they lag, the less often they are asked."""

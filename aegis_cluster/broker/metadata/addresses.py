@@ -1,4 +1,4 @@
-"""Keeps this shard (broker process) linked to all nodes of its cluster, wherever they are now.
+"""Keeps this shard linked to all nodes of its cluster, wherever they are now.
 
 The idea: a shard sends its address to each node that it gets a link to, and learns where that node
 reaches the others. While it misses a node, it asks again, and tries the addresses in its
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from aegis_cluster import versions
 from aegis_cluster.broker.network.transport import PeerKey
-from aegis_cluster.cluster.internal_logs import follows_size, replica_nodes
+from aegis_cluster.cluster.internal_logs import replica_nodes, voters_follow_cluster_size
 from aegis_cluster.config import NodeAddress, peers_endpoint
 from aegis_cluster.errors import AegisError, PeerViolation
 from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, NodeId, ShardId
@@ -126,8 +126,7 @@ class AddressKeeper:
         first = [
             initial_member.node for initial_member in env.context.initial_members[:METADATA_VOTERS]
         ]
-        # `follows_size`: the voters of the metadata log grow and shrink with the cluster.
-        voters = tuple(replica_nodes(table, first)) if follows_size(table) else ()
+        voters = tuple(replica_nodes(table, first)) if voters_follow_cluster_size(table) else ()
         removed = tuple(sorted(table.removed))
         if (removed, voters) != (self._book.removed, self._book.voters):
             self._book = replace(self._book, removed=removed, voters=voters)
@@ -141,7 +140,6 @@ class AddressKeeper:
 
     def _ask(self, key: PeerKey) -> None:
         env = self._env
-        # The peer's handshake message, whose `newest` is its release.
         hello = env.links.greeting(key)
         self._unnotified.discard(key.node)
         if hello is None or hello.newest < versions.ADDRESSES.since:
@@ -241,5 +239,4 @@ class AddressKeeper:
             if is_stored:
                 self._stored = book
 
-        # `read_later` runs blocking work in a helper thread.
-        env.transport.read_later(write, done)
+        env.transport.run_in_thread(write, done)

@@ -1,8 +1,4 @@
-"""Appends commands to the metadata log and answers once they are committed.
-
-The *controller* is the shard (broker process) that leads `__cluster/0`. All other shards refuse,
-and name the leader.
-"""
+"""Appends commands to the metadata log and answers once they are committed."""
 
 from __future__ import annotations
 

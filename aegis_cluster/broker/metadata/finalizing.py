@@ -57,7 +57,7 @@ class UpgradeFinalizer:
         self.release = env.context.finalized
         """The release that this node has noted and follows."""
         self._busy = False
-        self._look_at_ms = env.now_ms
+        self._next_check_ms = env.now_ms
         env.links.finalized = self.release
         env.registry.register(tick=self.tick)
 
@@ -66,9 +66,9 @@ class UpgradeFinalizer:
         env = self._env
         decided = env.metadata.release
         env.links.finalized = max(self.release, decided)
-        if self._busy or env.now_ms < self._look_at_ms or self.release == decided:
+        if self._busy or env.now_ms < self._next_check_ms or self.release == decided:
             return
-        self._look_at_ms = env.now_ms + AGAIN_MS
+        self._next_check_ms = env.now_ms + AGAIN_MS
         if self.release < decided:
             self._persist(decided)
         else:
@@ -101,8 +101,7 @@ class UpgradeFinalizer:
                 versions.name_of(release),
             )
 
-        # `read_later` runs blocking work in a helper thread.
-        self._env.transport.read_later(write, done)
+        self._env.transport.run_in_thread(write, done)
 
     # ---- on the controller
 
@@ -163,7 +162,6 @@ class UpgradeFinalizer:
                 programs.append(controller.Running(versions.NEWEST, versions.PROGRAM))
                 continue
             self._env.ensure_link(key)  # so that it answers next time
-            # The peer's handshake message, with its release and its version.
             hello = self._env.links.greeting(key)
             programs.append(
                 None if hello is None else controller.Running(hello.newest, hello.program)

@@ -24,7 +24,6 @@ def register(env: Environment) -> None:
         context = env.context
         initial_members = [node_to_fields(info) for info in context.first_nodes]
         me = node_to_fields(context.node_info)
-        # `finalized` is the release that this node's data has irreversibly upgraded to.
         exchange.reply(
             BootstrapStatus(
                 cluster_id=context.cluster_id,

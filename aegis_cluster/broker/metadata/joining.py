@@ -47,8 +47,6 @@ class JoinRequests:
         """Whether a node answers as it is registered."""
         env = self._env
         is_here = info.node == env.own_peer_key.node
-        # The node's handshake message. Its incarnation identifies its data directory. A shard is
-        # one of a node's broker processes.
         hello = env.context.hello if is_here else env.links.greeting(first_shard(info.node))
         return (
             hello is not None

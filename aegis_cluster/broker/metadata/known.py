@@ -133,7 +133,6 @@ class Metadata:
         partition = env.partitions.get(METADATA_LOG)
         if partition is None or state_machine is None or partition.replica.damaged:
             return False
-        # The leader's log contradicts entries that are committed here.
         if partition.replica.conflict is not None:
             return True  # the other history would have this node delete topics that it lacks
         if partition.leads:

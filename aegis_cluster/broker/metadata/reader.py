@@ -1,8 +1,8 @@
 """Follows the metadata log, `__cluster/0`, from a shard without a replica, as a consumer.
 
-It keeps a long poll open at the first shard (broker process) of a node that holds a replica, and
-applies what arrives. If that node does not answer, it asks the next one. If the log no longer holds
-its offset, it fetches a snapshot of the metadata (the table) and continues after that.
+It keeps a long poll open at the first shard of a node that holds a replica, and applies what
+arrives. If that node does not answer, it asks the next one. If the log no longer holds its offset,
+it fetches a snapshot of the metadata (the table) and continues after that.
 """
 
 from __future__ import annotations
@@ -125,8 +125,6 @@ class MetadataReader:
 
     def _apply(self, frames: bytes) -> bool:
         before = self.table.index
-        # Frames are log entries. Each one's checksum is verified, but not the hash chain between
-        # them.
         for position, _ in iter_frames(frames):
             header = check_frame(METADATA_LOG, frames, position, previous_chain=None)
             if header.kind is not FrameKind.DATA:

@@ -1,4 +1,4 @@
-"""Ends a shard (broker process) whose node was removed from its cluster.
+"""Ends a shard whose node was removed from its cluster.
 
 The idea: a running node reads its removal in the metadata, and goes on for a moment, in which idle
 clients learn of the other nodes from it. A node that was down is informed by the first node that it
@@ -57,7 +57,6 @@ class NodeRemovalWatch:
         env = self._env
         info = env.metadata.removed.get(env.own_peer_key.node)
         if info is None:
-            # Fresh metadata has caught up with the controller since this process started.
             self._has_served = self._metadata.is_fresh
         elif not self._why:
             self._why = str(removed_node_error(info))

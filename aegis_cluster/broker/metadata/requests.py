@@ -1,11 +1,4 @@
-"""Handles requests about the cluster's nodes, topics and release.
-
-Only the controller (`controller`) decides on changes. All other shards (broker processes) refuse
-them.
-
-Finalizing completes an upgrade: the cluster may then write a release's formats, and cannot go back.
-Metadata is fresh once it has caught up with the controller after a start.
-"""
+"""Handles requests about the cluster's nodes, topics and release."""
 
 from __future__ import annotations
 
@@ -159,7 +152,7 @@ class MetadataRequests:
             index=table.index,
             controller=key.node if key else 0,
             nodes=[node_to_fields(info) for info in self._metadata.nodes()],
-            topics=list(map(self._led, known)),
+            topics=list(map(self._with_leaders, known)),
             release=self._finalizing.release,
         )
         if listed is not messages.Listed.ASKED or is_limited:
@@ -180,7 +173,7 @@ class MetadataRequests:
             caller, Api.METADATA.name, need, BACK_UP
         )
 
-    def _led(self, info: TopicInfo) -> messages.TopicWithLeaders:
+    def _with_leaders(self, info: TopicInfo) -> messages.TopicWithLeaders:
         leads = [self._leader_of(partition.log_id) for partition in info.partitions]
         leaders, terms = zip(*leads, strict=True)
         moves = self._env.metadata.moves
@@ -245,7 +238,6 @@ class MetadataRequests:
                 changes=changes,
                 replicas=replicas,
                 down=down,
-                # Set if the caller may not reduce the topic's retention.
                 must_keep=request.must_keep is True,
             ),
             reply_with_log_index(exchange),
@@ -316,7 +308,6 @@ class MetadataRequests:
 
         Raises `NotReady` until that is done.
         """
-        # Whether the topic's name has to be shortened in the names of folders.
         is_cut = controller.has_cut_folders(self._env.metadata, topic, first, count)
         wanted = versions.LONG_TOPICS
         if is_cut and self._finalizing.begins_for(str(wanted), wanted.since):

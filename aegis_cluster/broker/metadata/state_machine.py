@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class MetadataStateMachine(StateMachine):
-    """Applies the commands of committed frames (log entries) to the table."""
+    """Applies the commands of committed frames to the table."""
 
     def __init__(self) -> None:
         self.table = MetadataTable()

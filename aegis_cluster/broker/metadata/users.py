@@ -66,7 +66,6 @@ class UserRequests:
         )
 
     def _fresh_table(self) -> MetadataTable:
-        # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh:  # it may have users that were removed while it was down
             raise NotReady("This node has not caught up with the cluster's metadata.")
         return self._metadata.table()

@@ -42,7 +42,7 @@ class LeaderReporter:
         partitions = self._env.partitions
         logs = partitions if request.logs is None else request.logs
         asked = (partitions[log_id] for log_id in logs if log_id in partitions)
-        led = [self._led(partition) for partition in asked if partition.is_ready_leader]
+        led = [self._leader_report(partition) for partition in asked if partition.is_ready_leader]
         chunks = [led[start : start + ROWS_MAX] for start in range(0, len(led), ROWS_MAX)]
         dependencies = [*self._members_among(set(request.leaving))]
         if env.context.me.node in request.drained:
@@ -55,7 +55,7 @@ class LeaderReporter:
             )
         )
 
-    def _led(self, partition: Partition) -> LeaderReport:
+    def _leader_report(self, partition: Partition) -> LeaderReport:
         replica = partition.replica
         table = self._env.metadata
         size = partition.log.size
@@ -71,8 +71,7 @@ class LeaderReporter:
         """Return the voters, or none while they or the leader are about to change."""
         replica = partition.replica
         is_changing = replica.membership.learners or replica.membership_index > replica.commit_index
-        # `is_passing_on`: the leader is about to transfer its leadership.
-        if is_changing or self._leadership.is_passing_on(partition):
+        if is_changing or self._leadership.is_about_to_transfer(partition):
             return []
         return list(replica.membership.voters)
 
@@ -133,7 +132,7 @@ class LeaderReporter:
                 for voter in partition.replica.membership.voters
             )
         ]
-        kept = [str(p.name) for p in led if not self._leadership.is_passing_on(p)]
+        kept = [str(p.name) for p in led if not self._leadership.is_about_to_transfer(p)]
         if kept and not env.metadata.may_lead(me.node):
             why = f"it leads {listed(kept)}, where no other replica is up, in sync and has room"
             return [NodeDependency(me.node, why)]
@@ -145,7 +144,7 @@ class LeaderReporter:
 
 
 def _share_left(partition: Partition, member: Member) -> float:
-    """Return how much of the log's frames (log entries) a new member lacks."""
+    """Return how much of the log's frames a new member lacks."""
     progress = partition.replica.progress.get(member)
     log = partition.log
     if progress is None:

@@ -98,8 +98,7 @@ class Mover:
     def _needs_plan(self, table: MetadataTable) -> bool:
         if not self._is_stale or self._env.now_ms < self._plan_at_ms:
             return False
-        # `holds` counts the replicas of each member.
-        if any(table.state_of(member.node) is NodeState.LEAVING for member in table.holds):
+        if any(table.state_of(member.node) is NodeState.LEAVING for member in table.replica_counts):
             return True
         return table.is_rebalancing and not (table.moves and self._plans)
 
@@ -124,7 +123,7 @@ class Mover:
             self._act(reports)
 
         # In a thread, because tens of thousands of partitions would delay heartbeats.
-        env.transport.read_later(lambda: planner.plan(copied, usage), planned)
+        env.transport.run_in_thread(lambda: planner.plan(copied, usage), planned)
 
     # ---- one round
 
@@ -171,7 +170,6 @@ class Mover:
         """Return what keeps a node from being removed or drained, apart from moves."""
         table = self._env.metadata
         since = self._empty_since.get(node, 0)
-        # Ties are the memberships and leaderships that still need the node.
         return reports.ties.get(node, []) + [
             f"{moves.name_of(table, other)} has not heard yet that it is empty"
             for other, index in sorted(reports.indexes.items())

@@ -1,4 +1,4 @@
-"""Creates the components of a shard (broker process) that move replicas between nodes.
+"""Creates the components of a shard that move replicas between nodes.
 
 `MoveThrottle` throttles the copying, `LeaderReporter` reports partitions to the controller, and
 `UpgradeFinalizer` knows which release's features the cluster may use.

@@ -1,9 +1,4 @@
-"""Handles an operator's requests about nodes, balance and moves. Only the controller answers.
-
-A move reassigns a partition's replicas, and `take_back` cancels moves. These requests need a
-cluster whose upgrade is finalized. The shards' reports have sizes and free space; they are "sure"
-once every shard (broker process) has answered or is known to be down.
-"""
+"""Handles an operator's requests about nodes, balance and moves. Only the controller answers."""
 
 from __future__ import annotations
 
@@ -161,8 +156,7 @@ class MoveRequests:
             if (command := decide(table)) is not None:
                 table.apply(LogIndex(table.index + 1), command)
             done = _refusing(exchange, partial(planned, table, reports))
-            # `read_later` runs blocking work in a helper thread.
-            self._env.transport.read_later(lambda: planner.plan(table, usage), done)
+            self._env.transport.run_in_thread(lambda: planner.plan(table, usage), done)
 
         def planned(table: MetadataTable, reports: ShardReports, plan: planner.MovePlan) -> None:
             if leaving is not None and leaving in table.nodes:
@@ -248,7 +242,7 @@ class MoveRequests:
                 info.rack,
                 "removed" if node in table.removed else table.state_of(node).value,
                 node in reports.free_bytes,
-                sum(count for member, count in table.holds.items() if member.node == node),
+                sum(count for member, count in table.replica_counts.items() if member.node == node),
                 self._waits(node, reports),
             )
             for node, info in sorted((table.nodes | table.removed).items())

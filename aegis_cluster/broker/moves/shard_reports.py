@@ -40,7 +40,6 @@ class ShardReports:
     """
 
     empty: list[NodeId] = field(default_factory=list)
-    # Each partition's size and progress, as its leader reports them.
     led: dict[LogId, LeaderReport] = field(default_factory=dict)
     free_bytes: dict[NodeId, int] = field(default_factory=dict)
     indexes: dict[NodeId, LogIndex] = field(default_factory=dict)

@@ -1,4 +1,1 @@
-"""The sockets and links of a shard.
-
-A shard is one of a node's broker processes.
-"""
+"""The sockets and links of a shard."""

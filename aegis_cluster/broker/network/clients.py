@@ -1,4 +1,4 @@
-"""Tracks the clients of a shard (broker process) and limits how much memory each of them can use.
+"""Tracks the clients of a shard and limits how much memory each of them can use.
 
 The idea: four sums count what clients make this process hold: bytes of produce requests that wait
 for their commit, bytes of unsent answers, partitions in waiting fetches, and bytes of other waiting

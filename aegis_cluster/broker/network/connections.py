@@ -45,7 +45,6 @@ class Connections:
         """Disconnected clients, with the time until which more of their messages may be read."""
         self._silent: set[bytes] = set()
         """The disconnected clients that had sent nothing for a while before."""
-        # Limits what libzmq buffers for each connection, and closes ("cuts") those above the limit.
         self.read_ahead = FloodGuard(socket, encrypted=encrypted, now_s=time.monotonic())
         self.monitor = self.read_ahead.monitor
         if watch_ends:
@@ -71,7 +70,7 @@ class Connections:
 
         A client is reported again if more of its messages were read after it had disconnected.
         """
-        self._look()
+        self._collect_closed()
         now_s = time.monotonic()
         while self._past and now_s >= next(iter(self._past.values())):
             origin = next(iter(self._past))
@@ -91,7 +90,7 @@ class Connections:
     def _assign_descriptor(self, descriptor: int, origin: bytes) -> None:
         if self._origins.get(descriptor) == origin:
             return
-        self._look()
+        self._collect_closed()
         before = self._origins.get(descriptor)
         if (
             origin in self._past
@@ -104,7 +103,7 @@ class Connections:
             self._mark_gone(before)
         self._origins[descriptor] = origin
 
-    def _look(self) -> None:
+    def _collect_closed(self) -> None:
         for descriptor, was_silent in self.read_ahead.closed():
             origin = self._origins.pop(descriptor, None)
             if origin is not None:
@@ -132,7 +131,7 @@ class Connections:
 
     def cut(self) -> list[str]:
         """Cut connections that send faster than they are read, and return a sentence about each."""
-        return self.read_ahead.look(time.monotonic(), keep_closed=self._watch_ends)
+        return self.read_ahead.enforce_limits(time.monotonic(), keep_closed=self._watch_ends)
 
     def close(self) -> None:
         if self._watch_ends:

@@ -29,13 +29,13 @@ class Exchange:
     client: the connection that the request came over.
     """
 
-    __slots__ = ("_on_answer", "_transport", "client", "edit", "hold", "is_ended", "request")
+    __slots__ = ("_on_answer", "_transport", "client", "edit", "is_ended", "request", "send_later")
 
     def __init__(self, request: RawRequest, client: Client, transport: Transport) -> None:
         self.request = request
         self.client = client
         self._on_answer: tuple[Callable[[], object], ...] = ()
-        self.hold: Callable[[Exchange, list[WireBuffer]], None] | None = None
+        self.send_later: Callable[[Exchange, list[WireBuffer]], None] | None = None
         """Sends a reply in the place of this object, when a quota allows it."""
         self.edit: Callable[[list[Any]], Iterable[Any]] | None = None
         """Gets the fields of a reply, and returns those to send."""
@@ -77,7 +77,7 @@ class Exchange:
     def refuse(self, error: AegisError) -> None:
         code, fields = error_to_reply(error)
         request = self.request
-        self.hold = None
+        self.send_later = None
         self._send(encode_reply(request.api, fields, correlation=request.correlation, code=code))
 
     def end(self, error: AegisError) -> None:
@@ -97,8 +97,8 @@ class Exchange:
         self._on_answer = ()
         for callback in callbacks:
             callback()
-        if self.hold is not None:
-            self.hold(self, message)
+        if self.send_later is not None:
+            self.send_later(self, message)
         else:
             self._transport.reply(self.client.listener, self.client.origin, message)
 

@@ -1,4 +1,4 @@
-"""Links from this shard (broker process) to the shards of other nodes, for Raft messages and calls.
+"""Links from this shard to the shards of other nodes, for Raft messages and calls.
 
 The idea: every link has one direction. We send requests on the links that we opened, and receive
 them on those that others opened to us, so both ends always know who speaks first. A link is *up*
@@ -87,7 +87,7 @@ class PeerLink:
     beats: PeerLink | None = None
     """The connection for heartbeats, while there is one."""
     data_bytes: int = 0
-    """The bytes of frames (log entries) that it has carried since they were last counted."""
+    """The bytes of frames that it has carried since they were last counted."""
     data_ms: int = 0
     """When it has last carried `DATA_BYTES`."""
     alone_until_ms: int = 0
@@ -299,7 +299,6 @@ class Links:
         if link is None or link.state is not _UP:
             call.done(Unavailable(f"There is no link to node {key.node} now."))
             return
-        # This request is the heartbeat between shards.
         if api is Api.DISK_STATE:
             link = _clear_way(link)
         self._correlation += 1
@@ -369,7 +368,6 @@ class Links:
             if reply.code != 0:
                 raise error_from_reply(reply.code, reply.fields)
             hello = Hello.from_fields(reply.fields)
-            # Raises unless the releases of both sides are compatible.
             agree(hello, self.finalized)
             if hello.cluster_id != self._me.cluster_id:
                 raise WrongCluster(f"Node at {link.endpoint} belongs to another cluster.")

@@ -1,8 +1,8 @@
 """Finds out whether this node's own network loses packets.
 
 The idea: TCP hides a lost packet as a delay of 200 ms or more, and the link stays up. So a shard
-(broker process) times its heartbeats. If replies from most other nodes are delayed again and again,
-the fault is here; if they are from one, it is there.
+times its heartbeats. If replies from most other nodes are delayed again and again, the fault is
+here; if they are from one, it is there.
 
 The rule it protects: high latency is no loss, since a delay is counted from the quickest reply of
 that node. One pause is none either, however many replies it holds up.

@@ -1,8 +1,5 @@
 """Passes requests about the cluster view and leases from a shard to its supervisor.
 
-The supervisor is the parent process of a node's shards, and the view is the agreed list of live
-nodes.
-
 The idea: the shard does not know the view. It forwards a client's request unchanged to the
 supervisor, which runs the view, over a socket that this process inherited. It then forwards the
 answer to the client.

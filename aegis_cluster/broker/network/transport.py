@@ -58,7 +58,7 @@ class Transport(Protocol):
     def unsent_total(self) -> int:
         """The approximate number of unsent bytes of answers to all connections."""
 
-    def read_later(self, job: Callable[[], T], done: Callable[[T], None]) -> None:
+    def run_in_thread(self, job: Callable[[], T], done: Callable[[T], None]) -> None:
         """Run a blocking job in another thread, and pass its result to `done` on this one."""
 
     def compact_later(

@@ -1,7 +1,7 @@
 """Logs protocol violations of other processes: all are counted, and a few are written.
 
-The rule it protects: a flood of malformed messages neither fills the disk nor slows down the shard
-(broker process), and the log still shows how many there are and what is wrong with them.
+The rule it protects: a flood of malformed messages neither fills the disk nor slows down the shard,
+and the log still shows how many there are and what is wrong with them.
 """
 
 from __future__ import annotations

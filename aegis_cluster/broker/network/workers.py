@@ -61,12 +61,12 @@ class Workers:
 
     def _run(self, jobs: queue.SimpleQueue[tuple[Job, Done] | None]) -> None:
         while (item := jobs.get()) is not None:
-            self._do(*item)
+            self._run_job(*item)
             # A job refers to the files that it used, and a deleted file keeps its disk space while
             # it is open. So no reference may remain while the thread waits for the next job.
             del item
 
-    def _do(self, job: Job, done: Done) -> None:
+    def _run_job(self, job: Job, done: Done) -> None:
         try:
             self._results.put((done, job(), None))
         except BaseException as error:  # noqa: BLE001 - the owner raises it

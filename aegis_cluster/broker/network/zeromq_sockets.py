@@ -1,4 +1,4 @@
-"""The libzmq sockets of a shard (broker process), for encrypted (CURVE) and in-process connections.
+"""The libzmq sockets of a shard, for encrypted (CURVE) and in-process connections.
 
 The rules it protects:
 - Only this thread uses the sockets, and no call blocks (`DONTWAIT`, `ROUTER_MANDATORY`).
@@ -112,7 +112,6 @@ class ZeroMQSockets(Sockets):
         except ConfigError:
             self.close()
             raise
-        # `read_ahead` limits what libzmq buffers, and closes ("cuts") connections above the limit.
         for connections in self._watched.values():
             connections.read_ahead.memory_share = memory_share
 
@@ -139,7 +138,7 @@ class ZeroMQSockets(Sockets):
     def count_in(self, descriptors: Descriptors) -> None:
         super().count_in(descriptors)
         if self._watched:
-            descriptors.relieve = self._relieve
+            descriptors.wait_for_closed_connections = self._wait_for_closed_connections
 
     def _serves(self) -> bool:
         guards = [watched.read_ahead for watched in self._watched.values()]
@@ -147,7 +146,7 @@ class ZeroMQSockets(Sockets):
             sum(guard.count - len(guard.surplus) for guard in guards)
         )
 
-    def _relieve(self) -> bool:
+    def _wait_for_closed_connections(self) -> bool:
         if threading.get_ident() == self._thread:
             for watched in self._watched.values():
                 watched.read_ahead.shed(math.inf)
@@ -295,7 +294,6 @@ class ZeroMQSockets(Sockets):
                 continue
             if watched is None or not watched.read_ahead.refuses(frames):
                 if self._keys is not None and listener is not Listener.PEERS:
-                    # The identity that the ZAP handler has authenticated.
                     self.proof = _proof_in(frames[-1])
                     if not self.proof:
                         continue

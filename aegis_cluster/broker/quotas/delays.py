@@ -81,7 +81,7 @@ class QuotaThrottle:
         until_ms = math.inf
         if not accepts_delays(exchange.client):
             until_ms = self._env.now_ms + exchange.wait_ms // 2
-        exchange.hold = partial(self._answer, budget, until_ms)
+        exchange.send_later = partial(self._answer, budget, until_ms)
 
     def _answer(
         self, budget: Budget, until_ms: float, exchange: Exchange, message: list[WireBuffer]

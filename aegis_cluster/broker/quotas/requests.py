@@ -1,8 +1,4 @@
-"""Handles requests about quotas: the controller changes them and keeps the tracker of all rates.
-
-A `Budget` identifies one quota. Shards (broker processes) and gateways book (charge) bytes to it,
-and get the time to wait.
-"""
+"""Handles requests about quotas: the controller changes them and keeps the tracker of all rates."""
 
 from __future__ import annotations
 
@@ -63,7 +59,6 @@ class QuotaRequests:
         )
 
     def _ask(self, exchange: Exchange, request: AskQuotas) -> None:
-        # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh:
             raise NotReady("This node has not caught up with the cluster's metadata.")
         table = self._env.metadata

@@ -1,1 +1,1 @@
-"""Brings the replicas on this shard (broker process) in line with the metadata."""
+"""Brings the replicas on this shard in line with the metadata."""

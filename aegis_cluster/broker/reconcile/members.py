@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.raft.voters import Membership
 
 EVERY_MS: Final = 250
-LOOK_EVERY_MS: Final = 1_000
+CHECK_EVERY_MS: Final = 1_000
 """The interval of checks for partitions without a known problem."""
 UNREGISTERED_MS: Final = 10_000
 """A node reports that it is not registered after this time."""
@@ -124,12 +124,12 @@ def is_first_successor(env: Environment, partition: Partition, lost: Member) -> 
 
 
 class MemberReconciler:
-    """Changes the members of the partitions that this shard (broker process) leads."""
+    """Changes the members of the partitions that this shard leads."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._rotation = StaggeredCheck(env.partitions)
-        self._look_at_ms = env.now_ms
+        self._next_check_ms = env.now_ms
         self._seen_index = LogIndex(0)
         self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         self._moving: set[LogId] = set()
@@ -149,20 +149,20 @@ class MemberReconciler:
         if env.metadata.index != self._seen_index:
             self._seen_index = env.metadata.index
             urgent.add(METADATA_LOG)  # its members follow the nodes
-        if env.now_ms < self._look_at_ms and changed is not None:
+        if env.now_ms < self._next_check_ms and changed is not None:
             looked_at = [partitions[log_id] for log_id in sorted(urgent) if log_id in partitions]
         else:
-            self._look_at_ms = env.now_ms + LOOK_EVERY_MS
+            self._next_check_ms = env.now_ms + CHECK_EVERY_MS
             urgent.update(self._logged, env.metadata.moves)  # a move may have a new leader here
             looked_at = self._rotation.due(everyone=changed is None, also=urgent)
             self._log_problems(looked_at)
         self._moving = {
             partition.log_id
             for partition in looked_at
-            if partition.is_ready_leader and self._mend(partition)
+            if partition.is_ready_leader and self._repair(partition)
         }
 
-    def _mend(self, partition: Partition) -> bool:
+    def _repair(self, partition: Partition) -> bool:
         """Propose the next change if possible. Returns whether the members still differ."""
         replica = partition.replica
         now = replica.membership
@@ -264,8 +264,7 @@ class MemberReconciler:
         """Return the partitions whose only replica was in an older data directory of this node."""
         me = self._env.context.me
         table = self._env.metadata
-        # `holds` counts the replicas of each member that has any.
-        if not any(member.node == me.node and member != me for member in table.holds):
+        if not any(member.node == me.node and member != me for member in table.replica_counts):
             return {}
         return {
             placed.log_id: (
@@ -282,7 +281,6 @@ class MemberReconciler:
         }
 
     def _recovery_advice(self, name: str) -> str:
-        # This node's disk was restored from an old copy.
         if self._env.context.has_gone_back:
             return f" go on from its older copy with `aegis partition recover {name}`."
         return f" let it begin again with `aegis partition recover {name} --allow-empty`."
@@ -293,7 +291,6 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
 
     answering: the incarnations of each node's shards that answer us.
     """
-    # The leader's log contradicts entries that are committed here.
     if partition.replica.conflict is not None:
         return _about_conflict(partition)
     if partition.replica.leader is not None:

@@ -1,10 +1,10 @@
 """Rebuilds a damaged replica from its leader.
 
 The idea: a replica that has lost acknowledged data must not acknowledge anything, so it can't get
-the data by ordinary appends. Its shard (broker process) copies the data instead. It fetches the
-start of the log and the state from the leader (`snapshot_transfer`), and then every committed frame
-(log entry) after that. The target is the length of the leader's log when the state was captured.
-Once the replica has that much on disk, it is reopened as a healthy one.
+the data by ordinary appends. Its shard copies the data instead. It fetches the start of the log and
+the state from the leader (`snapshot_transfer`), and then every committed frame after that. The
+target is the length of the leader's log when the state was captured. Once the replica has that much
+on disk, it is reopened as a healthy one.
 
     ASK ──start, state──▶ COPY ──has the target on disk──▶ FINISH ──snapshot stored──▶ reopened
      ▲                      │
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.types import ReadResult
 
 EVERY_MS: Final = 200
-LOOK_EVERY_MS: Final = 1_000
+CHECK_EVERY_MS: Final = 1_000
 """The interval of checks for replicas that were intact at the last one."""
 HAND_OVER_MS: Final = 2_000
 """A damaged leader gives up leadership if its successor gets no new entry for this time."""
@@ -80,7 +80,6 @@ def copy_log(
     last = partition.applied
     hello = exchange.client.hello
     asker = None if hello is None else Member(NodeId(hello.node), hello.incarnation)
-    # `pace` throttles the copying of partitions that move between nodes.
     is_paced = first <= last and asker is not None and partition.sending.is_paced(asker, first)
     if is_paced and asker is not None:
         partition.copying[asker] = first
@@ -95,7 +94,7 @@ def copy_log(
         if result is not None:
             exchange.reply(CopiedLog(last=last), [result.data])
 
-    partition.integrity.read_later(partial(partition.log.read_range, first, last, chunk), done)
+    partition.integrity.read_in_thread(partial(partition.log.read_range, first, last, chunk), done)
 
 
 # The damaged replica's part
@@ -133,7 +132,7 @@ class Repairs:
         self._copies = copies
         self._repairs: dict[LogId, Repair] = {}
         self._due_ms = env.now_ms
-        self._look_at_ms = env.now_ms
+        self._next_check_ms = env.now_ms
         self._rotation = StaggeredCheck(env.partitions)
         self._damaged: list[LogId] = []
         self._handing_over: dict[LogId, tuple[LogIndex, float]] = {}
@@ -154,8 +153,8 @@ class Repairs:
         for log_id in [log_id for log_id in self._repairs if log_id in partitions]:
             if not partitions[log_id].replica.damaged:  # a recovery has replaced it
                 del self._repairs[log_id]
-        if now_ms >= self._look_at_ms:
-            self._look_at_ms = now_ms + LOOK_EVERY_MS
+        if now_ms >= self._next_check_ms:
+            self._next_check_ms = now_ms + CHECK_EVERY_MS
             noted = self._replicas.damaged
             self._replicas.damaged = set()
             self._damaged = [
@@ -354,10 +353,10 @@ class Repairs:
         package = copied.package
         body = package.body(rebuilding=False).to_values()
         # With the saved points of the log's clock (`marks`), the frames that the state includes
-        # need not be read again. With `is_table`, the log needs no frames that a snapshot covers.
-        reads_all = package.marks is None or partition.is_table
+        # need not be read again. With `is_command_log`, the log needs no frames that a snapshot
+        # covers.
+        reads_all = package.marks is None or partition.is_command_log
         try:
-            # The ticket describes the pending write, and runs are the snapshot's SSTables.
             ticket = store.snapshots.begin(
                 log_id, package.index if reads_all else package.state_index, body, copied.runs
             )
@@ -372,7 +371,7 @@ class Repairs:
                 self._copies.note_no_space(log_id, copied)
             elif self._is_current(log_id, repair) and store.snapshots.put(ticket):
                 repair.busy = True
-                self._env.transport.read_later(lambda: store.snapshots.sync(ticket), synced)
+                self._env.transport.run_in_thread(lambda: store.snapshots.sync(ticket), synced)
 
         def synced(_: None) -> None:
             store.snapshots.finish(ticket)
@@ -384,7 +383,7 @@ class Repairs:
                 self._replicas.reopen(log_id)
 
         repair.busy = True
-        self._env.transport.read_later(
+        self._env.transport.run_in_thread(
             lambda: store.snapshots.write(ticket, copied.blocks), written
         )
 

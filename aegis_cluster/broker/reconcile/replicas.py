@@ -38,7 +38,7 @@ REGISTER_TIMEOUT_MS: Final = 2_000
 OPENED_AT_ONCE: Final = 64
 """The number of new replicas that are opened together, so that they share their syncs."""
 REMOVED_PER_TURN: Final = 4
-LOOK_EVERY_MS: Final = 1_000
+CHECK_EVERY_MS: Final = 1_000
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class ReplicaReconciler:
         """Replicas that belong here but can't be stored, with the file system's reason."""
         self._register_at_ms = env.now_ms
         env.registry.register(
-            tick=self.tick, jobs=[(LOOK_EVERY_MS, self.look_for_removed)], report=self.report
+            tick=self.tick, jobs=[(CHECK_EVERY_MS, self.delete_removed)], report=self.report
         )
 
     # ---- replicas
@@ -123,7 +123,7 @@ class ReplicaReconciler:
         table = self._env.metadata
         return METADATA_LOG < log_id < table.next_log_id and table.partition_of(log_id) is None
 
-    def look_for_removed(self) -> None:
+    def delete_removed(self) -> None:
         """Delete the logs of replicas that know of their removal, such as a leader that removed
         itself.
 
@@ -183,12 +183,11 @@ class ReplicaReconciler:
                 log.error("A replica cannot be stored on this node: %s", reason)
             self._open([entry for entry in entries if entry.log_id not in refused])
 
-        self._env.transport.read_later(lambda: store.prepare_logs(entries), done)
+        self._env.transport.run_in_thread(lambda: store.prepare_logs(entries), done)
 
     def _open(self, entries: list[ManifestEntry]) -> None:
         for entry in entries:
             partition = self._replicas.start(entry)
-            # The preferred leader starts the election.
             if is_preferred_leader(self._env, partition):
                 self._replicas.campaigns.want(partition)
             partition.due()  # schedules the replica's next step

@@ -7,7 +7,7 @@ has the capture, the receiver starts over.
 
 Snapshots are requested by followers to which their leader has offered one (Raft §7), or has sent a
 gap (a placeholder for compacted entries), by damaged replicas that are being rebuilt, and by shards
-(broker processes) that read the metadata log `__cluster/0` and whose offset was deleted.
+that read the metadata log `__cluster/0` and whose offset was deleted.
 
 Chunk 0 is a `SnapshotTransferHeader`, the snapshot's header (`package`). The others are the slices
 of the state, each a block with a checksum.
@@ -330,8 +330,7 @@ class SnapshotCopies:
                 self.note_no_space(log_id, copied)
             done(ticket if has_space else None)
 
-        # `read_later` runs blocking work in a helper thread.
-        self._env.transport.read_later(lambda: snapshots.write(ticket, copied.blocks), written)
+        self._env.transport.run_in_thread(lambda: snapshots.write(ticket, copied.blocks), written)
 
     # ---- snapshots that do not fit on the disk
 
@@ -388,7 +387,6 @@ class SnapshotCopies:
 
         def written(has_space: bool) -> None:
             self._installing.discard(log_id)
-            # The Raft core still has writes or messages pending.
             is_busy = partition.has_unfinished or partition.replica.has_effects
             if (
                 has_space
@@ -399,16 +397,15 @@ class SnapshotCopies:
             ):
                 log.info("%s has moved to other nodes; its log here goes.", partition.name)
                 env.store.snapshots.install(ticket)
-                # A round is a group commit.
                 self._replicas.wait_for_round(self._replicas.reopen(log_id))
 
-        env.transport.read_later(lambda: env.store.snapshots.write(ticket, ()), written)
+        env.transport.run_in_thread(lambda: env.store.snapshots.write(ticket, ()), written)
 
     def start_empty(self, partition: Partition) -> None:
         """Turn an incomplete replica into a new, empty one, for a recovery. Call it until it is.
 
         The first call cuts the log, and only the second makes the replica intact. Otherwise a crash
-        could leave the old frames (log entries) with the empty state.
+        could leave the old frames with the empty state.
         """
         log_id = partition.log_id
         env = self._env
@@ -429,7 +426,7 @@ class SnapshotCopies:
                 env.store.snapshots.install(ticket, rebuild=True)
                 self._replicas.wait_for_round(self._replicas.reopen(log_id))
 
-        env.transport.read_later(lambda: env.store.snapshots.write(ticket, blocks), written)
+        env.transport.run_in_thread(lambda: env.store.snapshots.write(ticket, blocks), written)
 
     # ---- states for the gaps that a leader sends
 

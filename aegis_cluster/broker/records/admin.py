@@ -35,7 +35,6 @@ def delete_records(env: Environment, exchange: Exchange, request: DeleteRecords)
     """
     partition = env.leader(request.log)
     settings = env.settings_of(request.log)
-    # Event stores and change feeds (CDC topics) have rules of their own.
     is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
     if not (is_plain and settings.deletes) or role_by_name(partition.name.topic).forbids_removal:
         raise InvalidTopic(

@@ -1,4 +1,4 @@
-"""The fetch request, which returns committed frames (log entries) or waits for them.
+"""The fetch request, which returns committed frames or waits for them.
 
 Reading needs no quorum, because what is committed stays committed. The exception is an offset above
 our high watermark. A leader that was replaced without noticing would deny offsets that clients have
@@ -163,8 +163,7 @@ class Fetches:
         wait_ms = min(request.wait_ms, FETCH_WAIT_MS_MAX, exchange.request.ms_left)
         now_ms = self._env.now_ms
         call = FetchCall(exchange, items, now_ms + wait_ms, strict, committed, len(items))
-        # `hold` is set if a quota applies, and delays the reply.
-        if exchange.hold is not None:
+        if exchange.send_later is not None:
             self._limit(call, request)
         if isinstance(request.session, InSession):
             self._enter(call, request.session)
@@ -179,7 +178,7 @@ class Fetches:
         is_old_poll = request.wait_ms > 0 and not accepts_delays(call.client)
         if isinstance(request.session, InSession) or is_old_poll:
             call.quota = quota
-            call.exchange.hold = None
+            call.exchange.send_later = None
         elif quota is not None:
             call.bytes_max = max(quota.rate // 10, 1)
 
@@ -198,7 +197,7 @@ class Fetches:
         call.bytes_max = step.bytes_max
 
     def _start(self, call: FetchCall, now_ms: int) -> None:
-        if self._try(call) or call.done:
+        if self._try_answer(call) or call.done:
             return
         if call.asked:
             call.deadline_ms = max(call.deadline_ms, now_ms + CONFIRM_MS)
@@ -232,7 +231,7 @@ class Fetches:
             number = next(iter(self.woken))
             call = self.woken.pop(number)
             waits = number in self._short_of_capacity.get(call.client, ())
-            if not waits and (call.done or self._try(call)):
+            if not waits and (call.done or self._try_answer(call)):
                 self._forget(call)
 
     def tick(self) -> None:
@@ -252,7 +251,7 @@ class Fetches:
         for client, calls in list(self._short_of_capacity.items()):
             while calls and self._clients.capacity(client) > 0:
                 call = calls.pop(next(iter(calls)))
-                if call.done or self._try(call):
+                if call.done or self._try_answer(call):
                     self._forget(call)
             if not calls:
                 self._short_of_capacity.pop(client, None)
@@ -272,7 +271,7 @@ class Fetches:
                 if not waiting:
                     del self._by_log[item.log_id]
 
-    def _try(self, call: FetchCall) -> bool:
+    def _try_answer(self, call: FetchCall) -> bool:
         """Answer if any partition has data or an error and the client has capacity for the
         answer."""
         budget = min(FETCH_BYTES_MAX, call.bytes_max, self._clients.capacity(call.client))
@@ -283,14 +282,13 @@ class Fetches:
         if call.quota is not None:
             call.quota = self._delays.budget(call.client, Direction.READ)  # it may have changed
         if call.quota is not None:
-            # The pacer is the rate limiter of quotas.
             budget = min(budget, max(1, self._delays.pacer.capacity(call.quota, self._env.now_ms)))
         if call.session is not None:
             return self._try_due(call, call.session, budget)
         answers: list[_Answer] = []
         ready = False
         for item in call.items:
-            answer = self._look(call, item, min(item.bytes_max, budget))
+            answer = self._check_partition(call, item, min(item.bytes_max, budget))
             ready |= _is_news(answer)
             budget = max(budget - _size(answer), 0)
             answers.append(answer)
@@ -305,7 +303,7 @@ class Fetches:
         news: dict[LogId, _Answer] = {}
         for log_id in list(session.due):
             item = session.items[log_id]
-            answer = self._look(call, item, min(item.bytes_max, budget))
+            answer = self._check_partition(call, item, min(item.bytes_max, budget))
             if _is_news(answer):
                 news[log_id] = answer
                 budget -= _size(answer)
@@ -357,7 +355,7 @@ class Fetches:
         """Answer with this news, and with the offsets of the other partitions that have changed."""
         for log_id in session.unreported:
             if log_id not in news:
-                answer = self._look(call, session.items[log_id], 0)
+                answer = self._check_partition(call, session.items[log_id], 0)
                 if _is_news(answer):
                     news[log_id] = answer
                 else:
@@ -378,12 +376,12 @@ class Fetches:
         self._sessions.rest(session, self._env.now_ms)
         self._answer(call, answers)
 
-    def _look_again(self, call: FetchCall) -> None:
+    def _retry(self, call: FetchCall) -> None:
         """Check a fetch again after a partition has confirmed its leadership."""
         if not call.done:
-            self._try(call)
+            self._try_answer(call)
 
-    def _look(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Answer:
+    def _check_partition(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Answer:
         client = call.exchange.client
         authorization = self._env.registry.authorization
         try:
@@ -395,7 +393,6 @@ class Fetches:
             find = self._env.leader if call.strict else self._env.replica
             partition = find(item.log_id)
             if not self._awaits_confirmation(call, item, partition):
-                # The fingerprint identifies the history of the log that the client has read.
                 partition.check_fetch(item.offset, item.fingerprint)
             return self._find(partition, item, bytes_max, committed=call.committed)
         except AegisError as error:
@@ -433,14 +430,14 @@ class Fetches:
         if item.log_id not in call.asked:
             call.asked.add(item.log_id)
             partition.after_read_index(
-                partial(self._confirmed, call, item.log_id), lambda _: self._look_again(call)
+                partial(self._confirmed, call, item.log_id), lambda _: self._retry(call)
             )
         return True
 
     def _confirmed(self, call: FetchCall, log_id: LogId) -> None:
         """Note that this replica was the leader after the fetch arrived."""
         call.confirmed.add(log_id)
-        self._look_again(call)
+        self._retry(call)
 
     def _answer(self, call: FetchCall, answers: list[_Answer]) -> None:
         call.done = True
@@ -500,13 +497,13 @@ class Fetches:
             self._reply(call, fields, parts)
             self.capacity_freed()
 
-        self._env.transport.read_later(read, done)
+        self._env.transport.run_in_thread(read, done)
 
     def _answer_empty(self, call: FetchCall) -> None:
         if call.session is not None:
             self._answer_changed(call, call.session, {})
             return
-        answers = [self._look(call, item, 0) for item in call.items]
+        answers = [self._check_partition(call, item, 0) for item in call.items]
         call.done = True
         self._reply(call, [answer.fields for answer in answers], [b"" for _ in answers])
 

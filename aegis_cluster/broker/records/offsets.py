@@ -1,8 +1,8 @@
 """Answers requests for offsets: the start and end of partitions, and the offset for a time.
 
-A client can also check whether its checkpoint (a stored offset) belongs to this log's history. It
-then gets the timeline, which has the first offset and the times of each recent term, and a
-fingerprint of the frame (log entry) before that offset.
+A client can also check whether its checkpoint belongs to this log's history. It then gets the
+timeline, which has the first offset and the times of each recent term, and a fingerprint of the
+frame before that offset.
 """
 
 from __future__ import annotations

@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
 
-    # Continues an append once its transaction is verified, or gets the error.
     Go = Callable[[AegisError | None], None]
     Admit = Callable[[Partition, BatchHeader, str | None, Go, bool], None]
     # Appends delayed messages.
@@ -244,7 +243,6 @@ class Produce:
             raise _belongs_to_cluster(partition.name.topic)
         settings = self._env.settings_of(partition.log_id)
         _check_kind(settings)
-        # `NAMED` has the reserved topic names, such as the audit topic's.
         if partition.name.topic in NAMED and not partition.is_internal:
             check_takes_messages(self._env.metadata.topics[partition.name.topic])
         return settings
@@ -253,8 +251,8 @@ class Produce:
 def _is_oldest(partition: Partition, header: BatchHeader) -> bool:
     """Whether an unknown producer has no earlier batch under way to another leader. Java's producer
     sends new batches to a new leader before the last one has answered."""
-    # `has_gone_back`: the producer is retrying, which it does from its oldest batch on.
-    return partition.replica.term == FIRST_TERM or partition.state.producers.has_gone_back(header)
+    # A producer retries from its oldest batch on.
+    return partition.replica.term == FIRST_TERM or partition.state.producers.is_retrying(header)
 
 
 def check_takes_messages(topic: TopicInfo) -> None:
@@ -275,7 +273,6 @@ def _with_user_producer_id(
     writer. This holds whether or not ACLs are enforced, so that a repeat is always recognised. The
     id of a transaction is checked with its coordinator instead.
     """
-    # The user that the handshake has named, or else the owner of the connection's key.
     user = client.named or client.key_owner
     if user is None or header.producer_id < 0 or header.attributes & TRANSACTIONAL_BIT:
         return batch, header
@@ -290,7 +287,6 @@ def _belongs_to_cluster(topic: str) -> InvalidTopic:
 
 
 def _check_kind(settings: TopicSettings) -> None:
-    # A change feed is a CDC topic.
     if settings.kind == FEED_KIND:
         raise InvalidTopic("This topic is a change feed; only its connector writes to it.")
     if settings.holds_events:

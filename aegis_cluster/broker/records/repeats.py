@@ -28,8 +28,7 @@ def confirm_repeat(
     then: Callable[[], None],
     otherwise: Callable[[AegisError], None],
 ) -> None:
-    """Call `then` if the committed frame (log entry) at `index` has this batch, and else
-    `otherwise`.
+    """Call `then` if the committed frame at `index` has this batch, and else `otherwise`.
 
     Where retention or compaction has removed the records, the sequence numbers alone decide.
     """
@@ -49,7 +48,7 @@ def confirm_repeat(
         else:
             then()
 
-    partition.integrity.read_later(compare, answer)
+    partition.integrity.read_in_thread(compare, answer)
 
 
 def is_same(sent: bytes, stored: bytes) -> bool:

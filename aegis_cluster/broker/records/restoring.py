@@ -14,7 +14,7 @@ from aegis_cluster.errors import InvalidBatch, InvalidTopic
 from aegis_cluster.wire.batch import check_client_batch
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.messages.records import RestoreBatches, RestoredTo
-from aegis_cluster.wire.restored_batches import BATCHES_MAX, RESTORING, SEQUENCES
+from aegis_cluster.wire.restored_batches import BATCHES_MAX, RESTORE_PRODUCER_ID, SEQUENCES
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -33,17 +33,14 @@ def restore_batches(
 ) -> None:
     """Append the batches that the partition lacks, and reply [end] once they are committed."""
     size = sum(map(len, exchange.parts))
-    # Counts the bytes against the client's memory limit.
     clients.take(exchange.client, size)
     exchange.on_answer(partial(clients.give_back, exchange.client, size))
     partition = env.leader(request.log)
     settings = env.settings_of(request.log)
-    # Event stores and change feeds (CDC topics) cannot be restored this way.
     is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
     role = role_by_name(partition.name.topic)
     if not is_plain or role.forbids_removal or not role.is_writable:
         raise InvalidTopic(f"Only a topic of messages can be restored, and not {partition.name}.")
-    # The release whose formats the cluster has irreversibly upgraded to ("finalized").
     release = max(env.metadata.release, env.context.finalized)
     if not versions.supports_feature(versions.RESTORED_TOPICS, release):
         raise versions.not_finalized("Restored topics", release)
@@ -65,8 +62,7 @@ def restore_batches(
             )
         partition.append(batch, header)
         end += header.last_offset_delta + 1
-    # `RESTORING` is the reserved producer id of all restored batches.
-    _, index = partition.state.producers.epoch_of(RESTORING)
+    _, index = partition.state.producers.epoch_of(RESTORE_PRODUCER_ID)
     partition.on_commit(
         index, lambda: exchange.reply(RestoredTo(end=_restored_to(partition))), exchange.refuse
     )
@@ -75,14 +71,14 @@ def restore_batches(
 def _checked(batch: bytes) -> BatchHeader:
     header = check_client_batch(batch, was_stored=True)
     producer = (header.producer_id, header.producer_epoch, header.base_sequence)
-    if producer != (RESTORING, 0, header.base_offset % SEQUENCES):
+    if producer != (RESTORE_PRODUCER_ID, 0, header.base_offset % SEQUENCES):
         raise InvalidBatch("A restored batch has its offset as its sequence number.")
     return header
 
 
 def _restored_to(partition: Partition) -> int:
     """Return the offset after the last restored batch that is committed."""
-    state = partition.state.producers.committed(RESTORING)
+    state = partition.state.producers.committed(RESTORE_PRODUCER_ID)
     if state is None or not state.batches:
         return 0
     last = state.batches[-1]

@@ -49,7 +49,7 @@ class FetchSession:
 
 
 class FetchSessions:
-    """The sessions of one shard (broker process), by reader and by partition."""
+    """The sessions of one shard, by reader and by partition."""
 
     def __init__(self) -> None:
         self._sessions: dict[tuple[Client, int], FetchSession] = {}

@@ -1,7 +1,6 @@
 """Keeps the order of batches that the Kafka gateway pipelines for non-idempotent producers.
 
-A shard (broker process) may refuse one batch and be ready for the next, which is on its way
-already.
+A shard may refuse one batch and be ready for the next, which is on its way already.
 
 The rule it protects: such a batch is appended only in the same term as the one ahead of it.
 """

@@ -52,14 +52,14 @@ log = logging.getLogger(__name__)
 
 
 class HangingTransactions:
-    """Looks at the open transactions of the logs that this shard (broker process) leads."""
+    """Looks at the open transactions of the logs that this shard leads."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._leaders = LeaderCache(env)
         self._open: dict[LogId, Open] = {}
         self._retries: list[Callable[[], None]] = []
-        env.registry.register(jobs=[(EVERY_MS, self.look), (RETRY_MS, self._retry)])
+        env.registry.register(jobs=[(EVERY_MS, self.find_hanging), (RETRY_MS, self._retry)])
 
     def _retry(self) -> None:
         retries = self._retries
@@ -67,12 +67,11 @@ class HangingTransactions:
         for retry in retries:
             retry()
 
-    def look(self) -> None:
+    def find_hanging(self) -> None:
         env = self._env
         before = self._open
         self._open = {}
-        # `lost_ms` is the time of a recovery that may have lost entries, or 0.
-        if not any(recovery.lost_ms for recovery in env.metadata.recoveries.values()):
+        if not any(recovery.data_loss_ms for recovery in env.metadata.recoveries.values()):
             return
         for log_id, partition in env.partitions.items():
             if partition.is_ready_leader and (now := _open_in(partition)):

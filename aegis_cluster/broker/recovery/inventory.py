@@ -1,7 +1,7 @@
 """Lists this shard's replicas, so that an operator can recover from a lost majority.
 
-The rule it protects: frames (log entries) that are not known to be committed count as if they were.
-A lost majority may have acknowledged them, and a recovery commits them.
+The rule it protects: frames that are not known to be committed count as if they were. A lost
+majority may have acknowledged them, and a recovery commits them.
 """
 
 from __future__ import annotations
@@ -78,8 +78,7 @@ class InventoryRequests:
 def is_intact(partition: Partition) -> bool:
     """Whether a log can go on from this replica. New frames would not change a state that is ahead
     of its log."""
-    # `loaded` is the last index in the snapshot from which the state was loaded.
-    is_ahead = partition.applier.loaded > partition.log.last_index
+    is_ahead = partition.applier.loaded_index > partition.log.last_index
     return partition.integrity.is_usable and partition.integrity.damage is None and not is_ahead
 
 
@@ -93,7 +92,7 @@ def is_incomplete(partition: Partition) -> bool:
 
 
 def whole_table(env: Environment) -> MetadataTable:
-    """Return the newest metadata that this shard (broker process) can make. Raises `Corruption`."""
+    """Return the newest metadata that this shard can make. Raises `Corruption`."""
     partition = env.partitions.get(METADATA_LOG)
     if partition is None or not is_intact(partition):
         return env.metadata
@@ -119,18 +118,15 @@ def _inventory_of(env: Environment, partition: Partition) -> ReplicaInventory:
         partition.applier.time_ms,
         list(replica.membership.voters),
         is_incomplete(partition),
-        # Whether the disk was restored from an old copy.
         env.context.has_gone_back and replica.me not in replica.membership.members,
-        # Whether a leader's log contradicts entries that are committed here.
         replica.conflict is not None,
     )
 
 
 def _positions(partition: Partition) -> Iterator[tuple[LogId, int]]:
     """Yield how far a partition's readers have come, and its groups or queues in other logs."""
-    # `wanted_offset` is the highest offset that readers asked for while there was no leader.
-    if partition.wanted_offset:  # only in memory, so a crash would lose it
-        yield partition.log_id, partition.wanted_offset
+    if partition.highest_requested_offset:  # only in memory, so a crash would lose it
+        yield partition.log_id, partition.highest_requested_offset
     if not isinstance(partition.state.state_machine, GroupStateMachine | SubscriptionStateMachine):
         return
     state_machine = _with_tail(partition) if is_intact(partition) else partition.state.state_machine

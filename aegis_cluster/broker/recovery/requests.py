@@ -1,9 +1,9 @@
 """Stores an operator's decision to recover logs that have lost their majority.
 
 Afterwards, topics regrow to their earlier replication factors. If the metadata log `__cluster` has
-lost its majority too, this shard (broker process) replaces its replica of that log by a snapshot in
-which it is the only voter. The snapshot's index is far beyond the old log. So other replicas,
-readers and clients take it for newer metadata, however far they had followed the lost nodes.
+lost its majority too, this shard replaces its replica of that log by a snapshot in which it is the
+only voter. The snapshot's index is far beyond the old log. So other replicas, readers and clients
+take it for newer metadata, however far they had followed the lost nodes.
 
 The rule it protects: the snapshot is one file, so a crash leaves the whole decision or none of it.
 """
@@ -90,7 +90,6 @@ class RecoveryRequests:
 
     def _regrow(self) -> None:
         env = self._env
-        # `factors` has the replication factors that topics had before they lost nodes.
         if env.metadata.factors and env.controller == env.own_peer_key:
             down = env.unreachable_or_full_nodes()
             for name in list(env.metadata.factors):
@@ -108,7 +107,6 @@ class RecoveryRequests:
         if partition is not None and partition.log.last_term >= start.term:
             exchange.reply(MetadataChanged(index=env.metadata.index))  # a repeat
             return
-        # The metadata including entries that are not known to be committed.
         old = whole_table(env)
         self._check(partition, old, start)
         now_ms = self._replicas.clock.wall_ms()
@@ -153,7 +151,6 @@ class RecoveryRequests:
     def _tick(self) -> None:
         write = self._once_durable
         partition = self._env.partitions.get(METADATA_LOG)
-        # Wait until the Raft core has no writes or messages pending.
         if write and partition and not (partition.has_unfinished or partition.replica.has_effects):
             self._once_durable = None
             write()
@@ -198,8 +195,6 @@ def _snapshot(partition: Partition, table: MetadataTable, start: NewStart) -> Re
     index = table.index
     offset = RecordOffset(table.index)
     members = Membership.of([me], {*start.followers} - {me})
-    # The package is the snapshot's header, with the log's running hash (chain) and the settings of
-    # its clock (marks).
     point = index, start.term, partition.log.last_chain, offset
     marks = partition.time.marks_to(index)
     package = SnapshotTransferHeader(*point, index, partition.time.now(), offset, members, marks)

@@ -40,22 +40,21 @@ class Takeovers:
         self._env = env
         self._metadata = metadata
         self._seen = 0
-        env.registry.register(jobs=[(EVERY_MS, self.look)], on_metadata=self._metadata_changed)
+        env.registry.register(jobs=[(EVERY_MS, self.advance)], on_metadata=self._metadata_changed)
 
     def _metadata_changed(self) -> None:
-        """Fence at once, but leave the takeover to `look`: a replica may be in a step now."""
+        """Fence at once, but leave the takeover to `advance`: a replica may be in a step now."""
         recoveries = self._env.metadata.recoveries
         if len(recoveries) != self._seen:
             self._seen = len(recoveries)
-            self.look(may_take_over=False)
+            self.advance(may_take_over=False)
 
-    def look(self, *, may_take_over: bool = True) -> None:
+    def advance(self, *, may_take_over: bool = True) -> None:
         env = self._env
         for log_id, recovery in env.metadata.recoveries.items():
             partition = env.partitions.get(log_id)
             if partition is None:
                 continue
-            # Fresh metadata has caught up with the controller since this process started.
             if may_take_over and self._metadata.is_fresh and self._is_due(partition, recovery):
                 _take_over(partition, recovery)
             elif partition.replica.term < recovery.term:
@@ -79,15 +78,15 @@ def _begins_empty(partition: Partition, recovery: Recovery) -> bool:
     heard another leader since, and has a later term."""
     replica = partition.replica
     is_chosen = (recovery.member, recovery.term) == (replica.me, replica.term)
-    # Incomplete: its log has moved away, or has not fully arrived.
     return is_chosen and is_incomplete(partition)
 
 
 def _take_over(partition: Partition, recovery: Recovery) -> None:
     end = partition.log.end_offset
-    # `wanted_offset` is the highest offset that readers asked for while there was no leader.
-    # `lost_ms` is set if records may be lost.
-    wanted = [recovery.next_offset, partition.wanted_offset if recovery.lost_ms else 0]
+    wanted = [
+        recovery.next_offset,
+        partition.highest_requested_offset if recovery.data_loss_ms else 0,
+    ]
     skipped = max((n - end for n in wanted if 0 <= n - end <= RECOVERY_SKIP_MAX), default=0)
     counts = [min(OFFSETS_PER_BATCH, left) for left in range(skipped, 0, -OFFSETS_PER_BATCH)]
     log.warning(

@@ -1,9 +1,4 @@
-"""Decides which writes a replica still takes while disks are full.
-
-The reserve is the space that a shard (broker process) sets aside for a full disk. Frames are log
-entries; a `POSITION` frame has no records, and changes only state, such as the position of a CDC
-connector.
-"""
+"""Decides which writes a replica still takes while disks are full."""
 
 from __future__ import annotations
 
@@ -58,8 +53,7 @@ class DiskSpaceGuard:
         size = sum(entry.size for entry in request.entries if entry.kind in _NEED_SPACE)
         if not size:
             return False
-        # `takes_deletions`: at least a quarter of the reserve is left.
-        if self._is_internal and not self._store.space.takes_deletions:
+        if self._is_internal and not self._store.space.has_space_for_deletions:
             return True
         # Uncommitted entries may need this replica for their majority.
         is_needed = request.entries[0].index > request.commit_index

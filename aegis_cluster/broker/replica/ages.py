@@ -1,7 +1,7 @@
 """Computes how old the records of a segment are, by the clock of their log.
 
-The rule it protects: no later write is needed to know an age, and no frame (log entry) without
-records, such as that of a new leader, makes a segment younger.
+The rule it protects: no later write is needed to know an age, and no frame without records, such as
+that of a new leader, makes a segment younger.
 """
 
 from __future__ import annotations

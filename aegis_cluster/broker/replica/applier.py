@@ -1,4 +1,4 @@
-"""Applies the committed frames (log entries) of one replica to its state.
+"""Applies the committed frames of one replica to its state.
 
 The idea: appended frames wait in memory until they are committed; after a restart they are read
 from the log. A state from another replica may be ahead of the log. Frames that it includes then
@@ -61,7 +61,7 @@ class Applier:
         self.timeline = Timeline()
         self.applied = LogIndex(0)
         self.high_watermark = RecordOffset(0)
-        self.loaded = LogIndex(0)
+        self.loaded_index = LogIndex(0)
         """The last index that the state included when it was loaded; it may be above `applied`."""
         self.time_ms = 0
         """The append time of the newest frame that the state includes."""
@@ -69,11 +69,11 @@ class Applier:
     @property
     def state_index(self) -> LogIndex:
         """The last index that the state includes."""
-        return max(self.applied, self.loaded)
+        return max(self.applied, self.loaded_index)
 
     def state_loaded(self, body: SnapshotBody) -> None:
         """Note that the state is that of a snapshot now."""
-        self.loaded = body.state_index
+        self.loaded_index = body.state_index
         self.time_ms = body.time_ms
         self._time.begin(body.time_ms, body.marks or ())
         self._marks_read = LogIndex(0)
@@ -97,7 +97,7 @@ class Applier:
     def truncated(self, from_index: LogIndex) -> None:
         while self._unapplied and self._unapplied[-1].header.index >= from_index:
             self._unapplied.pop()
-        self._time.cut(LogIndex(max(from_index, self.loaded + 1)))
+        self._time.cut(LogIndex(max(from_index, self.loaded_index + 1)))
         self._marks_read = min(self._marks_read, LogIndex(from_index - 1))
 
     def read_clock(self) -> None:
@@ -161,7 +161,7 @@ class Applier:
         header = framed.header
         frame = framed.data
         state = self._state
-        is_new = header.index > self.loaded
+        is_new = header.index > self.loaded_index
         if header.time_ms > self.time_ms:
             self.time_ms = header.time_ms
         if header.kind is DATA:

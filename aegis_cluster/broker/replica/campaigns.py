@@ -1,12 +1,11 @@
 """Limits how many replicas start an election at once, after hundreds have lost their leaders.
 
-The idea: every election costs its voters some work. If all replicas of a shard (broker process)
-campaign at the same moment, the votes arrive after the campaigns have timed out, everyone tries
-again, and no leader is ever elected. So in each tick, time passes only for a limited number of
-replicas without a leader, in rotation. Replicas that should lead by placement come first. If only a
-few lack a leader, none is delayed. The cluster's own logs never are, because all clients depend on
-them. A node that loses packets lets the others go first, since its own campaign would only disturb
-theirs.
+The idea: every election costs its voters some work. If all replicas of a shard campaign at the same
+moment, the votes arrive after the campaigns have timed out, everyone tries again, and no leader is
+ever elected. So in each tick, time passes only for a limited number of replicas without a leader,
+in rotation. Replicas that should lead by placement come first. If only a few lack a leader, none is
+delayed. The cluster's own logs never are, because all clients depend on them. A node that loses
+packets lets the others go first, since its own campaign would only disturb theirs.
 
 The rule it protects: every replica gets ticks, so none has to wait for one that can't win.
 """

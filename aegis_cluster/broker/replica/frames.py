@@ -1,4 +1,4 @@
-"""Frames are the encoded Raft entries: a leader makes them here, and a follower checks them.
+"""A leader encodes its frames here, and a follower checks them.
 
 The idea: the Raft core knows only an entry's index, term, kind and size. What was proposed or
 received waits here under index and term, until the core says that the entry is to be appended.

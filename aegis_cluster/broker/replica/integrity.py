@@ -47,18 +47,18 @@ class Integrity:
         name: TopicPartition,
         replica: Replica,
         log: PartitionLog,
-        read_later: RunInThread,
+        run_in_thread: RunInThread,
         on_damage: Callable[[], None],
     ) -> None:
         self.damage: str | None = None
         """A description of the damage; None while the replica is intact."""
         self.has_new_corruption = False
-        """Whether bad bytes were found that the shard (broker process) has not counted yet."""
+        """Whether bad bytes were found that the shard has not counted yet."""
         self.is_closed = False
         self._name = name
         self._replica = replica
         self._log = log
-        self._read_later = read_later
+        self._run_in_thread = run_in_thread
         self._on_damage: Callable[[], None] | None = on_damage
 
     def close(self) -> None:
@@ -122,11 +122,10 @@ class Integrity:
         if now.passes_over(self._replica.me.node, before) and not self.is_alone:
             self.start_over()
 
-    def read_later(
+    def read_in_thread(
         self, read: Callable[[], ReadResult], done: Callable[[ReadResult | None], None]
     ) -> None:
-        """Read frames (log entries) in a helper thread. `done` gets None if they are damaged or
-        were deleted."""
+        """Read frames in a helper thread. `done` gets None if they are damaged or were deleted."""
 
         def attempt() -> ReadResult | AegisError:
             try:
@@ -139,7 +138,7 @@ class Integrity:
                 self.record_corruption(result)
             done(result if isinstance(result, ReadResult) else None)
 
-        self._read_later(attempt, finish)
+        self._run_in_thread(attempt, finish)
 
     def _report(self) -> None:
         if self._on_damage is not None:

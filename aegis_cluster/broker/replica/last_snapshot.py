@@ -11,8 +11,8 @@ SNAPSHOT_FRAMES = 100_000
 SNAPSHOT_BYTES: Final = 64 * MIB
 OWN_SNAPSHOT_FRAMES: Final = 2_500
 OWN_SNAPSHOT_BYTES: Final = MIB // 2
-"""The limits for the cluster's own logs, whose many small frames (log entries) are all applied
-again after a restart. As their state may be large, the new data must also reach half its size."""
+"""The limits for the cluster's own logs, whose many small frames are all applied again after a
+restart. As their state may be large, the new data must also reach half its size."""
 TOPIC_SNAPSHOT_FRAMES: Final = 10_000
 """The limit for users' topics. Applying this number of frames again takes a third of a second, and
 no partition is served until all have done so. See also `replay_budget`."""
@@ -38,7 +38,7 @@ class LastSnapshot:
         self.bytes_since = 0
         """The size of the frames that were applied after it."""
         self.is_requested = False
-        """Whether the shard (broker process) needs the next one, to stay within its budget."""
+        """Whether the shard needs the next one, to stay within its budget."""
 
     def move_to(self, index: LogIndex, offset: RecordOffset, state_index: LogIndex) -> None:
         self.state_index = max(index, state_index)

@@ -1,8 +1,8 @@
 """Logs each change of leader with its reason, and counts them.
 
 The old leader says why it has stopped, if it can. The new one says why it has campaigned, and
-counts the change, so the sum over all shards (broker processes) has each change once. Partitions
-with the same reason share a line, because thousands may change at once.
+counts the change, so the sum over all shards has each change once. Partitions with the same reason
+share a line, because thousands may change at once.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The clock of one log, which dates its frames (log entries) and measures their age.
+"""The clock of one log, which dates its frames and measures their age.
 
 The idea: while a replica leads, its log's clock runs evenly, whatever happens to the time of day.
 Only a NOOP frame sets the clock, and every leader begins with one. The frame also says how much of
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.ids import LogIndex
 
-OFF_MS: Final = 1_000
+CLOCK_TOLERANCE_MS: Final = 1_000
 """Smaller differences between the log's clock and the time of day are ignored."""
 MARKS_MAX: Final = 32
 """Above this, the two oldest marks are merged, and older frames count as slightly younger."""
@@ -94,7 +94,7 @@ class LogClock:
     def is_off(self) -> bool:
         """Whether the leader should set the clock now."""
         ahead_ms = self.now() - self._clock.wall_ms()
-        return ahead_ms <= -OFF_MS or (ahead_ms >= OFF_MS) != self._is_ahead
+        return ahead_ms <= -CLOCK_TOLERANCE_MS or (ahead_ms >= CLOCK_TOLERANCE_MS) != self._is_ahead
 
     # ---- on the leader
 
@@ -105,15 +105,15 @@ class LogClock:
         lived_ms = self.now()
         known_ms = self._lived_to(clocks)
         # A follower's clock is behind by the time that the last frame took to reach it.
-        if not self._has_watched or known_ms - lived_ms < OFF_MS:
+        if not self._has_watched or known_ms - lived_ms < CLOCK_TOLERANCE_MS:
             lived_ms = max(lived_ms, known_ms)
         # A copy of the data directory must not repeat the times of its original; see `timeline`.
-        least_ms = OFF_MS if self._has_watched else 1
+        least_ms = CLOCK_TOLERANCE_MS if self._has_watched else 1
         time_ms = wall_ms if wall_ms - lived_ms >= least_ms else lived_ms
         skipped_ms = time_ms - lived_ms if at > 1 else 0
         self._run_from(time_ms)
         self._has_watched = True
-        self._is_ahead = time_ms - wall_ms >= OFF_MS
+        self._is_ahead = time_ms - wall_ms >= CLOCK_TOLERANCE_MS
         if self._is_ahead:
             clocks = {}  # a slowed clock does not keep pace with them
         self._note(ClockSetting(at, time_ms, skipped_ms, clocks))

@@ -1,7 +1,7 @@
-"""Limits how fast a shard (broker process) sends partitions to the nodes that they move to.
+"""Limits how fast a shard sends partitions to the nodes that they move to.
 
 The idea: as in a token bucket, the shard earns bytes with time, and the copies take turns to spend
-them. Only the frames (log entries) that a log had before its new member was added count.
+them. Only the frames that a log had before its new member was added count.
 
 The rule it protects: the limit delays no commit, and no amount of new writes keeps a move from
 ending.

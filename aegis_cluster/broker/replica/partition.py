@@ -1,10 +1,10 @@
 """One replica of one partition, with its Raft core, its log and its state.
 
 This class surrounds the core (`raft.Replica`) and does no I/O of its own. It stages writes with the
-shard's store, queues messages for the shard (broker process) to send, and is notified when a round
-(group commit) of writes is on disk. It keeps the order that the core requires. `durable` values are
-written before messages that depend on them are sent, promises (`reply`) are sent after their round
-is synced, and effects are finished in order.
+shard's store, queues messages for the shard to send, and is notified when a round (group commit) of
+writes is on disk. It keeps the order that the core requires. `durable` values are written before
+messages that depend on them are sent, promises (`reply`) are sent after their round is synced, and
+effects are finished in order.
 
 Its parts are `frames` (the bytes of entries), `applier` (the state), `waiters`, `sending`,
 `offers` (snapshots for other members), `last_snapshot`, `admission` (full disks) and `integrity`
@@ -14,10 +14,10 @@ The rule it protects: a producer gets an acknowledgement only once its index is 
 applied here. If this replica stops leading before that, the producer learns that the outcome is
 unknown.
 
-A frame is an encoded entry, and its chain the log's running hash. A gap replaces compacted frames.
-A snapshot has a header (`SnapshotTransferHeader`, stored as `SnapshotBody`) and slices of state. A
-recovery from a lost majority raises the term by a leap, far more than elections do. A `package` is
-such a snapshot header, and a `ticket` the handle of a snapshot file that is not yet in place.
+A frame's chain is the log's running hash. A gap replaces compacted frames. A snapshot has a header
+(`SnapshotTransferHeader`, stored as `SnapshotBody`) and slices of state. A recovery from a lost
+majority raises the term by a leap, far more than elections do. A `package` is such a snapshot
+header, and a `ticket` the handle of a snapshot file that is not yet in place.
 """
 
 from __future__ import annotations
@@ -151,30 +151,29 @@ class Partition:
         manager: Manager,
         clock: MachineClock,
         send: Sender,
-        read_later: RunInThread,
+        run_in_thread: RunInThread,
         on_advance: Callable[[Partition], None],
     ) -> None:
         self.log_id = log.log_id
         self.name = name
         self.is_internal = is_internal_topic(name.topic)
         """Whether this is one of the cluster's own logs. They accept writes on a full disk."""
-        self.is_table = is_table_topic(name.topic)
+        self.is_command_log = is_table_topic(name.topic)
         """Whether its frames are unnecessary once a snapshot has their state."""
         self.replica = replica
         self.log = log
         self.state = state
-        # The log's clock, which dates its frames. Its settings are called marks.
         self.time = LogClock(clock)
         self.applier = Applier(log, state, self.time, has_checkpoints=not self.is_internal)
-        self.snapshot = LastSnapshot(is_internal=self.is_table)
+        self.snapshot = LastSnapshot(is_internal=self.is_command_log)
         self.rounds_done = 0
         """The newest round on disk that has writes of this replica."""
         self.admission = DiskSpaceGuard(name, log.log_id, store)
-        self.integrity = Integrity(name, replica, log, read_later, self.due)
+        self.integrity = Integrity(name, replica, log, run_in_thread, self.due)
         self.sending = RaftSender(replica, log, self.integrity, manager.pace, send)
         self.copying: dict[Member, LogIndex] = {}
         """The next index of the new members that copy this log by themselves; see `repair`."""
-        self.wanted_offset = 0
+        self.highest_requested_offset = 0
         self._frames = PendingFrames(log, self.time)
         self._waiters = Waiters()
         self._offers = SnapshotOffers(replica, log, send)
@@ -229,7 +228,6 @@ class Partition:
     @property
     def removed_end(self) -> int:
         """The offset after the last record below the log's start."""
-        # The timeline summarizes the log's history: its terms, and where removed records end.
         return self.applier.timeline.removed_end(self.log_start_offset)
 
     @property
@@ -258,7 +256,7 @@ class Partition:
     def note_wanted(self, offset: int) -> None:
         """Note a reader's position while no leader is known, for a recovery to skip it."""
         if self.replica.lacks_leader and offset - self.log.end_offset <= RECOVERY_SKIP_MAX:
-            self.wanted_offset = max(self.wanted_offset, offset)
+            self.highest_requested_offset = max(self.highest_requested_offset, offset)
 
     def check_fetch(self, offset: RecordOffset, fingerprint: int = 0) -> None:
         """Raise `OffsetOutOfRange` for an offset outside the log, or of another history, as the
@@ -319,7 +317,6 @@ class Partition:
         Raises `PeerViolation` if the frames are damaged or do not belong to the request.
         """
         replica = self.replica
-        # `conflict`: a leader's log has contradicted entries that are committed here.
         if replica.conflict is not None and not is_leap(replica.term, message.term):
             return
         if self._frames.proposed:
@@ -348,7 +345,7 @@ class Partition:
             self.admission.lacks_space_for(request) or self._lacks_state_for(leader, request)
         ):
             if (
-                self.applier.loaded > self.replica.commit_index
+                self.applier.loaded_index > self.replica.commit_index
                 and self.replica.predates_forced_recovery
             ):
                 # Its state may come from frames that a recovery has given up.
@@ -438,7 +435,7 @@ class Partition:
             has_it = entry.index <= self.replica.commit_index
             if has_it or self.replica.log.matches(entry.index, entry.term):
                 continue
-            if entry.index > self.applier.loaded:
+            if entry.index > self.applier.loaded_index:
                 self._manager.want_state(self, leader)
             else:
                 self.want_snapshot()
@@ -496,7 +493,7 @@ class Partition:
 
         Raises `NotLeader` or `DiskFull` if nothing was written.
         """
-        if not (frees_space and self.is_ready_leader and self._store.space.takes_deletions):
+        if not (frees_space and self.is_ready_leader and self._store.space.has_space_for_deletions):
             self._check_capacity()
         size = FRAME_HEADER_BYTES + len(annotation) + len(batch)
         entry = self._propose(DATA, size)

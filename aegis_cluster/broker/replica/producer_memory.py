@@ -66,7 +66,7 @@ class ProducerMemory:
 
     def _count(self, table: Table) -> None:
         """Leave out a table that can archive nothing until a transaction ends. It may have been
-        removed from the shard (broker process), and would be kept for ever."""
+        removed from the shard, and would be kept for ever."""
         self.used -= self._sizes.pop(table, 0)
         oldest_ms = table.oldest_use_ms()
         if oldest_ms is not None:

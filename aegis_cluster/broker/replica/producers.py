@@ -1,9 +1,9 @@
 """Tracks the idempotent producers of a partition, so that a retry never stores a duplicate.
 
 The idea (KIP-98, KIP-360): every batch has a producer id, an epoch and a first sequence number. All
-replicas build the same table from committed frames (log entries). The leader decides on this table
-and on the *overlay*, which holds its uncommitted batches. An answer that depends on the overlay,
-even a refusal, waits for the commit of that entry (`BatchDecision.wait_for`).
+replicas build the same table from committed frames. The leader decides on this table and on the
+*overlay*, which holds its uncommitted batches. An answer that depends on the overlay, even a
+refusal, waits for the commit of that entry (`BatchDecision.wait_for`).
 
 Transactions (KIP-98, KIP-890): the first transactional batch of an epoch opens a transaction here,
 and a marker with the next epoch ends it. Readers of committed records get everything up to the
@@ -128,7 +128,7 @@ class ProducerTable:
             return decision
         return decision._replace(wait_for=ahead.index)
 
-    def has_gone_back(self, batch: BatchHeader) -> bool:
+    def is_retrying(self, batch: BatchHeader) -> bool:
         """Note the batch of an unknown producer, and return whether it is sent again.
 
         Producers repeat their batches from the oldest on, so then no earlier one is under way.

@@ -1,4 +1,4 @@
-"""All replicas of one shard (broker process), and the rounds in which they write together.
+"""All replicas of one shard, and the rounds in which they write together.
 
 The idea: many replicas stage writes in one turn of the shard's loop. A round writes all of them
 with a single sync (group commit). Only replicas with new events are processed. Their promises
@@ -63,7 +63,7 @@ class ReplicaManager:
 
     partitions: filled by this object.
     state_of: creates the empty state of a partition.
-    read_later: runs a read in another thread.
+    run_in_thread: runs a read in another thread.
     offered, want_state: handle a leader's offer of a snapshot, and fetch the leader's state.
     before_loading: gets each replica while its state is still empty.
     """
@@ -76,7 +76,7 @@ class ReplicaManager:
     clock: MachineClock
     state_of: Callable[[TopicPartition], PartitionState]
     send: Sender
-    read_later: RunInThread
+    run_in_thread: RunInThread
     on_advance: Callable[[Partition], None]
     on_opened: Callable[[Partition], None]
     offered: Callable[[Partition, Member, InstallSnapshot], bool]
@@ -87,7 +87,7 @@ class ReplicaManager:
     election_ticks: int = RAFT_ELECTION_TICKS_MIN
 
     def __post_init__(self) -> None:
-        self.snapshots = SnapshotMaker(self.store, self.read_later)
+        self.snapshots = SnapshotMaker(self.store, self.run_in_thread)
         self.want_snapshot = self.snapshots.want
         self.hurry = SlowCommits()  # sends to all followers if a bare majority is slow
         self.pace = MoveThrottle()  # throttles the copying of moving partitions
@@ -99,8 +99,8 @@ class ReplicaManager:
         """The replicas that need ticks. Thousands of idle ones need not even be checked."""
         self._is_held = False
         self._deferred: dict[LogId, Partition] = {}
-        """The replicas with committed frames (log entries) that wait for the next turn in which
-        `hold` does not pause applying."""
+        """The replicas with committed frames that wait for the next turn in which `hold` does not
+        pause applying."""
         self.damaged: set[LogId] = set()
         """The replicas that had damage at a step. `Repairs` takes them from here."""
         self.corruptions = 0
@@ -165,7 +165,7 @@ class ReplicaManager:
             manager=self,
             clock=self.clock,
             send=self.send,
-            read_later=self.read_later,
+            run_in_thread=self.run_in_thread,
             on_advance=self.on_advance,
         )
         self.before_loading(partition)
@@ -203,7 +203,6 @@ class ReplicaManager:
         return Replica(
             new_config(
                 may_lose_tail=self.in_memory and is_users,
-                # Lazy replication sends new entries only to a bare majority at first.
                 lazy_entries=RAFT_LAZY_ENTRIES,
                 lazy_heartbeats=is_users,
             )
@@ -256,7 +255,6 @@ class ReplicaManager:
         self._has_long_timeouts = has_long_timeouts
         self.changes.flush()
         self._ticks += 1
-        # Writes to the segments what is only in the journal (the write-ahead log).
         self.store.rounds.write_behind()
         if self._ticks % LOOK_AT_ALL_TICKS == 0:
             self._awake = {

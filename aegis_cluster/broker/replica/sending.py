@@ -1,4 +1,4 @@
-"""Sends a replica's Raft messages, and reads the frames (log entries) that go with its appends."""
+"""Sends a replica's Raft messages, and reads the frames that go with its appends."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class RaftSender:
         elif (cached := self._log.read_cached(first, message.last_index, chunk)) is not None:
             done(cached)
         else:
-            self._integrity.read_later(
+            self._integrity.read_in_thread(
                 partial(self._log.read_range, first, message.last_index, chunk), done
             )
 
@@ -108,6 +108,6 @@ class RaftSender:
             if result is not None and self._leads_in(message.term):
                 self._send(self._log_id, to, message._replace(last_index=result.last), result.data)
 
-        self._integrity.read_later(
+        self._integrity.read_in_thread(
             partial(self._log.read_range, first, last, RAFT_APPEND_BYTES_MAX), done
         )

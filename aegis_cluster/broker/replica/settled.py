@@ -1,9 +1,9 @@
 """How far all replicas of a partition are compacted, as its leader has written it into the log.
 
 The idea: each replica compacts its own files, at its own time. But a tombstone, the marker of an
-aborted transaction and the term of an old frame (log entry) are needed as long as *any* replica has
-the records or lacks the frames that they are about. So they only go once such a frame says that
-none does; `maintenance/settling.py` writes it.
+aborted transaction and the term of an old frame are needed as long as *any* replica has the records
+or lacks the frames that they are about. So they only go once such a frame says that none does;
+`maintenance/settling.py` writes it.
 
 The rule it protects: a replica that was not asked does not go on with the log that it has.
 """
@@ -55,7 +55,9 @@ class CleanPoint(NamedTuple):
         """Return the payload of its frame."""
         return bytes(msgpack.packb({SETTLED: self}))
 
-    def timed(self, last_tombstone: int | None, time: LogClock, kept_ms: int) -> CleanPoint:
+    def with_tombstone_times(
+        self, last_tombstone: int | None, time: LogClock, kept_ms: int
+    ) -> CleanPoint:
         """Return a copy in which new tombstones begin their retention, and old ones expire."""
         waiting = self.waiting
         expired_to = self.expired_to

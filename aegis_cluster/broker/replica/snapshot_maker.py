@@ -35,7 +35,6 @@ class _PendingSnapshot:
     partition: Partition
     index: LogIndex
     state_index: LogIndex
-    # The store's description of the pending file.
     ticket: PendingSnapshot
     slices: Iterator[bytes]
     blocks: list[bytes] = field(default_factory=list)
@@ -46,9 +45,9 @@ class _PendingSnapshot:
 class SnapshotMaker:
     """Makes snapshots. `want` requests one, and `turn` continues the current one."""
 
-    def __init__(self, store: ShardStore, read_later: RunInThread) -> None:
+    def __init__(self, store: ShardStore, run_in_thread: RunInThread) -> None:
         self._store = store
-        self._read_later = read_later
+        self._run_in_thread = run_in_thread
         self.wanted: dict[LogId, Partition] = {}
         self.making: _PendingSnapshot | None = None
         self._not_before_ms: dict[LogId, int] = {}
@@ -108,7 +107,7 @@ class SnapshotMaker:
         store = self._store
         ticket = making.ticket
         blocks = making.blocks
-        self._read_later(
+        self._run_in_thread(
             lambda: store.snapshots.write(ticket, blocks),
             lambda has_space: self._written(making, now_ms, has_space=has_space),
         )
@@ -121,7 +120,7 @@ class SnapshotMaker:
         if not has_space or not store.snapshots.put(ticket):
             self.making = None
             return
-        self._read_later(lambda: store.snapshots.sync(ticket), lambda _: self._saved(making))
+        self._run_in_thread(lambda: store.snapshots.sync(ticket), lambda _: self._saved(making))
 
     def _saved(self, making: _PendingSnapshot) -> None:
         self.making = None

@@ -1,4 +1,4 @@
-"""A leader's offers of its snapshot, to members that need deleted frames (log entries) (Raft §7).
+"""A leader's offers of its snapshot, to members that need deleted frames (Raft §7).
 
 The idea: an offer is only a message; the member fetches the snapshot itself (`snapshot_transfer`),
 and then gets the remaining frames as usual. An offer whose membership lacks its receiver informs

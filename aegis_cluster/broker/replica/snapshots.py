@@ -2,8 +2,8 @@
 
 The idea: a snapshot has the start of the log (index, term, next offset, and the chain, its running
 hash), the membership, and the state in slices (see `state`). The state may belong to a later index
-than that start. The frames (log entries) in between are then copied into the log like all others,
-but not applied again. So a new replica gets all records that are kept, and not only the state.
+than that start. The frames in between are then copied into the log like all others, but not applied
+again. So a new replica gets all records that are kept, and not only the state.
 
 The rule it protects: a snapshot contains everything that a replica must remember besides its
 frames. That includes the producers' last sequence numbers, the membership, the last append time,

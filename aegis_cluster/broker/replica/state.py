@@ -1,4 +1,4 @@
-"""The state that a partition builds from its committed frames (log entries).
+"""The state that a partition builds from its committed frames.
 
 Every replica applies the same frames in index order. Only the leader can also use uncommitted ones
 (see `producers`). The whole state can be written to a snapshot and read again in *slices*. These
@@ -49,7 +49,6 @@ class PartitionState:
     ) -> None:
         self.producers = ProducerTable()
         self.state_machine = state_machine
-        # Tracks how far all replicas are compacted.
         self.settled = CompactionStateMachine(self.producers)
         self.auxiliary_machines: Mapping[str, StateMachine] = (
             {**noted, SETTLED: self.settled} if noted else {}

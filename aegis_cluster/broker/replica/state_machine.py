@@ -1,8 +1,8 @@
 """The interface of the state machines that services keep in a partition's state.
 
-They apply frames (log entries): either the records, or the annotation, which is a frame's metadata.
-A POSITION frame has only metadata. Their snapshots consist of slices (chunks), which may refer to
-runs (SSTables).
+They apply frames: either the records, or the annotation, which is a frame's metadata. A POSITION
+frame has only metadata. Their snapshots consist of slices (chunks), which may refer to runs
+(SSTables).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A summary of a log's history, for validating readers' checkpoints (stored offsets).
+"""A summary of a log's history, for validating readers' checkpoints.
 
-This timeline remains when compaction and retention have removed the frames (log entries).
+This timeline remains when compaction and retention have removed the frames.
 
 The idea: every other history of a log begins with a new term, since no leader outlives its process.
 So the times of each term distinguish histories without their frames. A LOG_START frame notes where

@@ -1,7 +1,6 @@
 """The commands in the log of `__subscriptions`, which hold the results of decisions.
 
-One frame (log entry) holds all commands of one decision, one record each, so that they are applied
-together.
+One frame holds all commands of one decision, one record each, so that they are applied together.
 
 A *log* is the id of one partition of the topic. If the topic is deleted and created again,
 its logs are different, so offsets can't be confused.
@@ -48,7 +47,6 @@ def key_of(request: SubscriptionRequest[Any]) -> Key:
     return Key(request.topic, request.name)
 
 
-# The options of a subscription.
 Rules: TypeAlias = StoredQueueSettings
 
 
@@ -136,20 +134,18 @@ class Reset(Command, frozen=True, tag="reset"):
     """Restart at other offsets, and forget all deliveries, acknowledgements and parked messages.
 
     token: the subscription's new token, so that nothing delivered before can be acknowledged.
-    keeps_others: the logs without a start stay as they are.
+    keeps_other_logs: the logs without a start stay as they are.
     """
 
     key: Key
     token: str
     starts: tuple[tuple[LogId, int], ...]
-    keeps_others: bool = False
-    # An empty last field is not stored, so that older releases can read the command.
+    keeps_other_logs: bool = False
     omits_empty_end = True
 
 
 class Drop(Command, frozen=True, tag="drop"):
     key: Key
-    # A command that frees space is accepted even on a full disk.
     frees_space = True
 
 

@@ -4,13 +4,7 @@ It appends what `Dispatcher` decides, and answers once that is committed.
 
 The rules it protects: no answer is sent that depends on an uncommitted command, so a message is
 only delivered once its delivery count is durable. If the log refuses an append, the decisions are
-discarded, and the state is loaded from the state machine's table again.
-
-A subscription is *live* while it is loaded for its consumers. Its token changes with each creation
-or reset, its periods are the times between those, and its rules are its options. Parked messages
-have failed and wait for an operator. A `manager` keeps the states of a topic's tasks, with their
-claims on unique names.
-"""
+discarded, and the state is loaded from the state machine's table again."""
 
 from __future__ import annotations
 
@@ -109,12 +103,11 @@ class SubscriptionCoordinator(LiveSubscriptions):
         """The tokens of the subscriptions whose topics were deleted at the last search."""
         self._orphans_ms = now_ms
         self.state_machine.on_transaction_ended = self._transaction_ended
-        # Spills messages with long retry delays to disk.
         self.long_delays = spilling.LongDelays(self)
 
     # ---- requests
 
-    def look(self, exchange: Exchange, key: Key) -> None:
+    def open_existing(self, exchange: Exchange, key: Key) -> None:
         """Reply `OpenReply`. Raises `SubscriptionNotFound`."""
         live = self.known(key)
         live.answer(exchange, _opened(live.state, live.state.periods), is_proposer=False)
@@ -128,7 +121,6 @@ class SubscriptionCoordinator(LiveSubscriptions):
             `ConfigError`.
         """
         live = self.find(command.key)
-        # The periods and replayed dead letters of a deleted subscription of this name.
         left = self.state_machine.table.left.get(command.key)
         if live is not None and self._is_replaced(live.state, command):
             self.discard(command.key)
@@ -232,8 +224,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
             return
         if live.manager is not None:
             self.note_finished(live.manager, [])
-        keeps_others = request.keeps_others is True
-        command = Reset(key, request.token, pairs(request.starts), keeps_others)
+        keeps_other_logs = request.keeps_other_logs is True
+        command = Reset(key, request.token, pairs(request.starts), keeps_other_logs)
         past = periods.at_reset(live.state, command, self.partition.time.now())
         with self._restarting_tasks(key):
             live.append([command, *self._if_finalized(past), *_restored_progress(request)])
@@ -383,7 +375,6 @@ class SubscriptionCoordinator(LiveSubscriptions):
         if live is None or transaction is None or transaction.epoch > epoch:
             return
         for (log, offset), count in transaction.letters.items():
-            # `REPLAYED` marks a dead letter that the transaction publishes again.
             delivery = None if count == REPLAYED else live.state.of(log).open.get(offset)
             if delivery is None or delivery.count != count:
                 continue  # settled or delivered again since it was added to the transaction

@@ -19,11 +19,7 @@ A message whose last attempt ended without an answer is *suspect*: it may have k
 or only have run beside one that did. From its third try, or on its last, workers run it alone.
 
 One consumer at a time writes dead letters, in a transaction. Once that is committed, the messages
-are settled (`dead_letter_written`).
-
-Consumers *report* which offsets exist, *parked* messages wait for an operator, and a run is a range
-of offsets.
-"""
+are settled (`dead_letter_written`)."""
 
 from __future__ import annotations
 
@@ -89,7 +85,6 @@ class Dispatcher:
         queue: ReadyQueue | None = None,
     ) -> None:
         self.state = state
-        # The rules are the subscription's options.
         self._ready = queue_for(state.rules) if queue is None else queue
         self.scan = LogScan(state, self._ready)
         self.locks = LockTable()
@@ -281,7 +276,6 @@ class Dispatcher:
         progress = self.state.of(log)
         opened = progress.open
         while start < end:
-            # A label packs a key's hash and a task's options into one integer.
             count, not_counted, _, label = opened[start]
             most = self.max_deliveries_of(opened[start])
             deliveries = progress.deliveries(start)

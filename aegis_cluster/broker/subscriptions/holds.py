@@ -39,6 +39,5 @@ def _needed_by(
         progress = queue.progress.get(aged.log)
         yield aged.log, 0 if progress is None else progress.lowest_needed
     for aged in (aged for topic in queue.dead_letter_topics for aged in by_topic[topic]):
-        # The dead letters that were already replayed or dismissed.
         replayed = queue.taken_back.get(aged.log)
         yield aged.log, aged.start if replayed is None else replayed.next_missing(aged.start)

@@ -104,7 +104,6 @@ class LiveSubscription:
     index: LogIndex = NO_INDEX
     consumers: Consumers = field(default_factory=Consumers)
     readers: PartitionReaders = field(default_factory=PartitionReaders)
-    # The boundaries of the record batches that Kafka gateways have prefetched.
     batches: Batches = field(default_factory=Batches)
     manager: TaskManager | None = None
     """The manager of the topic's tasks, if this queue keeps their states."""
@@ -140,7 +139,6 @@ class LiveSubscription:
     def limits(self, *, is_starved: bool) -> list[str]:
         """Return the limits that hold messages back. is_starved: a consumer waits in vain."""
         limits = []
-        # The rules are the subscription's options.
         if self.state.rules.paused:
             limits.append("paused")
         elif self.dispatcher.ready and not self.dispatcher.capacity:
@@ -331,7 +329,6 @@ class LiveSubscription:
             if manager and lookup and request.first == self.dispatcher.scan.next_offset(log):
                 machine = manager.machine(self.deliveries, lookup)
                 for offset, name in request.names:
-                    # Links the task's name to the offset of its message.
                     machine.place((log, offset), name)
                 self.coordinator.apply_effects(manager, machine.effects)
             if keys is not None and request.digests:
@@ -536,7 +533,6 @@ class LiveSubscription:
             has_news = not self.readers.is_known_by(consumer.poll) or (
                 consumer.poll.delivery_epoch not in ("", self.delivery_epoch_of(consumer))
             )
-            # Stops are the cancellations of tasks that consumers hold.
             if tasks is not None and consumer.stops != tasks.stops:
                 has_news |= bool(tasks.stops_for(consumer.name))
             if handed or letters or has_news:
@@ -768,7 +764,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
     ) -> None:
         """Write a decision about tasks to the log, and inform the dispatcher. Raises `Refused`.
 
-        commands: those of the queue that belong into the same frame (log entry).
+        commands: those of the queue that belong into the same frame.
         """
         table = manager.table
         if effects.purge is not None and not versions.supports_feature(
@@ -778,7 +774,6 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         changes = table.changes_for(effects, manager.log_ms)
         if effects.schedules:
             rows = [(0, table.topic.encode(), schedule, ()) for schedule in effects.schedules]
-            # Puts the delayed messages (schedules) of new tasks into the outbox.
             post = AddToOutbox(encode_batch(rows), (table.topic, table.ownership.log))
             self.append_for(manager, [*changes, post])
             changes = []

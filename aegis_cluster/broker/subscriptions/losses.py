@@ -35,7 +35,6 @@ def losses_below(
     if not start:
         return RemovedMessages()
     opened = [offset for offset in progress.open if offset < start]
-    # All offsets below `position` are settled, and so are those in `ahead`.
     delivered = sum(
         offset >= progress.position and offset not in progress.ahead for offset in opened
     )

@@ -33,7 +33,6 @@ def answer_poll(
     live: LiveSubscription, exchange: Exchange, poll: PollSubscription, offered: Sequence[Offer]
 ) -> None:
     """Answer the poll of a gateway. Raises `ConfigError`, `NotReady`."""
-    # `live` is the loaded subscription, whose dispatcher locks messages for consumers.
     dispatcher = live.dispatcher
     logs = {offer.log for offer in offered}
     queue = run_queue_of(dispatcher)
@@ -55,7 +54,6 @@ def answer_poll(
         scans = tuple(
             (dispatcher.scan.next_offset(row.log), row.log not in stocked) for row in offered
         )
-        # The subscription's options.
         rules = QueueSettings(*live.state.rules)
         consumer.last = PollReply(
             reading=(),
@@ -85,7 +83,6 @@ def _take_offers(live: LiveSubscription, offered: Sequence[Offer], stocked: set[
         live.batches.forget_below(log, first)
         live.batches.add(offer)
         gaps = live.dispatcher.scan.reported(log, first, end, offer.runs, None)
-        # Settles the offsets without messages. `lost`: retention has removed them.
         live.skip(gaps, are_lost=offer.lost)
 
 

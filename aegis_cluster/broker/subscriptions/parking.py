@@ -1,7 +1,5 @@
 """The parked messages of one log, which can be read page by page.
 
-A parked message has failed for good, and waits for an operator to replay or dismiss it.
-
 The rule it protects: the cost of a page does not depend on the number of parked messages.
 """
 

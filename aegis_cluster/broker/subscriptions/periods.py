@@ -40,8 +40,7 @@ def at_reset(state: Subscription, command: Reset, now_ms: int) -> MarkLettersRes
     # Without a `result_ttl`, a task's outcome is stored only if it may replace an earlier one.
     if not (state.periods or state.rules.dead_letter or not state.rules.result_ttl_ms):
         return None
-    # `keeps_others`: the reset affects only the logs that it names.
-    logs = dict(command.starts) if command.keeps_others else state.progress
+    logs = dict(command.starts) if command.keeps_other_logs else state.progress
     return MarkLettersResolved(state.key, _with_new(_ended(state, logs), command, now_ms))
 
 

@@ -25,8 +25,6 @@ def waiting_runs(
     runs = []
     for log, end in sorted(ends.items()):
         progress = state.of(log)
-        # Offsets below `position` or in `ahead` are settled. `open` ones were delivered, and
-        # `spilled` ones wait on disk for a retry.
         kept = progress.ahead.copy()
         waiting = Ranges()
         for offset in sorted(progress.open):

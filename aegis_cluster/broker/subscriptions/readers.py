@@ -95,7 +95,6 @@ class PartitionReaders:
     def is_known_by(self, poll: PollSubscription) -> bool:
         """Whether the consumer that has sent this poll knows its partitions."""
         partitions, digest = self._partitions.get(poll.consumer, _NONE)
-        # A poll without a digest lists its partitions in `reading`.
         return poll.digest == digest if poll.digest else poll.reading == partitions
 
     def keep(self, report: WaitingReport) -> None:

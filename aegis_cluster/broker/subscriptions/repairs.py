@@ -1,12 +1,8 @@
 """An operator's purges, resets, retries ("revivals") and dismissals of a queue's messages.
 
-Each writes the queue's commands, and what the state machine of its tasks decides, in one frame (log
-entry).
+Each writes the queue's commands, and what the state machine of its tasks decides, in one frame.
 
 The rule it protects: no message is removed or revived without that machine.
-
-A failed message is either a dead letter in another topic, or *parked* in the queue. `live` is the
-queue's loaded state, whose token changes with a reset.
 
 A settled message is not delivered again. A task's record is its stored state, and a `Lookup` holds
 the records that were read.
@@ -93,14 +89,12 @@ class FailedMessageRequests:
         cancelled = {} if live.manager is None else live.manager.table.cancelled
         count = purging.count_waiting(runs, starts, cancelled)
         commands: list[SubscriptionCommand] = [Settle(live.state.key, done=tuple(runs))]
-        # Messages with long retry delays, which wait on disk.
         if spilled := sum(progress.spill_set.messages for progress in live.state.progress.values()):
             if not versions.supports_feature(versions.PURGES, coordinator.release()):
                 what = "Purges of queues with many postponed messages"
                 raise versions.not_finalized(what, coordinator.release())
             count += spilled
             commands.append(ClearSpillSets(live.state.key, f"{live.state.token}/{live.log_ms}"))
-        # Only a queue that keeps the states of tasks has a manager.
         if live.manager is None:
             live.append(commands)
         else:
@@ -337,7 +331,6 @@ def _resolve_without_letter(
     commands: list[SubscriptionCommand] = [Settle(key, done=(run,)), *noted]
     if live.state.dead_letter_topics:
         commands.append(RedeliverDeadLetters(key, live.log_ms, (run,), ()))
-    # The key's hash and the task's options, packed into one integer.
     label = live.label_of(request.key_hash, request.digest, request.options)
     if live.dispatcher.needs_dead_letter(log, offset):
         label = live.state.of(log).open[offset].key

@@ -59,7 +59,6 @@ def replay_letters(
     state = live.state
     log = request.log
     letters = request.letters
-    # The session's last request, by which a retry is recognised.
     before = state.settled.get(request.session)
     if before is not None and before.number >= request.number > 0:
         old = {run.first for run in before.refused}
@@ -116,7 +115,6 @@ def _reopened(live: LiveSubscription, letters: list[WrittenLetter]) -> tuple[Reo
             raise NotReady(f"No partition of {state.key.topic} has log {log} (yet).")
         progress = state.of(log)
         if progress.is_settled(offset) and offset not in progress.parked:
-            # The key's hash and the task's options, packed into one integer.
             label = live.label_of(letter.key, letter.digest, letter.options)
             reopened[log, offset] = Reopened(log, offset, letter.deliveries, label)
     return tuple(reopened.values())

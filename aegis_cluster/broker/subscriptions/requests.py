@@ -1,10 +1,5 @@
 """Handles requests about persistent subscriptions, from consumers and from operators.
 
-Consumers prefetch the topic, and *report* the runs (ranges) of offsets that have messages; Kafka
-gateways *offer* them in a poll. A *mark* is an ack, nack or lock extension. *Parked* messages have
-failed and wait for an operator, and *holds* keep retention from unfinished messages. New features
-need a cluster whose upgrade is finalized.
-
 A `LiveSubscription` is a subscription in use, with its uncommitted state and its consumers.
 """
 
@@ -136,7 +131,6 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     def _open(self, exchange: Exchange, request: messages.OpenSubscription) -> None:
         coordinator = self.of(request)
         key = key_of(request)
-        # The rules are the subscription's options.
         rules = None if request.rules is None else Rules(*request.rules)
         if rules is not None and rules.strategy not in STRATEGIES:
             raise PeerViolation(f"There is no strategy {rules.strategy[:40]!r}.")
@@ -151,7 +145,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         # "look" needs an existing subscription, and "have" creates a missing one.
         match request.mode, rules:
             case "look", _:
-                coordinator.look(exchange, key)
+                coordinator.open_existing(exchange, key)
             case "have", messages.StoredQueueSettings():
                 command = Create(key, request.token, rules, pairs(request.starts))
                 coordinator.create(
@@ -184,7 +178,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     def _reset(self, exchange: Exchange, request: subscription_admin.ResetSubscription) -> None:
         coordinator = self.of(request)
         release = self._env.metadata.release
-        if request.keeps_others is True and not versions.supports_feature(
+        if request.keeps_other_logs is True and not versions.supports_feature(
             versions.SHARE_GROUPS, release
         ):
             raise NotReady("This node does not know yet that the cluster is finalized.")
@@ -198,7 +192,6 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         count = _messages_in(request)
         keys = None if request.keys is None else _keys_from(request.keys, request.options, count)
         live = self._live(request)
-        # The manager keeps the states of tasks, and `names` are the ids that callers gave them.
         if live.manager is None or not request.names:
             live.report(exchange, request, keys)
             return
@@ -229,7 +222,6 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     ) -> subscription_admin.SubscriptionState:
         state = coordinator.committed(key_of(request))
         live = coordinator.known(key_of(request))
-        # The token is the queue's incarnation id, with this prefix if a gateway has created it.
         if request.of_group is True and not state.token.startswith(messages.GATEWAY_PREFIX):
             raise SubscriptionNotFound(f"Share group {request.name!r} has created no such queue.")
         known = live.dispatcher
@@ -265,7 +257,6 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         self, coordinator: SubscriptionCoordinator, request: subscription_admin.ListParked
     ) -> subscription_admin.ParkedMessages:
         key = key_of(request)
-        # Asks for the failed messages whose dead letters are not written yet.
         if request.unwritten is True:
             return subscription_admin.ParkedMessages(
                 messages=tuple(_unwritten(coordinator.known(key), request)), are_unwritten=True

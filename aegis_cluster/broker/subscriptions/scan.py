@@ -32,7 +32,6 @@ class LogScan:
 
     def next_offset(self, log: LogId) -> int:
         """Return the next offset that consumers should report for a log."""
-        # `position` is the offset below which the subscription has settled its messages.
         return self._scanned.setdefault(log, self._state.of(log).position)
 
     def skip_reports(self, log: LogId, end: int) -> None:

@@ -9,8 +9,8 @@ message is open (deliverable) again, so no other reader of its topic notices any
 A task must not count as settled, nor a message that retention has to spare. So their queues *track*
 the spilled offsets, as ranges. The name of their spill set (see `Group`) ends with `TRACKED`.
 
-The rule it protects: each step is one frame (log entry) or one forwarded batch, so a message
-returns exactly once.
+The rule it protects: each step is one frame or one forwarded batch, so a message returns exactly
+once.
 """
 
 from __future__ import annotations
@@ -134,7 +134,6 @@ class LongDelays:
 
 
 def _needs_tracking(live: LiveSubscription) -> bool:
-    # Only a queue that keeps the states of tasks has a manager.
     return live.manager is not None or live.state.rules.keep_unfinished
 
 
@@ -147,7 +146,6 @@ def spill(
     for delay_ms, log, offset in sorted(delayed):
         progress = state.of(log)
         count, not_counted, _, key = progress.open[offset]
-        # The token is the subscription's incarnation id.
         spill_set = (progress.spill_set.name or state.token) + (TRACKED if is_tracked else "")
         message = SpilledMessage(offset, count, not_counted, key, progress.is_replayed(offset))
         groups[-(-delay_ms // STEP_MS) * STEP_MS, state.key, log, spill_set].append(message)

@@ -117,7 +117,6 @@ class Subscription:
         """For the logs of dead letters, the offsets that have nothing to replay any more. For the
         queue's own logs, the tasks that were resolved without their dead letters."""
         self.periods: tuple[Period, ...] = ()
-        # Collision-free ids of message keys, for per-key limits.
         self.key_ids = KeyIds()
         self.starts: tuple[deque[StartCount], deque[StartCount]] = (deque(), deque())
         """The recent starts of handlers, for the queue's rate limit and for that of its keys."""
@@ -207,7 +206,7 @@ class Subscription:
     def apply(self, command: Change, time_ms: int) -> None:
         """Apply one command.
 
-        time_ms: the append time of its frame (log entry).
+        time_ms: the append time of its frame.
         """
         match command:
             case Configure():
@@ -316,7 +315,7 @@ class Subscription:
         self.transactions.clear()
         self.settled.clear()
         self.replies.clear()
-        if not command.keeps_others:
+        if not command.keeps_other_logs:
             self.skipped = 0
             self.progress.clear()
         for log, offset in command.starts:  # the first offsets to deliver
@@ -345,7 +344,6 @@ class Subscription:
         if not committed or transaction.epoch < epoch:
             return
         for (log, offset), count in transaction.letters.items():
-            # A dead letter that the transaction has published again.
             if count == REPLAYED:
                 self.take_back(log, offset, offset + 1)
                 continue

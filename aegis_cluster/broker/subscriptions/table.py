@@ -80,8 +80,7 @@ SLICE_FAILURES: Final = 20
 
 
 class OutboxBatch(NamedTuple):
-    """Delayed messages that an `AddToOutbox` has queued, with the term and index of its frame (log
-    entry)."""
+    """Delayed messages that an `AddToOutbox` has queued, with the term and index of its frame."""
 
     term: int
     index: int  # type: ignore[assignment] # hides tuple.index
@@ -99,7 +98,6 @@ class SubscriptionTable:
         self.outbox: list[OutboxBatch] = []
         self.left: dict[Key, MarkLettersResolved] = {}
         """The resets and replays of deleted subscriptions, for their successors; oldest first."""
-        # The states of each topic's tasks, with their claims on unique names.
         self.task_tables: dict[Key, TaskTable] = {}
 
     def apply(self, command: SubscriptionCommand, time_ms: int) -> None:
@@ -118,7 +116,6 @@ class SubscriptionTable:
             case Drop():
                 self.subscriptions.pop(command.key, None)
                 self._forget_claims(command.key)
-            # A task table moves, changes, is flushed to disk, or passes to a renamed queue.
             case Ownership() | TaskChanges() | Flushed() | InheritFromQueue():
                 self._change_task_table(command)
             case AddToOutbox():  # the state machine adds the frame's term and index
@@ -353,7 +350,6 @@ def _to_fields(subscription: Subscription) -> list[Any]:
 
 
 def _from_fields(key: Key, fields: list[Any]) -> Subscription:
-    # The incarnation id, the options, the offsets, and each session's last settle request.
     token, rules, positions, settled = fields[:4]
     subscription = Subscription(key, token, Rules(*rules))
     subscription.skipped = fields[4] if len(fields) > 4 else 0

@@ -83,7 +83,6 @@ class TaskDispatcher(Dispatcher):
         log_ms: int,
         locked_until_ms: int,
     ) -> None:
-        # `rules` are the queue's options.
         rules = state.rules
         now_ms = clock()
         self.task_table = task_table
@@ -110,7 +109,6 @@ class TaskDispatcher(Dispatcher):
         """The tasks whose locks were lost, with the time until which they may still begin."""
         self._ends: dict[LogId, int] = {}
         self._catch_up_ms = 0 if task_table is None else now_ms + CATCH_UP_MS
-        # The ready messages. Priorities below its `lowest` have to wait.
         self._turns = RoundRobinQueue(rules, self._has_capacity_for, self._admits)
         self._turns.lowest = LOW if task_table is None else HIGH
         super().__init__(
@@ -169,7 +167,6 @@ class TaskDispatcher(Dispatcher):
 
     @property
     def _has_many_results(self) -> bool:
-        # Too many results wait in memory to be flushed.
         return self.task_table is not None and self.task_table.size >= TASK_UNFLUSHED_BYTES_MAX
 
     @property

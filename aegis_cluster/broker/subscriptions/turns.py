@@ -57,7 +57,6 @@ class RoundRobinQueue:
     def __init__(
         self, rules: Rules, has_capacity: Callable[[int], bool], admits: Callable[[Waiting], bool]
     ) -> None:
-        # The rules are the queue's options.
         self._is_ordered = rules.ordered
         self._is_pinned = rules.strategy == PINNED
         self._has_capacity = has_capacity

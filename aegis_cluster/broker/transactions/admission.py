@@ -56,7 +56,6 @@ class TransactionVerifier:
         """
         producer = ProducerId(batch.producer_id)
         epoch = batch.producer_epoch
-        # A claim: the batch says that its producer has this transactional id.
         key = (partition.log_id, producer, epoch, name)
         if key in self._waiting:
             self._waiting[key].append(go)
@@ -119,7 +118,6 @@ def _too_late(
     A marker that raises the epoch excludes the batch by itself. One that keeps it does not.
     """
     try:
-        # The number of the transaction within its epoch.
         serial = read(Verified, reply.fields).serial
     except AegisError as error:
         return error

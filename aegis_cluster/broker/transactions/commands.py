@@ -1,7 +1,6 @@
 """The commands in the log of `__transactions`, which hold the results of decisions.
 
-One frame (log entry) holds all commands of one decision, one record each, so that they are applied
-together.
+One frame holds all commands of one decision, one record each, so that they are applied together.
 """
 
 from __future__ import annotations

@@ -5,12 +5,7 @@ participating logs, and repeats them until each log has confirmed its own. A new
 continues this.
 
 The rules it protects: no answer is sent that depends on an uncommitted command, and no marker is
-sent before its decision is committed.
-
-An identity is a producer id and epoch. A producer either gets a new epoch with each transaction, or
-keeps it and numbers its transactions by a *serial*. A recovery from a lost majority may have lost
-the end of a log.
-"""
+sent before its decision is committed."""
 
 from __future__ import annotations
 
@@ -58,7 +53,7 @@ if TYPE_CHECKING:
 
 EXPIRE_EVERY_MS: Final = 100
 FORGET_AT_ONCE: Final = 500
-"""The expired transactional ids that one frame (log entry) deletes."""
+"""The expired transactional ids that one frame deletes."""
 RETRY_MS: Final = 100
 """The delay before a marker is sent again."""
 WAIT_TIMEOUT_MS: Final = 2_000
@@ -106,7 +101,7 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
         self._sender = sender
         self._fresh_id = fresh_id
         self._recoveries = recoveries
-        self._look_at_ms = now_ms
+        self._next_check_ms = now_ms
         self._open_since: dict[tuple[ProducerIdAndEpoch, int | None], int] = {}
         """When each open transaction began, by the shard's clock. Like the producers on this
         machine, that clock pauses while the machine is suspended."""
@@ -315,9 +310,9 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
     def tick(self, now_ms: int) -> None:
         """Abort timed-out transactions, repeat markers, and answer requests past their deadline."""
         self._now_ms = now_ms
-        if now_ms < self._look_at_ms:
+        if now_ms < self._next_check_ms:
             return
-        self._look_at_ms = now_ms + EXPIRE_EVERY_MS
+        self._next_check_ms = now_ms + EXPIRE_EVERY_MS
         if self._open or self._open_since:
             self._abort_overdue(now_ms)
         if self._last_use:
@@ -407,14 +402,16 @@ class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
         ending.retry_ms = self._now_ms + RETRY_MS
         marker = txn.marker(self.term % 2**31)
         markers = [
-            MarkerToSend(participant, marker, self._note(name, ending, participant))
+            MarkerToSend(participant, marker, self._marker_callback(name, ending, participant))
             for participant in sorted(ending.left - ending.under_way)
         ]
         ending.under_way.update(sent.participant for sent in markers)
         self._sender.send(markers)
         self._finish_if_done(name, ending)
 
-    def _note(self, name: str, ending: _Ending, participant: Participant) -> Callable[[bool], None]:
+    def _marker_callback(
+        self, name: str, ending: _Ending, participant: Participant
+    ) -> Callable[[bool], None]:
         def done(written: bool) -> None:
             ending.under_way.discard(participant)
             if written:

@@ -79,8 +79,7 @@ def begin(
         return [kind(name, fresh_id(), 0, timeout_ms, client, token)]
     # A delayed copy of an old request must not fence the producer that came after it.
     if token in txn.tokens:
-        # `has_just_left`: the producer gave up that identity when its latest transaction ended.
-        has_moved_on = bool(txn.outcomes) and txn.has_just_left(txn.outcomes[-1].identity)
+        has_moved_on = bool(txn.outcomes) and txn.has_just_given_up(txn.outcomes[-1].identity)
         if token == txn.tokens[-1] and txn.phase is Phase.IDLE and not has_moved_on:
             return []
         raise _fenced(name, txn, txn.identity)
@@ -170,7 +169,7 @@ def end_epoch(
     if txn is not None and txn.serial is not None:
         if txn.is_decided and identity == txn.follower:
             raise NotReady(f"The last transaction of {name!r} is being ended; ask again.")
-        if txn.has_just_left(identity) or (txn.is_decided and identity == txn.identity):
+        if txn.has_just_given_up(identity) or (txn.is_decided and identity == txn.identity):
             return [], txn.outcomes[-1]
     txn = check_owner(name, txn, identity)
     if txn.serial is None:
@@ -240,7 +239,7 @@ def _is_still(txn: Transaction, known: ProducerIdAndEpoch, keeps_epoch: bool) ->
     if outcome is None:
         return txn.identity == known
     if keeps_epoch and txn.identity != known and _is_own(outcome.reason):
-        return txn.has_just_left(known)  # or else a takeover has raised the epoch
+        return txn.has_just_given_up(known)  # or else a takeover has raised the epoch
     return next_identity_of(txn, outcome) != NO_IDENTITY
 
 
@@ -282,7 +281,6 @@ def check_owner(name: str, txn: Transaction | None, identity: ProducerIdAndEpoch
             f"The transactional id {name!r} is unknown, or was unused for a long time. Create a new"
             " producer.",
             transactional_id=name,
-            # The producer id is not that of this transactional id.
             stranger=True,
         )
     if txn.identity == identity and not txn.is_decided:

@@ -106,7 +106,6 @@ def write_markers(env: Environment, exchange: Exchange, request: WriteMarkers) -
     )
     for slot, row in enumerate(request.markers):
         term = row.coordinator_term % 2**31
-        # The serial numbers the transactions of a producer that keeps its epoch.
         marker = Marker(row.producer, row.epoch, row.committed, term, row.serial)
         try:
             _write(env.leader(row.log), marker, call, slot)

@@ -34,8 +34,9 @@ def must_abort(
     if txn.phase is not Phase.OPEN:
         return False
     recovered = filter(None, (recoveries.get(part.log) for part in txn.participants))
-    # `lost_ms` is the time of a recovery that may have lost records.
-    has_lost = any(txn.since_ms <= recovery.lost_ms <= now_ms + AHEAD_MS for recovery in recovered)
+    has_lost = any(
+        txn.since_ms <= recovery.data_loss_ms <= now_ms + AHEAD_MS for recovery in recovered
+    )
     return has_lost or is_outdated(txn, recoveries.get(own_log))
 
 
@@ -51,7 +52,6 @@ def known_outcomes(transactions: Iterable[Transaction], request: AskOutcomes) ->
                 )
         if txn.identity in asked:
             fate = known.setdefault(txn.identity, KnownOutcome(txn.identity))
-            # Only a producer that keeps its epoch numbers its transactions by a serial.
             fate.keeps_epoch = txn.serial is not None
             has_joined = any(part.log == request.log for part in txn.participants)
             fate.is_pending = txn.phase is not Phase.IDLE and (has_joined or not fate.keeps_epoch)

@@ -61,7 +61,6 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             peer_handlers={
                 messages.WriteMarkers: partial(markers.write_markers, env),
                 messages.VerifyTransaction: self._verify,
-                # The outcomes of transactions that a recovery from a lost majority has left open.
                 messages.AskOutcomes: self.read_handler(_known_outcomes),
                 messages.AskOwner: self.read_handler(_owner),
             },

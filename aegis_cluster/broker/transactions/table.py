@@ -106,7 +106,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
         at = bisect_left(self.participants, participant)
         return self.participants[at : at + 1] == (participant,)
 
-    def has_just_left(self, identity: ProducerIdAndEpoch) -> bool:
+    def has_just_given_up(self, identity: ProducerIdAndEpoch) -> bool:
         """Whether a producer that keeps its epoch had this identity until its latest transaction
         ended. A takeover would have reset the serial."""
         is_between_transactions = bool(self.serial) and self.phase is Phase.IDLE
@@ -127,7 +127,7 @@ def moved(
 ) -> Transaction | None:
     """Return a transactional id after one command.
 
-    time_ms: the append time of its frame (log entry).
+    time_ms: the append time of its frame.
     """
     if isinstance(command, Forget):
         return None

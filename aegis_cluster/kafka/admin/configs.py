@@ -90,8 +90,7 @@ async def describe_configs(
     topics = NamedTopics(
         gateway, (row.resource_name for row in request.resources if row.resource_type == TOPIC)
     )
-    # Loads the metadata of all named topics at once.
-    await topics.look()
+    await topics.refresh()
 
     async def describe(asked: DescribeConfigsResource) -> DescribeConfigsResult:
         which = asked.resource_type, asked.resource_name
@@ -229,7 +228,7 @@ async def _alter_all(
     gateway: Gateway, access: Access, wanted: Sequence[_ConfigChanges], *, dry: bool
 ) -> list[AlterConfigsResourceResponse]:
     topics = NamedTopics(gateway, (name for kind, name, _ in wanted if kind == TOPIC))
-    await topics.look()
+    await topics.refresh()
     return await topics.each(lambda row: _alter(gateway, access, topics, row, dry=dry), wanted)
 
 
@@ -243,7 +242,6 @@ async def _alter(
             values = {s.name: None if s.config_operation == DELETE else s.value for s in steps}
             await throttle(gateway, values, dry=dry)
             if not dry:
-                # Writes the change to the audit topic.
                 access.record(Kind.CLUSTER, detail=f"{values}")
             return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)
         if kind not in (TOPIC, GROUP):

@@ -3,7 +3,7 @@
 The rule it protects: no election loses an acknowledged record. So an unclean one is refused.
 
 Partitions are keyed by the id of their Raft log. A `LeaderAndTerm` is a leader with its term, and
-the request to hand over goes to the shard (broker process) that has the log on that node.
+the request to hand over goes to the shard that has the log on that node.
 """
 
 from __future__ import annotations
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
 PREFERRED = 0
 UNCLEAN = 1
 ELECTION_S: Final = 5.0
-# The pauses between two lookups of the leaders.
 LOOKS: Final = Backoff(0.02, 0.5)
 
 _ELECTED: Final = ErrorCode.NONE, None
@@ -74,7 +73,7 @@ async def elect_leaders(
         return ElectLeadersResponse(error_code=ErrorCode.INVALID_REQUEST)
     names = None if asked is None else native_topic_names(row.topic for row in asked)
     try:
-        topics, leads = await gateway.state(LeaderCache).look(names)
+        topics, leads = await gateway.state(LeaderCache).refresh(names)
     except AegisError as error:
         return ElectLeadersResponse(error_code=refusal_of(error)[0])
     known = {
@@ -117,7 +116,7 @@ async def _elect(
             due = {log: leads[log] for log in partitions if log in leads and log not in outcomes}
             outcomes |= dict.fromkeys(await _hand_over(gateway, due, deadline), _UNABLE)
             await pauses.wait()
-            _, leads = await gateway.state(LeaderCache).look(names)
+            _, leads = await gateway.state(LeaderCache).refresh(names)
             outcomes = {log: _ELECTED for log in partitions if is_preferred(log)} | outcomes
     return dict.fromkeys(partitions, _UNABLE) | outcomes
 

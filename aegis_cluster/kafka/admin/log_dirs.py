@@ -1,4 +1,4 @@
-"""Reports the sizes of this node's replicas, with one directory for each shard (broker process)."""
+"""Reports the sizes of this node's replicas, with one directory for each shard."""
 
 from __future__ import annotations
 

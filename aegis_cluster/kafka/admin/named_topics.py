@@ -45,7 +45,7 @@ ANSWER_S: Final = 1.0
 
 
 class NamedTopics:
-    """The topics of one request. Call `look` first, and make changes within `each`."""
+    """The topics of one request. Call `refresh` first, and make changes within `each`."""
 
     def __init__(self, gateway: Gateway, names: Iterable[str], timeout_ms: int = 0) -> None:
         self._gateway = gateway
@@ -58,10 +58,9 @@ class NamedTopics:
         self._failure: AegisError | None = None
         self._changed: list[str] = []
         self._grown: list[str] = []
-        # The index in the metadata log of the latest change made here.
         self._index = 0
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Find the topics as they are now. If no node answers, `find` says so for each."""
         if names := native_topic_names(self._times):
             try:

@@ -89,7 +89,6 @@ async def alter(
                     row.error_message = refused[-1]
                 else:
                     access.record(Kind.CLUSTER, detail=f"{assigned}")
-            # Waits until the nodes have applied the metadata log up to this change.
             await cluster.await_propagation(done.index, deadline)
     except AegisError as error:
         response.error_code, response.error_message = refusal_of(error)
@@ -99,7 +98,6 @@ async def alter(
 
 
 def _assignment(topic: str, wanted: ReassignablePartition) -> wire.Assignment:
-    # The cluster's name for the topic; none if Kafka clients cannot see it.
     names = native_topic_names([topic])
     replicas = wanted.replicas
     if not names or wanted.partition_index < 0:
@@ -129,7 +127,6 @@ async def list_reassignments(
     topics = defaultdict(list)
     for row in running:
         name = kafka_topic_name(row.topic)
-        # `origin` and `target` are the replicas before and after the move.
         adding = [node for node in row.target if node not in row.origin]
         removing = [node for node in row.origin if row.target and node not in row.target]
         is_wanted = request.topics is None or (name, row.partition) in wanted
@@ -146,7 +143,6 @@ async def list_reassignments(
 
 async def _may_move(gateway: Gateway) -> bool:
     await gateway.state(LeaderCache).topics([])  # loads the release
-    # Moves can be stored once the cluster has completed its upgrade to a release that has them.
     return versions.supports_feature(versions.MOVES, gateway.cluster.metadata.release)
 
 

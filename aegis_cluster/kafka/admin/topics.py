@@ -72,7 +72,6 @@ async def auto_create(gateway: Gateway, access: Access, names: Sequence[str]) ->
 
     async def create(name: str) -> None:
         asked = CreatableTopic(name, _DEFAULT, _DEFAULT)
-        # The schema registry needs one compacted partition.
         if name == SCHEMAS_TOPIC:
             compact = CreatableTopicConfig("cleanup.policy", "compact")
             asked = CreatableTopic(name, 1, _DEFAULT, configs=[compact])
@@ -81,7 +80,6 @@ async def auto_create(gateway: Gateway, access: Access, names: Sequence[str]) ->
                 await internal_topic(gateway.cluster, topics.deadline, name)
             else:
                 await _create(gateway, topics, asked)
-                # Writes the change to the audit topic.
                 access.record(Kind.TOPIC, name)
         except TopicExists:
             pass
@@ -96,8 +94,7 @@ async def create_topics(
 ) -> CreateTopicsResponse:
     access = access_of(gateway, caller, request)
     topics = NamedTopics(gateway, (topic.name for topic in request.topics), request.timeout_ms)
-    # Loads the metadata of all named topics at once.
-    await topics.look()
+    await topics.refresh()
 
     async def create(asked: CreatableTopic) -> CreatableTopicResult:
         try:
@@ -219,7 +216,7 @@ async def create_partitions(
 ) -> CreatePartitionsResponse:
     access = access_of(gateway, caller, request)
     topics = NamedTopics(gateway, (topic.name for topic in request.topics), request.timeout_ms)
-    await topics.look()
+    await topics.refresh()
 
     async def extend(asked: CreatePartitionsTopic) -> CreatePartitionsTopicResult:
         try:
@@ -258,7 +255,7 @@ async def delete_topics(
         return DeleteTopicsResponse(responses=refusals)
     names = [ids.name_of(row.topic_id) if row.name is None else row.name for row in rows]
     topics = NamedTopics(gateway, filter(None, names), request.timeout_ms)
-    await topics.look()
+    await topics.refresh()
 
     async def delete(number: int) -> DeletableTopicResult:
         asked = rows[number]

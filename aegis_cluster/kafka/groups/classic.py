@@ -71,7 +71,6 @@ class ClassicGroup(GroupBase[ClassicMember]):
     def __init__(self, heading: GroupHeader, rows: Iterable[HostedMember], now_ms: int) -> None:
         # One that has never been in a generation may not know its name, and would not come back.
         super().__init__(heading, [row for row in rows if row.epoch], now_ms)
-        # The summary is the stored phase, protocol and leader of the group.
         before = Summary.read(heading.state)
         self._protocol_type = before.protocol_type
         self._protocol = before.protocol
@@ -137,7 +136,6 @@ class ClassicGroup(GroupBase[ClassicMember]):
         is_other = request.protocol_type not in (None, self._protocol_type)
         if is_other or request.protocol_name not in (None, self._protocol):
             raise Refusal(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
-        # Restarts the member's session timeout.
         self._heard(member, now_ms)
         if self._phase == PREPARING:
             raise Refusal(ErrorCode.REBALANCE_IN_PROGRESS)

@@ -54,8 +54,8 @@ if TYPE_CHECKING:
     Owned = frozenset[tuple[bytes, int]]
     """Partitions as members report them: the topic's id, and a number."""
 
-JOINS: Final = 0
-LEAVES: Final = -1
+JOIN_EPOCH: Final = 0
+LEAVE_EPOCH: Final = -1
 AWAY: Final = -2
 """The epoch of a static member whose process has ended. Its partitions wait for the next one."""
 RECONCILING: Final = "Reconciling"
@@ -81,8 +81,8 @@ class ConsumerMember(MemberBase, frozen=True):
     topics: tuple[str, ...] = ()
     regex: str = ""
     assignor: str | None = None
-    epoch: int = JOINS
-    last_epoch: int = JOINS
+    epoch: int = JOIN_EPOCH
+    last_epoch: int = JOIN_EPOCH
     assigned: NumbersByTopic = msgspec.field(default_factory=dict)
     revoking: NumbersByTopic = msgspec.field(default_factory=dict)
     target: NumbersByTopic = msgspec.field(default_factory=dict)
@@ -125,14 +125,13 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
     why = ""
     if "" in (request.group_id, request.member_id, request.instance_id):
         why = "The id of a group, member or instance cannot be empty."
-    # A name `fits` if every version of a response can hold it.
     elif not all(map(fits, names)):
         why = f"The id of a member, instance or rack has at most {KAFKA_NAME_BYTES_MAX} bytes."
     elif len(topics or ()) > KAFKA_GROUP_TOPICS_MAX:
         why = f"A member subscribes to at most {KAFKA_GROUP_TOPICS_MAX} topics by name."
     elif epoch < AWAY or (epoch == AWAY and request.instance_id is None):
         why = f"This member cannot have the epoch {epoch}."
-    elif epoch == JOINS and (not _is_full(request) or request.topic_partitions):
+    elif epoch == JOIN_EPOCH and (not _is_full(request) or request.topic_partitions):
         why = "A member joins with a rebalance timeout, a subscription and no partitions."
     if why:
         raise Refusal(ErrorCode.INVALID_REQUEST, why)
@@ -186,15 +185,14 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         name = request.member_id
         epoch = request.member_epoch
         owned = _owned_in(request)
-        if epoch in (LEAVES, AWAY):
+        if epoch in (LEAVE_EPOCH, AWAY):
             self._leave(self._member(name, request.instance_id), epoch, now_ms)
             return ConsumerGroupHeartbeatResponse(member_id=name, member_epoch=epoch)
-        if epoch == JOINS:
+        if epoch == JOIN_EPOCH:
             before = self._admit(request, client)
         else:
             before = self._member(name, request.instance_id)
             _check_epoch(before, epoch, owned)
-        # Restarts the member's session timeout.
         self._heard(before, now_ms)
         self._update(before, request)
         has_other_view = self.members[name].regex and self._views.get(name) != view
@@ -230,8 +228,8 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         held = (
             partitions_from(kept) for since, kept in member.kept.items() if since <= sender.epoch
         )
-        is_earlier = JOINS < sender.epoch < member.epoch
-        if JOINS < sender.epoch == member.epoch or (
+        is_earlier = JOIN_EPOCH < sender.epoch < member.epoch
+        if JOIN_EPOCH < sender.epoch == member.epoch or (
             is_earlier and frozenset().union(*held).issuperset(partitions)
         ):
             return member.epoch
@@ -246,7 +244,7 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
 
     def check_fetch(self, name: str, epoch: int) -> None:
         """Raise `Refusal` unless a member that asks for offsets is at this epoch."""
-        if not JOINS < epoch == self._member(name, None).epoch:
+        if not JOIN_EPOCH < epoch == self._member(name, None).epoch:
             raise Refusal(ErrorCode.STALE_MEMBER_EPOCH)
 
     # ---- time
@@ -270,7 +268,7 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
     def row_of(self, member: ConsumerMember) -> HostedMember:
         return HostedMember(
             member.name,
-            max(member.epoch, JOINS),
+            max(member.epoch, JOIN_EPOCH),
             member.session_timeout_ms,
             str(member.client),
             member.instance is not None,
@@ -300,7 +298,7 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
             member = ConsumerMember(name, instance, client, SESSION_TIMEOUT_MS, 0)
         else:
             self._forget(known.name)
-            member = replace(known, name=name, client=client, epoch=JOINS, revoking={})
+            member = replace(known, name=name, client=client, epoch=JOIN_EPOCH, revoking={})
         self.members[name] = member
         return member
 
@@ -315,14 +313,14 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
             "rack": request.rack_id,
             "rebalance_timeout_ms": None if timeout_ms < 0 else timeout_ms,
         }
-        if request.member_epoch == JOINS:
+        if request.member_epoch == JOIN_EPOCH:
             fields |= {"topics": fields["topics"] or (), "regex": fields["regex"] or ""}
         changes = {
             key: value for key, value in fields.items() if value not in (None, getattr(member, key))
         }
         if changes:
             self.members[member.name] = replace(member, **changes)
-        if changes.keys() & {"topics", "regex", "assignor"} or self.epoch == JOINS:
+        if changes.keys() & {"topics", "regex", "assignor"} or self.epoch == JOIN_EPOCH:
             self._next_epoch()
 
     def _leave(self, member: ConsumerMember, epoch: int, now_ms: int) -> None:
@@ -460,7 +458,7 @@ def _ranges(
 
 def _kept(before: ConsumerMember, after: ConsumerMember) -> dict[int, NumbersByTopic]:
     """Return the partitions that a member takes into its next epoch, by their first one."""
-    if before.epoch == JOINS:  # it has given up everything, or is another process
+    if before.epoch == JOIN_EPOCH:  # it has given up everything, or is another process
         return {}
     left = partitions_from(before.assigned) & partitions_from(after.assigned)
     kept = {}

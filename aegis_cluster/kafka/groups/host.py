@@ -115,7 +115,6 @@ class GroupHosts:
         """Raise `Refusal` while a node may run a release that cannot read what a group stores."""
         cluster = self._gateway.cluster
         is_long = len(name) > GROUP_NAME_CHARS_MAX
-        # Stored formats, each usable once the upgrade to its release is complete (finalized).
         needed = versions.LONG_NAMES if is_long else versions.KAFKA_GROUPS
         try:
             if await can_store(cluster, needed, cluster.now() + COORDINATOR_TIMEOUT_S):
@@ -244,7 +243,7 @@ class GroupHost:
         kind = _KINDS.get(Summary.read(stored.heading.state).kind, ClassicGroup)
         self._exists = stored.exists
         self.group = kind(stored.heading, stored.members, self.now_ms)
-        self._natives = stored.natives
+        self._natives = stored.native_members
         self._heading = stored.heading
         self._last_host = stored.host
         self._revision = stored.revision

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup, ClassicMember
-from aegis_cluster.kafka.groups.consumer import JOINS, ConsumerGroup, check_heartbeat
+from aegis_cluster.kafka.groups.consumer import JOIN_EPOCH, ConsumerGroup, check_heartbeat
 from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S, GroupHost, GroupHosts
 from aegis_cluster.kafka.groups.protocol import Client, check_name
 from aegis_cluster.kafka.groups.topics import Topics
@@ -170,7 +170,6 @@ def _check_join(request: JoinGroupRequest) -> None:
         raise Refusal(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
     names = [request.group_instance_id or "", request.protocol_type]
     names += (protocol.name for protocol in request.protocols)
-    # A name `fits` if every version of a response can hold it.
     if not all(map(fits, names)):
         raise Refusal(ErrorCode.INVALID_REQUEST)
     _check_size(protocol.metadata for protocol in request.protocols)
@@ -207,7 +206,7 @@ async def consumer_group_heartbeat(
     gateway: Gateway, caller: Caller, request: ConsumerGroupHeartbeatRequest
 ) -> ConsumerGroupHeartbeatResponse:
     topics = gateway.state(Topics)
-    joins = request.member_epoch == JOINS
+    joins = request.member_epoch == JOIN_EPOCH
     access = access_of(gateway, caller, request)
     if joins and caller.version == 0 and not request.member_id:
         request.member_id = str(uuid.uuid4())
@@ -215,7 +214,6 @@ async def consumer_group_heartbeat(
     def beat(host: GroupHost, _: object) -> ConsumerGroupHeartbeatResponse:
         otherwise = ErrorCode.GROUP_ID_NOT_FOUND if joins else ErrorCode.UNKNOWN_MEMBER_ID
         group = host.require_protocol(ConsumerGroup, otherwise)
-        # `access.view` decides which topics the user may see.
         return group.heartbeat(request, client_of(caller), topics.known, host.now_ms, access.view)
 
     try:

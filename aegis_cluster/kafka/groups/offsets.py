@@ -346,9 +346,8 @@ async def _delete(gateway: Gateway, group: str, partitions: list[TopicPartition]
     )
     if not stored.exists:
         raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND)
-    # The heading has the stored fields of the whole group.
     are_consumers = Summary.read(stored.heading.state).protocol_type == CONSUMER
-    if stored.natives or (stored.members and not are_consumers):
+    if stored.native_members or (stored.members and not are_consumers):
         raise Refusal(ErrorCode.NON_EMPTY_GROUP)
     read = {name for row in stored.members for name in (*row.topics, *row.assigned, *row.target)}
     sender = CommitHosted(group, stored.host if stored.members else "", "", 0, 0, ())
@@ -450,7 +449,6 @@ async def _positions(
     ]
     positions: dict[TopicPartition, GroupPosition] = {}
     for start in range(0, len(asked), OFFSETS_AT_ONCE):
-        # `noted` asks for each offset's note and leader epoch too.
         request = AskOffsets(group, tuple(asked[start : start + OFFSETS_AT_ONCE]), noted=True)
         reply = await ask_coordinator(gateway.cluster, request, deadline)
         positions |= {position.topic_partition: position for position in reply.positions}
@@ -460,7 +458,6 @@ async def _positions(
 def _fetched(
     partition: int, position: GroupPosition | None, *, stable: bool
 ) -> OffsetFetchResponsePartition:
-    # An offset is pending while an open transaction may change it.
     if position is not None and position.is_pending and stable:
         return _no_offset(partition, ErrorCode.UNSTABLE_OFFSET_COMMIT)
     if position is None or position.offset < 0:

@@ -1,9 +1,6 @@
 """Answers the requests that list, describe and delete groups, from what the coordinator has stored.
 
-A group whose members are our own (native) clients looks like a classic group of consumers.
-
-Members that are Kafka clients are called hosted, and a heading holds the fields of a whole group.
-"""
+A group whose members are our own (native) clients looks like a classic group of consumers."""
 
 from __future__ import annotations
 
@@ -96,7 +93,6 @@ async def list_groups(
 
 
 def _listed(group: native.ListedGroup) -> ListedGroup:
-    # A group is `settled` while no rebalance is under way.
     if group.members and not group.hosted:
         return ListedGroup(group.name, CONSUMER, STABLE if group.settled else PREPARING, CLASSIC)
     summary = Summary.read(group.hosted)
@@ -119,7 +115,6 @@ async def describe_groups(
             group = await _describe(gateway, name, deadline)
         except (Refusal, AegisError) as error:
             return DescribedGroup(coordinator_code_of(error), name)
-        # The view decides which topics the user may see; None: all.
         if group.protocol_type == CONSUMER and (view := access.view) is not None:
             for member in group.members:
                 _hide_topics(member, view)
@@ -147,7 +142,7 @@ def _hide_topics(member: DescribedGroupMember, sees: Callable[[str], bool]) -> N
 async def _describe(gateway: Gateway, name: str, deadline: float) -> DescribedGroup:
     stored = await _members(gateway, name, deadline)
     summary = Summary.read(stored.heading.state)
-    if stored.natives:
+    if stored.native_members:
         state = await coordinators.describe_group(gateway.cluster, name, deadline)
         phase = STABLE if state.settled else PREPARING
         members = list(map(_native, state.members))
@@ -229,7 +224,7 @@ def check_topics(
 
 def _consumer_group(name: str, stored: MembersState) -> DescribedConsumerGroup:
     summary = Summary.read(stored.heading.state)
-    if stored.natives or summary.kind != CONSUMER:  # clients then ask for the classic form
+    if stored.native_members or summary.kind != CONSUMER:  # clients then ask for the classic form
         raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no consumer group {name:.300}.")
     return DescribedConsumerGroup(
         group_id=name,
@@ -289,7 +284,6 @@ async def delete_groups(
 async def _delete(gateway: Gateway, access: Access, name: str) -> ErrorCode:
     try:
         check_name(name, may_be_empty=True)
-        # A share group keeps its delivery state in one queue for each topic.
         await delete_queues_of(gateway, access, name)
         await coordinators.delete_group(
             gateway.cluster, name, gateway.cluster.now() + COORDINATOR_TIMEOUT_S

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.kafka.groups.consumer import JOINS, ConsumerGroup, name_in
+from aegis_cluster.kafka.groups.consumer import JOIN_EPOCH, ConsumerGroup, name_in
 from aegis_cluster.kafka.groups.protocol import EMPTY, SHARE, STABLE
 from aegis_cluster.kafka.messages.groups import ConsumerGroupHeartbeatRequest
 from aegis_cluster.kafka.messages.share import ShareGroupHeartbeatResponse
@@ -67,7 +67,7 @@ class ShareGroup(ConsumerGroup):
         if self.members:
             raise Refusal(ErrorCode.NON_EMPTY_GROUP, "The group has members. Stop them first.")
         self.topics = self.topics.union(added).difference(removed)
-        self.epoch = max(self.epoch, JOINS + 1)
+        self.epoch = max(self.epoch, JOIN_EPOCH + 1)
         return True
 
     def check_commit(
@@ -87,14 +87,12 @@ class ShareGroup(ConsumerGroup):
     def _advance(
         self, member: ConsumerMember, epoch: int, owned: Owned | None, now_ms: int
     ) -> ConsumerMember:
-        # A member has arrived when it has the group's epoch and its target assignment.
         if not self._has_arrived(member):
             member = replace(member, epoch=self.epoch, last_epoch=epoch, assigned=member.target)
             self.members[member.name] = member
         return member
 
     def _retarget(self, topics: Topics, *, is_guarded: bool) -> None:
-        # Computes the target assignments. `is_guarded` says that ACLs are enforced.
         super()._retarget(topics, is_guarded=is_guarded)
         followed = {name_in(key) for member in self.members.values() for key in member.target}
         self.topics = {name for name in self.topics if name in topics} | followed

@@ -33,7 +33,6 @@ class Topics:
         self.known: Mapping[str, tuple[bytes, int]] = {}
         self._infos: dict[str, TopicInfo] = {}
         self._cluster = gateway.cluster
-        # The index in the metadata log at which the topics were loaded.
         self._index = -1
         self._follower = ChangeCursor()  # a cursor in the list of changed topics
         self._fresh_until = 0.0

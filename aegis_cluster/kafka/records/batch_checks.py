@@ -96,7 +96,6 @@ def check(batch: WireBuffer, rules: WriteRules, version: int, release: int) -> C
     )
     if not is_usual or records.has_reserved_headers:
         columns = codec.read_columns(header, body)
-        # Drops the native client's reserved headers where they no longer describe the payload.
         headers = list(map(without_wrong_headers, columns.values, columns.headers))
         if not is_usual or headers != columns.headers:
             batch = packed_again(header, columns, headers)
@@ -176,7 +175,6 @@ def _check_rules(
     now_ms = time.time_ns() // 1_000_000
     first_ms = now_ms - rules.before_ms_max
     last_ms = now_ms + rules.after_ms_max
-    # With `stamps`, the append time replaces the records' timestamps.
     is_in_time = rules.stamps or (first_ms <= records.earliest_ms and records.latest_ms <= last_ms)
     if is_in_time and not (rules.needs_keys and records.lacks_keys):
         return

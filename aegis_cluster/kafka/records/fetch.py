@@ -61,9 +61,7 @@ async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> Fetc
         session, request = _session_for(sessions, caller, request)
     except Refusal as refusal:
         return FetchResponse(error_code=refusal.code)
-    # A read quota may lower the size.
     request.max_bytes = gateway.state(GatewayThrottle).fetch_bytes(caller, request.max_bytes)
-    # `reading` has a cursor for each partition: its offset, and the batches read for this fetch.
     reading = session.reading
     now = gateway.cluster.now
     try:
@@ -159,14 +157,14 @@ async def _read(
     pool = gateway.state(MemoryPool)
     now = gateway.cluster.now
     deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
-    if not pool.for_records():
+    if not pool.available_for_fetches():
         await pool.wait_for_records(deadline - now())
-    request.max_bytes = min(request.max_bytes, pool.for_records())
+    request.max_bytes = min(request.max_bytes, pool.available_for_fetches())
     await reading.read(request, deadline, access)
     if _only_repeats_errors(reading.changed):
         await asyncio.sleep(min(REPEATED_ERROR_S, deadline - now()))
     cursors = sorted(reading.changed, key=attrgetter("rank"))
-    most = pool.for_records()
+    most = pool.available_for_fetches()
     if sum(len(batch) for cursor in cursors for batch in cursor.batches) <= most:
         return _answers(request, cursors)
     answers = _answers(replace(request, max_bytes=min(request.max_bytes, most)), cursors)

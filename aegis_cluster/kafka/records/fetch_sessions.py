@@ -47,7 +47,6 @@ class KafkaFetchSession:
     key: int
     user: str
     version: int
-    # The consumer's partitions, with a cursor for each.
     reading: ConsumerReads
     epoch: int = 1
     name_bytes: int = 0

@@ -1,7 +1,7 @@
 """Finds offsets: the ends of partitions, and the first record of a time.
 
-A route names the shard (broker process) and Raft log of a partition; after an error, `invalidate`
-marks it for a new lookup. Shards return frames, the log entries that contain the batches.
+A route names the shard and Raft log of a partition; after an error, `invalidate` marks it for a new
+lookup. Shards return frames.
 """
 
 from __future__ import annotations

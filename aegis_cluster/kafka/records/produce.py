@@ -1,4 +1,4 @@
-"""Handles Produce: checks each batch, and forwards it to the leading shard (broker process).
+"""Handles Produce: checks each batch, and forwards it to the leading shard.
 
 Every write waits for a majority, whatever `acks` asks for.
 
@@ -104,7 +104,6 @@ class Item(msgspec.Struct):
     batch: WireBuffer
     response: PartitionProduceResponse
     header: BatchHeader | None = None
-    # Whether the topic uses LogAppendTime.
     is_stamped: bool = False
     ahead: BatchHeader | None = None
 
@@ -136,7 +135,6 @@ class ProduceWriter:
         self._gateway = gateway
         self._peer = peer
         self._leaders = gateway.state(LeaderCache)
-        # Each topic's limits for sizes, keys and timestamps.
         self._rules = gateway.state(TopicRules)
         self._acl_rules = gateway.state(GatewayAcls)
         self._access: Access | None = None
@@ -205,7 +203,6 @@ class ProduceWriter:
             except AegisError as error:
                 for index, route in sub.routes.items():
                     routes[index] = error
-                    # Marks the route for a new lookup, if the error suggests another leader.
                     self._leaders.invalidate(route, error)
         return routes
 
@@ -214,7 +211,7 @@ class ProduceWriter:
         checked."""
         release = self._gateway.cluster.metadata.release
         access = self._access = self._access or self._acl_rules.of(self._peer, ProduceRequest)
-        checks_acls = access.is_checked
+        checks_acls = access.acls_apply
         if checks_acls and not write.routes:
             _check_transaction(access, write)
         while len(write.routes) < len(write.items):
@@ -283,7 +280,6 @@ class ProduceWriter:
     def _forward(self, write: Write, sub: SubRequest) -> None:
         named = []
         batches = []
-        # Whether a producer that the partition does not know may begin at any sequence number.
         any_sequence = True
         sequence: WriteSequence | None = None
         for slot, (index, route) in enumerate(sub.routes.items()):

@@ -1,8 +1,8 @@
 """The partitions that one consumer reads, which stay with the gateway from fetch to fetch.
 
-The idea: they are registered (*wanted*) in fetch sessions at the shards, the broker processes, so a
-fetch touches only those that have changed. While the consumer waits for more bytes, what has
-arrived is kept, and the shard is asked for what follows it.
+The idea: they are registered (*wanted*) in fetch sessions at the shards so a fetch touches only
+those that have changed. While the consumer waits for more bytes, what has arrived is kept, and the
+shard is asked for what follows it.
 
 The rules it protects: no record is kept from one fetch to the next; its partition is asked for
 again at the offset that the consumer names. A quick shard does not keep a slow one out.
@@ -88,7 +88,6 @@ class PartitionCursor:
     offset: int
     bytes_max: int
     rank: int
-    # The address of the partition's shard, and the id of its Raft log.
     route: Route | None = None
     routed_in: int = 0
     """The number of the fetch that has found the route."""
@@ -106,7 +105,7 @@ class PartitionCursor:
 
 
 def batches_in(frames: WireBuffer, result: FetchResult) -> list[memoryview]:
-    """Return the batches in frames (log entries), as far as the list of aborts is complete."""
+    """Return the batches in frames, as far as the list of aborts is complete."""
     batches = [
         frame_payload(frames, header, at)
         for at, header in iter_frames(frames)
@@ -132,7 +131,6 @@ class ConsumerReads:
         self._peer = peer
         self._leaders = gateway.state(LeaderCache)
         self._pool = gateway.state(MemoryPool)
-        # The gateway's copy of the ACLs.
         self._rules = gateway.state(GatewayAcls)
         self._sessions = self._new_sessions()
         self._due: dict[PartitionCursor, None] = {}
@@ -229,7 +227,6 @@ class ConsumerReads:
         self._bytes_max = max(1, min(request.max_bytes, limits.FETCH_BYTES_MAX))
         self._read_on_until = max(deadline, now()) + READ_ON_S
         asked = await self._ask_for_due()
-        # `named` has the changed partitions that a session's next request will list.
         if sum(bool(session.named) for session in self._sessions) > 1:
             self._unheard.update(asked)
         waits = request.min_bytes > 0 and not self._must_end and deadline > now()
@@ -429,7 +426,6 @@ class ConsumerReads:
 
     def _refused(self, cursor: PartitionCursor, error: AegisError) -> None:
         assert cursor.route is not None
-        # Marks the route for a new lookup, if the error suggests another leader.
         self._leaders.invalidate(cursor.route, error)
         if self._is_fetching and cursor.routed_in == self._fetches:
             self._settle(cursor, fetch_code_of(error))

@@ -35,7 +35,6 @@ class TopicRules:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._metadata = gateway.cluster.metadata
-        # The index in the metadata log up to which changes were applied to the cache.
         self._index = -1
         self._follower = ChangeCursor()  # a cursor in the list of changed topics
         self._rules: dict[str, WriteRules] = {}
@@ -62,7 +61,6 @@ class TopicRules:
             return
         self._index = metadata.index
         changed = self._follower.take(metadata.changes)
-        # Drops everything unless the list of changes is complete up to the latest index.
         if changed is None or metadata.current_at != metadata.index:
             self._rules = {}
         for name in changed or ():

@@ -3,9 +3,8 @@
     access = access_of(gateway, caller, request)
     access.require(Kind.GROUP, request.group_id)  # the operation is the one in `permissions`
 
-The idea: the brokers trust the gateway (the server for Kafka's protocol), whose connections, caches
-and groups serve all its users at once. So each handler asks here before it acts for a client, or
-reveals a name.
+The idea: the brokers trust the gateway, whose connections, caches and groups serve all its users at
+once. So each handler asks here before it acts for a client, or reveals a name.
 
 The rule it protects: a refusal is the same whether the resource exists or not.
 """
@@ -153,7 +152,7 @@ class Access:
         return Access(self.rules, self._caller, request)
 
     @property
-    def is_checked(self) -> bool:
+    def acls_apply(self) -> bool:
         return self._copy.acls.mode is not Mode.OFF
 
     # ---- what the request needs; a refusal goes to the audit topic
@@ -183,7 +182,7 @@ class Access:
 
     def refused(self, kind: Kind, names: Iterable[str]) -> set[str]:
         """Return those of the names for which the client lacks the permission."""
-        if not self.is_checked:
+        if not self.acls_apply:
             return set()
         return {name for name in dict.fromkeys(names) if not self.may(kind, name)}
 

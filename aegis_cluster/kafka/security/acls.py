@@ -137,7 +137,6 @@ async def _present_rules(gateway: Gateway, access: Access) -> list[Rule]:
     access.require(Kind.CLUSTER)
     cluster = gateway.cluster
     cache = access.rules.copy
-    # ACLs can be stored once the upgrade to their release is complete (finalized).
     if not await can_store(cluster, versions.ACLS, cluster.deadline_in(ANSWER_S)):
         why = str(versions.not_finalized("ACLs", cluster.metadata.release))
         raise Refusal(ErrorCode.SECURITY_DISABLED, why)
@@ -193,8 +192,7 @@ async def create_acls(
     except (AegisError, Refusal) as error:
         failure = messages.AclCreationResult(*refusal_of(error))
         return messages.CreateAclsResponse(0, [r if r.error_code else failure for r in results])
-    # `is_checked` is false in the mode in which ACLs are switched off.
-    if rules and not access.is_checked:
+    if rules and not access.acls_apply:
         _log.warning("A client has added ACLs. They have no effect before `aegis acl enable`.")
     return messages.CreateAclsResponse(results=results)
 

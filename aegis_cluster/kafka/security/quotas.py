@@ -112,7 +112,6 @@ async def alter_quotas(
             if changes and not request.validate_only:
                 await set_quotas(cluster, changes, deadline)
                 for entity, direction, rate in changes:
-                    # Writes the change to the audit topic.
                     access.record(Kind.CLUSTER, detail=f"{_names(entity)} {direction}: {rate}")
         except (AegisError, Refusal) as error:
             return messages.AlterEntryResult(*refusal_of(error), entry.entity)

@@ -87,7 +87,6 @@ class Logins:
         if mechanism == PLAIN:
             return passwords.for_plain(credentials, name, self._secret)
         known = (kept for kept in credentials if kept.mechanism == mechanism)
-        # An unknown user gets a decoy, a credential that no password matches.
         return next(known, None) or passwords.decoy(mechanism, name, self._secret)
 
     def _admit(self, peer: Peer, name: str, credential: Credential) -> None:
@@ -111,7 +110,6 @@ class Logins:
         credentials = {user.name: user.credentials for user in users}
         for peer, (name, credential) in admitted.items():
             if credential not in credentials.get(name, ()):
-                # A `refusal` is the reason for which the connection is closed.
                 peer.refusal = f"User {name!r} was removed, or has another password."
                 if peer.hang_up is not None:  # a fetch that waits would still get records
                     peer.hang_up(peer.refusal)

@@ -61,7 +61,6 @@ async def acknowledge(
     if renews or rejects:
         with contextlib.suppress(AegisError):  # the coordinator then takes no outcome either
             await session.current_configs()
-    # The group's configs say whether rejected records are kept, and whether locks may be renewed.
     kinds = KINDS | {REJECT: FAIL} if session.configs.get(REJECTED) == "keep" else KINDS
     for partition, route in (await session.routes(list(batches))).items():
         outcomes = _outcomes(batches[partition], kinds, renews=renews)

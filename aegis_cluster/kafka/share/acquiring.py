@@ -67,7 +67,6 @@ class RecordAcquirer:
         self._session = session
         self._gateway = session.gateway
         self._number = session.requests
-        # Reads batches and end offsets from the partitions' leaders.
         self._search = Search(session.gateway, session.caller.connection)
         self._want = request.max_records
         self._bytes = request.max_bytes
@@ -140,11 +139,12 @@ class RecordAcquirer:
             holder = holders[topic]
             routes = self._routes[topic]
             named = [offers.get((topic, at)) or Offer(route.log) for at, route in routes.items()]
-            has_capacity = self._bytes > 0 and self._gateway.state(MemoryPool).for_records()
+            has_capacity = (
+                self._bytes > 0 and self._gateway.state(MemoryPool).available_for_fetches()
+            )
             want = max(0, self._want) if has_capacity and self._is_wanted else 0
             if not named or not (want or any(offer.end for offer in named)):
                 continue
-            # `scans` has, by log, where the next offer begins and whether it is needed now.
             before = dict(holder.queue.scans)
             if not all(offer.log in before for offer in named):
                 want = 0  # it has not read there yet, and may not even be the leader
@@ -271,7 +271,7 @@ class RecordAcquirer:
             load = Load(
                 partial(self._search.read, route), *self._read.get((topic, number), (0, ()))
             )
-            capacity = min(self._bytes, self._gateway.state(MemoryPool).for_records())
+            capacity = min(self._bytes, self._gateway.state(MemoryPool).available_for_fetches())
             await load.add(by_log[route.log], capacity, is_first=not self.loads)
             # Compaction has removed the `replaced` records, and retention the `lost` ones. Those
             # `left` did not fit or could not be read.
@@ -283,7 +283,6 @@ class RecordAcquirer:
                 self._bytes -= load.size
                 self._want -= sum(run.end - run.first for run in load.read)
             elif load.error is not None:
-                # Marks the route for a new lookup, if the error suggests another leader.
                 self._gateway.state(LeaderCache).invalidate(route, load.error)
                 self._fail(topic, [number], fetch_code_of(load.error))
         await holder.settle(marks)

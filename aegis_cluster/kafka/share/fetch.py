@@ -28,7 +28,7 @@ from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share.acknowledging import acknowledge, batches_of
 from aegis_cluster.kafka.share.acquiring import RecordAcquirer
 from aegis_cluster.kafka.share.queues import check_group
-from aegis_cluster.kafka.share.sessions import CLOSES, OPENS, ShareSessionCache
+from aegis_cluster.kafka.share.sessions import CLOSE_EPOCH, OPEN_EPOCH, ShareSessionCache
 from aegis_cluster.kafka.share.settings import DELIVERIES_MAX
 from aegis_cluster.security.acl.model import Kind
 
@@ -52,8 +52,7 @@ async def share_fetch(
         session = await _session_of_fetch(
             gateway, caller, request, acknowledges=bool(acknowledgements)
         )
-        # `OPENS` and `CLOSES` are the session epochs 0 and -1.
-        if request.share_session_epoch != CLOSES:
+        if request.share_session_epoch != CLOSE_EPOCH:
             _change_partitions(session, request)
     except Refusal as refusal:
         if refusal.code == ErrorCode.SHARE_SESSION_LIMIT_REACHED:
@@ -66,7 +65,7 @@ async def share_fetch(
         codes = await acknowledge(session, acknowledgements, renews=request.is_renew_ack)
         if session.partitions and request.max_records > 0 and request.max_bytes > 0:
             await acquiring.run(deadline)
-    if request.share_session_epoch == CLOSES:
+    if request.share_session_epoch == CLOSE_EPOCH:
         await session.end()
     elif acquiring.loads:
         gateway.tasks.once((session, "alive"), session.keep_alive)
@@ -88,7 +87,7 @@ async def share_acknowledge(
     async with session.busy:
         session.access = access
         codes = await acknowledge(session, batches_of(request.topics), renews=request.is_renew_ack)
-    if request.share_session_epoch == CLOSES:
+    if request.share_session_epoch == CLOSE_EPOCH:
         await session.end()
     rows = _by_topic({key: ShareAcknowledgedPartition(key[1], code) for key, code in codes.items()})
     topics = [ShareAcknowledgedTopic(*row) for row in rows.items()]
@@ -118,7 +117,7 @@ async def _session_of_fetch(
     sizes = request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records
     if request.is_renew_ack and any(sizes):
         raise Refusal(ErrorCode.INVALID_REQUEST, "A fetch that renews locks asks for nothing.")
-    if request.share_session_epoch != OPENS:
+    if request.share_session_epoch != OPEN_EPOCH:
         return sessions.go_on(*names, request.share_session_epoch)
     if acknowledges:
         raise Refusal(ErrorCode.INVALID_REQUEST, "The first fetch cannot acknowledge records.")
@@ -157,7 +156,6 @@ def _fetched(
         )
         if load is not None:
             row.records = load.batches
-            # A run is a range of offsets with the same delivery count.
             row.acquired_records = [
                 AcquiredRecords(run.first, run.end - 1, min(run.deliveries, DELIVERIES_MAX))
                 for run in load.read

@@ -5,8 +5,8 @@ coordinator alone knows whether its lock still holds.
 
 A queue holds a share group's delivery state for one topic, and is identified by a token. An `Offer`
 reports to its coordinator which offsets of a log hold messages, and a *mark* (`SettleRange`)
-reports the outcome for a range of them. The gateway is the process that serves Kafka clients, and
-`GATEWAY_PREFIX` distinguishes its consumers from native ones.
+reports the outcome for a range of them. `GATEWAY_PREFIX` distinguishes a gateway's consumers from
+native ones.
 """
 
 from __future__ import annotations
@@ -50,7 +50,6 @@ class SharedQueue:
 
     topic: str
     group: str
-    # The coordinator's description of the queue: its token and its settings (rules).
     opened: OpenReply
     scans: dict[LogId, tuple[int, bool]] = field(default_factory=dict)
 
@@ -76,7 +75,6 @@ class ShareConsumer:
         want = min(want, SUBSCRIPTION_IN_FLIGHT_MAX)
         poll = PollSubscription(*self._key, self._client, next(self._numbers), want, (), "")
         poll.offers = tuple(offers)
-        # With `whole`, the reply may exceed `want` up to the end of a batch.
         poll.whole = whole
         reply = await queues.ask(self._gateway, poll)
         self.queue.opened.rules = reply.rules

@@ -1,10 +1,7 @@
 """Reads the batches of the messages that a share-group member has acquired in one partition.
 
 The rule it protects: a message counts as removed only if the leader has a later batch, or if its
-log starts later.
-
-A run is a range of offsets that were delivered together.
-"""
+log starts later."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
-from aegis_cluster.kafka.groups.consumer import JOINS, LEAVES, ConsumerMember
+from aegis_cluster.kafka.groups.consumer import JOIN_EPOCH, LEAVE_EPOCH, ConsumerMember
 from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S, GroupHost, GroupHosts
 from aegis_cluster.kafka.groups.membership import client_of
 from aegis_cluster.kafka.groups.protocol import EMPTY, STABLE
@@ -40,8 +40,7 @@ async def heartbeat(
     gateway: Gateway, caller: Caller, request: ShareGroupHeartbeatRequest
 ) -> ShareGroupHeartbeatResponse:
     topics = gateway.state(Topics)
-    # `JOINS` and `LEAVES` are the member epochs 0 and -1.
-    joins = request.member_epoch == JOINS
+    joins = request.member_epoch == JOIN_EPOCH
 
     def beat(host: GroupHost, _: object) -> ShareGroupHeartbeatResponse:
         group = host.require_protocol(ShareGroup, ErrorCode.GROUP_ID_NOT_FOUND)
@@ -68,9 +67,9 @@ def _check(request: ShareGroupHeartbeatRequest) -> None:
     why = ""
     if "" in names or not all(map(fits, names)):
         why = "The id of a group, member or rack is empty or too long."
-    elif epoch < LEAVES:
+    elif epoch < LEAVE_EPOCH:
         why = f"A member cannot have the epoch {epoch}."
-    elif len(topics) > KAFKA_GROUP_TOPICS_MAX or (epoch == JOINS and not topics):
+    elif len(topics) > KAFKA_GROUP_TOPICS_MAX or (epoch == JOIN_EPOCH and not topics):
         why = f"A member joins with 1 to {KAFKA_GROUP_TOPICS_MAX} topics."
     if why:
         raise Refusal(ErrorCode.INVALID_REQUEST, why)

@@ -191,8 +191,9 @@ async def _move(
         token = queues.new_token()
         if not opened.token.startswith(GATEWAY_PREFIX):
             token = token.removeprefix(GATEWAY_PREFIX)
-        # Partitions without a new start keep their positions.
-        reset = ResetSubscription(info.name, group, token, (*starts.values(),), keeps_others=True)
+        reset = ResetSubscription(
+            info.name, group, token, (*starts.values(),), keeps_other_logs=True
+        )
         await queues.ask(gateway, reset)
     return AlteredShareTopic(info.name, topic_id(info), rows)
 

@@ -60,7 +60,6 @@ def new_token() -> str:
 
 async def are_possible(gateway: Gateway) -> bool:
     cluster = gateway.cluster
-    # Share groups can be stored once the upgrade to their release is complete (finalized).
     return await can_store(cluster, versions.SHARE_GROUPS, cluster.now() + COORDINATOR_TIMEOUT_S)
 
 
@@ -83,8 +82,7 @@ async def stored_group(gateway: Gateway, group: str) -> tuple[MembersState, Sequ
     if len(group) <= GROUP_NAME_CHARS_MAX:
         stored = await ask(gateway, AskMembers(group))
         summary = ShareSummary.read(stored.heading.state)  # the fields of the whole group
-        # `natives` are members that are not Kafka clients.
-        if summary.kind == SHARE and not stored.natives:
+        if summary.kind == SHARE and not stored.native_members:
             return stored, summary.topics
     raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no share group {group:.300}.")
 
@@ -105,7 +103,7 @@ async def check_permission(
 ) -> None:
     """Raise `Refusal` if one of our own clients has created the queue, and the user lacks this
     right on it. For the queues that a group has created, the permissions on the group suffice."""
-    if access.is_checked:
+    if access.acls_apply:
         with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
             if not (await configured(gateway, topic, group, {})).token.startswith(GATEWAY_PREFIX):
                 reported_as = Kind.TOPIC if operation is Operation.READ else Kind.GROUP
@@ -115,7 +113,7 @@ async def check_permission(
 async def check_reset(gateway: Gateway, access: Access, topic: str, group: str) -> None:
     """Do as `check_permission`, with the permissions that a native client needs for a reset."""
     await check_permission(gateway, access, Operation.READ, topic, group)
-    state = await state_of(gateway, topic, group) if access.is_checked else None
+    state = await state_of(gateway, topic, group) if access.acls_apply else None
     if state is None or (not state.has_tasks and state.token.startswith(GATEWAY_PREFIX)):
         return
     if state.has_tasks or not access.has(Operation.ALTER, Kind.QUEUE, group):

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 Partition = tuple[bytes, int]
 """The id of a topic, and a number."""
 
-OPENS: Final = 0
-CLOSES: Final = -1
+OPEN_EPOCH: Final = 0
+CLOSE_EPOCH: Final = -1
 """The epochs with which a request opens or closes a session."""
 EPOCH_MAX: Final = 2**31 - 1
 CONFIGS_S: Final = 2.0
@@ -65,12 +65,11 @@ class ShareSession:
         self.group = group
         self.member = member
         self.caller = caller
-        self.epoch = OPENS
+        self.epoch = OPEN_EPOCH
         self.requests = 0
         self.busy = asyncio.Lock()
         self.partitions: dict[Partition, ErrorCode | None] = {}
         self.holders: dict[bytes, ShareConsumer] = {}
-        # The cursors with which the gateway reads ahead in the partitions.
         self.reading = ConsumerReads(gateway, caller.connection, 0)
         self.configs: dict[str, str] = {}
         self._configs_until = 0.0
@@ -78,7 +77,6 @@ class ShareSession:
     @property
     def lock_ms(self) -> int:
         """The shortest lock of its queues."""
-        # A queue's rules are its settings.
         rules = [holder.queue.opened.rules for holder in self.holders.values()]
         return min(each.ack_timeout_ms for each in rules or [rules_with(self.configs)])
 
@@ -204,19 +202,19 @@ class ShareSessionCache:
         session.caller.connection.on_close.pop(session, None)
         caller.connection.on_close[session] = partial(self._lose, session)
         session.caller = caller
-        session.epoch = OPENS
+        session.epoch = OPEN_EPOCH
         session.partitions = {}
         return self._advanced(session)
 
     def go_on(self, group: str, member: str, epoch: int) -> ShareSession:
-        """Return the session of a later request. After `CLOSES`, `ShareSession.end` must follow.
-        Raises `Refusal`."""
+        """Return the session of a later request. After `CLOSE_EPOCH`, `ShareSession.end` must
+        follow. Raises `Refusal`."""
         session = self._sessions.get((group, member))
-        if epoch != OPENS and session is None:
+        if epoch != OPEN_EPOCH and session is None:
             raise Refusal(ErrorCode.SHARE_SESSION_NOT_FOUND, "Open another session.")
-        if session is None or epoch not in (CLOSES, session.epoch):
+        if session is None or epoch not in (CLOSE_EPOCH, session.epoch):
             raise Refusal(ErrorCode.INVALID_SHARE_SESSION_EPOCH, "Open another session.")
-        if epoch == CLOSES:
+        if epoch == CLOSE_EPOCH:
             self._remove(session)
         return self._advanced(session)
 

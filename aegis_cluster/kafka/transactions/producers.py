@@ -75,7 +75,6 @@ async def init_producer_id(
 
 def _begin(name: str, caller: Caller, request: InitProducerIdRequest) -> BeginProducer:
     known = None
-    # The coordinator recognizes a repeated request by its token.
     token = uuid.uuid4().hex
     if request.producer_id >= 0:
         known = ProducerIdAndEpoch(ProducerId(request.producer_id), request.producer_epoch)

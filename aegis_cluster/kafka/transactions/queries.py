@@ -1,7 +1,4 @@
-"""Describes and lists transactions, those of our own clients too.
-
-A state's `serial` counts the transactions of the producer's epoch, and `parts` are its partitions.
-"""
+"""Describes and lists transactions, those of our own clients too."""
 
 from __future__ import annotations
 
@@ -79,7 +76,7 @@ async def _describe(
     for part in state.parts:
         if not part.ended and access.sees(Kind.TOPIC, kafka_topic_name(part.topic)):
             topics[part.topic].append(part.partition)
-    # `past` has the latest finished transactions, the newest last.
+    # The newest is last.
     committed = state.past[-1].committed if state.past and state.serial != 0 else None
     began_ms = -1 if state.phase is Phase.IDLE else int(time.time() * 1000) - state.age_ms
     return TransactionState(

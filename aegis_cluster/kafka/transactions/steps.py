@@ -179,7 +179,6 @@ async def _end_latest(
     identity = _identity_of(request)
     state = await _state(cluster, name, identity, deadline)
     caller.require_waiting()
-    # `past` has the latest finished transactions, the newest last.
     last = state.past[-1] if state.serial and state.phase is Phase.IDLE else None
     if last is not None and last.identity == identity and last.committed and request.committed:
         return  # also if that has raised the epoch: Flink repeats commits in the first protocol

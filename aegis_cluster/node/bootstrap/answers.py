@@ -49,15 +49,12 @@ def _fields(empty_node: EmptyNode, request: Request, *, is_admin: bool) -> list[
         # Clients of any cluster are greeted, so that they hear why it waits, and ask another node.
         theirs = Hello.from_fields(request.fields).cluster_id
         return Hello(PROTOCOL_VERSION, "peer", theirs, 0, "", "", 0).to_fields()
-    # Asks for the bootstrap status. A roll call is the check before a cluster is created.
     if api is Api.STANDING and is_admin:
         is_roll_call = read(AskBootstrapStatus, request.fields).is_roll_call
         return list(empty_node.roll_call() if is_roll_call else empty_node.status())
-    # Asks this node to create (found) the cluster.
     if api is Api.FOUND and is_admin:
         initial_members = read(BootstrapCluster, request.fields).initial_members
         return list(
             empty_node.create_cluster([node_from_fields(fields) for fields in initial_members])
         )
-    # `waiting` is a sentence that says why the node has no cluster yet.
     raise NotReady(empty_node.waiting, **{EMPTY_DISK: True})

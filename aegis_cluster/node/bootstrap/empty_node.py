@@ -111,7 +111,7 @@ class EmptyNode:
             )
         return self.status()
 
-    def heard(self, status: BootstrapStatus, roll_calls: int) -> bool:
+    def try_join(self, status: BootstrapStatus, roll_calls: int) -> bool:
         """Take a peer's cluster if this disk is among its initial members, and return whether it
         is.
 

@@ -151,7 +151,6 @@ async def _serving(
         try:
             await client.controller_endpoint(max(deadline, client.deadline(ANSWER_S)))
             await client.refresh([], client.deadline(ANSWER_S))
-            # A node has a `boot_id` once it has started and registered.
             nodes = [info.name for _, info in sorted(client.metadata.nodes.items()) if info.boot_id]
             if len(nodes) >= wanted:
                 return Initialized(status.cluster_id, is_new, nodes)

@@ -58,7 +58,7 @@ class ClusterDiscovery:
         try:
             while empty_node.entry is None:
                 try:
-                    why = await self._look(client)
+                    why = await self._try_once(client)
                 except AegisError as error:
                     why = f"it cannot join yet. {error}"
                 if why and why != empty_node.why:
@@ -69,15 +69,14 @@ class ClusterDiscovery:
         finally:
             await client.close()
 
-    async def _look(self, client: ClusterClient) -> str:
+    async def _try_once(self, client: ClusterClient) -> str:
         """Try once. Returns the reason to wait, if there is one."""
         empty_node = self._empty_node
         # A roll call (the status request of `cluster init`) invalidates earlier answers.
         roll_calls = empty_node.roll_calls
         answers = await ask_all(client, self._endpoints)
         members = members_in(answers)
-        # `heard` joins a peer's cluster if this node is one of its initial members.
-        if any(empty_node.heard(status, roll_calls) for status in members.values()):
+        if any(empty_node.try_join(status, roll_calls) for status in members.values()):
             return ""
         if members:
             await self._join(list(members), next(iter(members.values())).cluster_id)
@@ -112,7 +111,6 @@ class ClusterDiscovery:
 
     async def _admitted(self, client: ClusterClient, me: NodeInfo) -> NodeAdded:
         """Ask to replace a node, or else to be a new one. Raises the errors of `add_node`."""
-        # A duplicate was once refused because a running node had its name.
         if not self._empty_node.is_duplicate:
             with suppress(ConfigError):
                 return await add_node(client, me, client.deadline(ADMIT_S), replaces=True)

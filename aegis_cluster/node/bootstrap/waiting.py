@@ -64,14 +64,12 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
         end_waiting(disk, config.data)
         notify(f"{config.name} starts from a restored backup")
 
-    # The incarnation is a random id of this data directory.
     me = replace(described(config), incarnation=own_incarnation(disk, directory, _random_id))
     empty_node = EmptyNode(
         me,
         config.peers,
         draw=_random_id,
         store=store,
-        # Whether it was once refused because another node with its name was running.
         is_duplicate=is_duplicate(disk, directory, config.name),
         store_refusal=partial(mark_duplicate, disk, directory, config.name),
         is_restoring=is_restoring,
@@ -99,7 +97,6 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
         for address in filter(None, (config.http, config.http_metrics)):
             stack.callback((await serve_probes(empty_node, config, address)).close)
         work = stop.wait(), seeker.seek(), wait_for_restore(), _listen(empty_node, sockets)
-        # Run them as concurrent tasks, until the first one ends.
         async with background_tasks(*work) as tasks:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in ended:
@@ -111,7 +108,6 @@ async def _listen(empty_node: EmptyNode, sockets: ZeroMQSockets) -> None:
     while True:
         sockets.poll(0)
         for origin, message in iter(partial(sockets.receive, Listener.CONTROL), None):
-            # The proof is the authenticated identity of the client's key; empty without keys.
             is_admin = not sockets.proof or KeyOwner.read(sockets.proof).is_operator
             if (reply := answer(empty_node, message, is_admin=is_admin)) is not None:
                 sockets.reply(Listener.CONTROL, origin, reply)

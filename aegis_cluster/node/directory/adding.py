@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 def examine(config: NodeConfig) -> Identity | None:
     """Return the identity in the node's directory, or None if that is empty. Raises `ConfigError`
     or `CorruptLog` for a node that could not start, before its cluster hears of it."""
-    # Refuse a node that was decommissioned.
     require_member(config.data)
     node_keys(config)
     listening_host(config)
@@ -58,10 +57,8 @@ def ids_in(nodes: Iterable[NodeConfig]) -> set[int]:
 
 def described(config: NodeConfig) -> NodeInfo:
     """Return the node as a new member that has not run yet. Its id is not known."""
-    # The incarnation distinguishes this data directory from the node's earlier ones.
     incarnation = uuid.uuid4().hex
     rack = config.rack or ""
-    # Shards are the node's broker processes.
     return NodeInfo(
         NodeId(1), incarnation, config.name, *config.address, config.shards, "", (), rack
     )

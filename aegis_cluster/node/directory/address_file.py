@@ -1,7 +1,4 @@
-"""Reads and writes a node's address book: the last known addresses of all nodes.
-
-The book is the file `addresses` in the data directory; see `cluster.address_book`.
-"""
+"""Reads and writes a node's address book: the last known addresses of all nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +18,6 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
 
 ADDRESSES_NAME: Final = "addresses"
-# The format's version is the number of the release that introduced it.
 _VERSION: Final = versions.ADDRESSES.since
 
 

@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from aegis_cluster.node.local_cluster.node_files import LocalNode
     from aegis_cluster.node_config import NodeConfig
 
-# The format's version is the number of the release that introduced it.
 HOME_VERSION: Final = versions.HOME.since
 
 
@@ -158,7 +157,6 @@ def _copy_id(old: str, config: NodeConfig) -> str:
     """A single node has nobody to agree with, so each of its copies gets another id."""
     peers = [str(peer) for peer in config.peers] if len(config.peers) > 1 else [uuid.uuid4().hex]
     digest = hashlib.blake2b(" ".join([old, *peers]).encode(), digest_size=4)
-    # `origin_of` is the cluster id without the suffix of a copy.
     return f"{origin_of(old)}-{digest.hexdigest()}"
 
 

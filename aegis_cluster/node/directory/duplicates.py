@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
 
 DUPLICATE_NAME: Final = "duplicate"
-# The format's version is the number of the release that introduced it.
 _VERSION: Final = versions.DUPLICATES.since
 
 

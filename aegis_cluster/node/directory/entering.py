@@ -74,7 +74,6 @@ def store_membership(
     is_initial_member: `nodes` are the initial members.
     """
     address = NodeAddress(me.host, me.base_port)
-    # The book is the node's stored list of all nodes' addresses.
     write_address_book(disk, data, of_new_node(me.node, me.name, address, listed, nodes))
     first = nodes if is_initial_member else ()
     initial_members = tuple(
@@ -89,5 +88,4 @@ def store_membership(
 def end_waiting(disk: Disk, data: Path) -> None:
     """Remove the files of a waiting node, once its directory has an identity."""
     disk.remove(f"{data}/{CANDIDATE_NAME}")
-    # Forget any refusal because a running node had the same name.
     unmark_duplicate(disk, str(data))

@@ -35,7 +35,6 @@ def format_files(files: Sequence[Path], join: str | None) -> list[tuple[NodeConf
 
     join: the id of the cluster to join; None creates a new one.
     """
-    # Fail on an operating system that cannot run node processes.
     system.require_nodes()
     paths = {file.absolute() for file in files}
     nodes = [LocalNode(path, load_node_config(path)) for path in sorted(paths)]

@@ -244,7 +244,6 @@ def with_stored_node_id(config: NodeConfig) -> NodeConfig:
         if identity is not None and identity.is_unnumbered:
             config = replace(config, peers=(), join=config.others)
         if identity is not None and config.node_id in (0, identity.node):
-            # The address book has the name and the addresses that the last run stored.
             book = read_address_book(config.data)
             if book is not None and config.name == default_name(*config.address):
                 config = replace(config, name=book.name)
@@ -412,7 +411,7 @@ def format_nodes(disk: Disk, configs: Sequence[NodeConfig], plan_path: str) -> l
     if plan is None:
         identities = join_cluster(disk, configs)
     else:
-        identities = _carry_out(disk, configs, stored, plan)
+        identities = _write_identities(disk, configs, stored, plan)
         disk.remove(plan_path)
     _sync_names(disk, configs, plan_path)
     return identities
@@ -432,7 +431,6 @@ def _sync_names(disk: Disk, configs: Sequence[NodeConfig], plan_path: str) -> No
 
 def _new_plan(configs: Sequence[NodeConfig]) -> FormatPlan:
     for config in configs:
-        # `numbered_peers` are the peers whose positions in the list are their node ids.
         if not config.node_id or not config.numbered_peers:
             raise ConfigError(
                 f"{config.name} was added to a cluster, and founds none. Add it to a running"
@@ -447,7 +445,7 @@ def _new_plan(configs: Sequence[NodeConfig]) -> FormatPlan:
     )
 
 
-def _carry_out(
+def _write_identities(
     disk: Disk,
     configs: Sequence[NodeConfig],
     identities: Sequence[Identity | None],

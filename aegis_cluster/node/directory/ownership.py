@@ -46,7 +46,6 @@ def _makes_files_of(owner: int, directory: str) -> bool:
 def require_own_files(directory: str) -> None:
     """Raise `ConfigError` if another user has left a file that this one cannot use."""
     for parent, folders, files in os.walk(directory):
-        # Skip the file system's own entries, such as lost+found.
         folders[:] = [name for name in folders if name not in FILE_SYSTEM_ENTRIES]
         for path in (os.path.join(parent, name) for name in (*folders, *files)):
             with suppress(OSError):

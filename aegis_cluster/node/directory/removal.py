@@ -23,7 +23,6 @@ def note_removed(data: Path, why: str) -> None:
     again."""
     with suppress(OSError):
         (data / REMOVED_NAME).write_text(f"{why}\n", encoding="utf-8")
-        # If root has written the file, hand it to the owner of its directory.
         owners.give(data / REMOVED_NAME)
 
 

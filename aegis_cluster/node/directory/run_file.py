@@ -55,7 +55,6 @@ def write_run_file(directory: Path, mark: ProcessIdentity, *, boot_id: str) -> N
     writer = "node" if boot_id else "starter"
     temporary = directory / f"{RUN_NAME}.{writer}.tmp"
     temporary.write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n")
-    # If root has written the file, hand it to the owner of its directory.
     owners.give(temporary)
     temporary.replace(directory / RUN_NAME)
 

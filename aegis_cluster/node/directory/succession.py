@@ -1,8 +1,8 @@
 """Which of the processes that share a directory should serve it.
 
-Each engine (an embedded client) locks a file `standby-RANK-…` in the shared folder, and writes a
-heartbeat counter (beats) to it. So the others see who lives, who is suspended, and who has been
-there for a while. A lower rank is better.
+Each engine locks a file `standby-RANK-…` in the shared folder, and writes a heartbeat counter
+(beats) to it. So the others see who lives, who is suspended, and who has been there for a while. A
+lower rank is better.
 
 The rule it protects: this only advises. The lock `server` alone decides who writes.
 """
@@ -33,7 +33,6 @@ _NAME: Final = re.compile(r"standby-(\d+)-\w+")
 
 def rank_here(*, is_guest: bool) -> int:
     """Any process of the owner is better than root's; then the fewer tasks, the better."""
-    # `task_load` grades how much of a task queue's work this process runs.
     return is_guest * len(TaskLoad) + task_load()
 
 

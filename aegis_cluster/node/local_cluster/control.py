@@ -155,7 +155,6 @@ class LocalCluster:
             require_http_libraries()
         folder = self._directory / NODES_DIRECTORY
         owners.make_folders(folder)
-        # Lock out other commands. `wanted` has the options of this one.
         with lock_node_files(folder):
             try:
                 wanted = self._with_free_ports(wanted)
@@ -164,7 +163,6 @@ class LocalCluster:
                     _require_gateway_ports(config.name, new_gateways(config, wanted, new).items())
                     self._require_ports(config)
                 if wanted.source is not None:
-                    # `source` is an embedded node's directory that becomes the first node.
                     adoption.check(self._directory, wanted.source, new)
                 if not new:
                     self._move(load_nodes(self._directory), wanted)

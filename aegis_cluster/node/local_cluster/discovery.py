@@ -51,7 +51,6 @@ def cluster_here(directory: Path) -> LocalAddresses:
 
 def embedded_engines(directory: Path) -> list[Path]:
     """Return the subdirectories in which `StreamingEngine.open` has stored data."""
-    # Each data directory has an identity file, with its cluster id and node id.
     folders = [file.parent for file in directory.glob(f"*/{IDENTITY_NAME}")]
     return sorted(folder for folder in folders if cluster_id_in(folder))
 
@@ -59,7 +58,6 @@ def embedded_engines(directory: Path) -> list[Path]:
 def runs_here(data: Path) -> bool | None:
     """Whether a process uses this directory, perhaps in a container. None if none ever has, or
     if we may not look."""
-    # The directory's pid file names a live process.
     if running_process(data) is not None:
         return True
     try:

@@ -49,7 +49,6 @@ def free_base_port(nodes: int = 3, shards: int = 1) -> int:
 
 def taken_port(address: NodeAddress, shards: int) -> int | None:
     """Return the first port of a node at this address that is already taken, if any."""
-    # Each shard, a broker process of the node, needs ports of its own.
     span = range(address.base_port, address.base_port + port_span(shards))
     return next((port for port in span if is_taken(address.host, port)), None)
 

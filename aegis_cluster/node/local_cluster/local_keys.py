@@ -125,7 +125,6 @@ def _write_client_file(directory: Path) -> None:
     file = directory / DEFAULT_FILE
     if not file.exists():
         file.write_text(_CLIENT_KEYS, encoding="utf-8")
-        # If root has written the file, hand it to the owner of its directory.
         owners.give(file)
     elif load_streaming_config(file).security.key is None:
         error = ConfigError(

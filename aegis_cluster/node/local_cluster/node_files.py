@@ -179,7 +179,6 @@ def load_nodes(directory: Path, *, with_removed: bool = False) -> list[LocalNode
         )
     nodes = [LocalNode(file, with_stored_node_id(load_node_config(file))) for file in files]
     nodes.sort(key=lambda node: node.config.node_id)
-    # Each node's address book also lists the nodes that were removed.
     books = list(filter(None, (read_address_book(node.config.data) for node in nodes)))
     removed = {node for book in books for node in book.removed}
     removed |= {config.node_id for _, config in nodes if is_removed(config.data)}
@@ -190,7 +189,6 @@ def load_nodes(directory: Path, *, with_removed: bool = False) -> list[LocalNode
             " --bootstrap, or remove their files and data.",
             file=str(folder),
         )
-    # `numbered_peers` are the peers whose positions in the list are their node ids.
     if removed or any(node.config.join or not node.config.numbered_peers for node in nodes):
         _check_distinct(staying)  # the cluster is no longer the one that was founded
     else:
@@ -362,7 +360,6 @@ def write(changes: Sequence[FileEdit]) -> None:
         file = change.node.file.resolve()
         temporary = file.with_suffix(".tmp")
         temporary.write_text(change.text, encoding="utf-8")
-        # If root has written the file, hand it to the owner of its directory.
         owners.give(temporary)
         if file.exists():
             shutil.copymode(file, temporary)

@@ -36,7 +36,6 @@ def moves_for(nodes: Sequence[LocalNode], wanted: ClusterOptions) -> list[FileEd
     if peers == tuple(config.address for _, config in nodes):
         return []
     last = nodes[-1].config.node_id
-    # Shards are the node's broker processes.
     check_cluster_options(
         len(nodes),
         max(node.config.shards for node in nodes),

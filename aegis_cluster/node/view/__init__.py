@@ -10,6 +10,4 @@ The rule it protects: the view can never cause a loss of data. Routing, failover
 wrong, split or down, only the load figures and the leases are missing until it recovers. It
 recovers by itself, because nodes repeat their announcements and a copy that differs is rebuilt.
 Nothing that arrives is ever unpickled (`no_pickle`).
-
-A shard is one of a node's broker processes.
 """

@@ -1,7 +1,5 @@
 """A PySyncObj replica that stores nothing on disk.
 
-It replicates the cluster view: the table of live nodes and leases.
-
 PySyncObj implements Raft for nodes that keep their state. Ours lose it when they restart, so
 three things differ.
 

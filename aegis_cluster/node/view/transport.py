@@ -1,7 +1,5 @@
 """PySyncObj's transport over ZeroMQ: the links between nodes, and the checks on messages.
 
-PySyncObj replicates the cluster view: the table of live nodes and leases.
-
 The idea: each node binds one ROUTER and sends to each voter through a DEALER, so each direction is
 one ordered stream. Any other node gets replies by its routing id; it may be a voter of which this
 one has not heard yet. A link is up while frames arrive, and each side sends at least pings.
@@ -147,13 +145,11 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # PySyncObj ships no types
         self._keep_at = 0.0
         self._endpoints = dict(setup.voters)
         self._router: zmq.Socket[bytes] | None = None
-        # Limits what libzmq buffers, and closes ("cuts") connections above the limit.
         self._ahead: FloodGuard | None = None
         if endpoint := setup.listen or setup.voters.get(setup.me):
             keys = setup.keys
             size_max = _ViewSocket.part_bytes_max
             beat_ms = _ViewSocket.heartbeat_ms
-            # `PEERS_DOMAIN` is the ZAP domain that admits only the keys of nodes.
             self._router = listen(
                 context, endpoint, size_max, keys, PEERS_DOMAIN, heartbeat_ms=beat_ms
             )
@@ -239,7 +235,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # PySyncObj ships no types
                         continue
                 self._parse(socket, [frame.bytes for frame in received])
         if self._ahead is not None:
-            self.dropped += len(self._ahead.look(time.monotonic()))
+            self.dropped += len(self._ahead.enforce_limits(time.monotonic()))
 
     def _parse(self, socket: zmq.Socket[bytes], parts: list[bytes]) -> None:
         try:

@@ -173,7 +173,6 @@ class View:
         reading = keys.peers.read()
         if reading is not None:
             self._zap.lists_changed()
-            # `take` installs the list of keys, and returns whether one was withdrawn.
             if keys.peers.take(reading):
                 self._discard("a key was withdrawn, so its links are made again", now)
 
@@ -265,7 +264,7 @@ class View:
             command = ("tick", term, delta_ms, table.ticks, table.digest)
             self._propose(replica, command, _ignore)
 
-    def _look_at_clock(self, replica: ViewReplica) -> None:
+    def _check_clock(self, replica: ViewReplica) -> None:
         """Log once that our wall clock is wrong, and once that it is right again."""
         problem = clock_problem(replica.table.clocks_ahead().get(self._setup.me))
         if problem is not None and not self._clock_is_wrong:
@@ -278,7 +277,7 @@ class View:
         pause_s = ANNOUNCE_S if self._setup.me in replica.table.nodes else REPEAT_S
         if self.announcement and replica.leader and now - self._announced_at >= pause_s:
             self._announced_at = now
-            self._look_at_clock(replica)
+            self._check_clock(replica)
             self._propose(replica, ("node", self._setup.me, self.announcement), _ignore)
 
     # ---- requests

@@ -1,7 +1,6 @@
 """ACL presets: the permissions of each role, also on the topics and ids that its client generates.
 
-A feed is the topic of a CDC connector, and its control topic holds the connector's state.
-A subject is a name in the schema registry.
+A feed's control topic holds its connector's state. A subject is a name in the schema registry.
 
 Names are written as for people: `orders`, the prefix `orders*`, or `*`.
 """

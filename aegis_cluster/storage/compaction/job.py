@@ -1,7 +1,7 @@
 """The job and the result of one compaction, as values that are sent to another process.
 
-Compaction removes records from frames (log entries), and replaces consecutive obsolete frames by
-one placeholder entry, a gap. New files are written "aside": under temporary names.
+Compaction removes records from frames, and replaces consecutive obsolete frames by one placeholder
+entry, a gap. New files are written "aside": under temporary names.
 
 The rule it protects: a compaction depends only on its job. If the log has changed in the meantime,
 this is noticed when the rewritten files are put in place.
@@ -88,7 +88,7 @@ class CompactionJob:
     """The most bytes to write in one compaction. The next one continues."""
     hidden: HiddenEventFilter | None = None
     """Set for an event store, where only these events are removed."""
-    shrinking: ShrinkSettings | None = None
+    shrink_settings: ShrinkSettings | None = None
     """The rules for gaps; None while the cluster may go back to a release that knows no gaps."""
 
     @property

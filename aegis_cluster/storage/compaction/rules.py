@@ -66,10 +66,10 @@ class CompactionRule:
 class ScavengeRule(CompactionRule):
     """Removes events from an event store's log that its streams no longer show.
 
-    The idea: each frame (log entry) has an annotation, which is metadata beside its batch. That has
-    the stream and version of each record, and it stays as long as the frame does. A frame only goes
-    once a snapshot has the tables that are built from it. So these, including event ids, are the
-    same after a restart, and versions and offsets never change.
+    The idea: each frame has an annotation, which is metadata beside its batch. That has the stream
+    and version of each record, and it stays as long as the frame does. A frame only goes once a
+    snapshot has the tables that are built from it. So these, including event ids, are the same
+    after a restart, and versions and offsets never change.
 
     The rules it protects: an event is removed only if a committed decision hides it or its
     transaction was aborted. Metadata of streams and snapshots of aggregates (`$$` streams) stay,

@@ -1,11 +1,11 @@
 """Compaction: rewrites closed segments so that only the latest record of each key is left.
 
-The idea: a frame (log entry) that stays keeps its index, term, offsets and chain (running hash of
-the log), and only its batch loses records. A placeholder entry, called a gap, replaces each
-sequence of obsolete frames (`wire/gap.py`), and small segments are merged; both only if the job's
-`shrinking` is set. One compaction reads the closed segments twice: first to find the replaced
-records (`replaced.py`), then to write changed segments under temporary names. The log itself puts
-them in place (`put_compacted`).
+The idea: a frame that stays keeps its index, term, offsets and chain (running hash of the log), and
+only its batch loses records. A placeholder entry, called a gap, replaces each sequence of obsolete
+frames (`wire/gap.py`), and small segments are merged; both only if the job's `shrink_settings` is
+set. One compaction reads the closed segments twice: first to find the replaced records
+(`replaced.py`), then to write changed segments under temporary names. The log itself puts them in
+place (`put_compacted`).
 
 The rules it protects: an offset never changes. A record is removed only if a later one with its key
 is kept, its transaction was aborted, or it is an expired tombstone that hides no older record.
@@ -103,7 +103,7 @@ def _compact(disk: Disk, job: CompactionJob) -> CompactionResult:
         replaced.keys,
         last_tombstone=rule.last_tombstone,
         unsettled_bytes=rewriting.unsettled_bytes,
-        removed_events=rule.removed_events if job.shrinking else {},
+        removed_events=rule.removed_events if job.shrink_settings else {},
     )
 
 
@@ -143,7 +143,6 @@ def _keys(disk: Disk, job: CompactionJob, rule: _Compacting) -> Batches:
                 continue
             payload = frame_payload(frame, header)
             batch = batch_header(payload)
-            # Earlier compactions have covered the offsets below `clean_to`.
             if batch.base_offset >= job.clean_to:
                 if new_records >= job.records_max:
                     return
@@ -242,7 +241,7 @@ class _Rewriting:
 
     def _joins(self, first: SegmentSpec, size: int, following: Sequence[SegmentSpec]) -> bool:
         """Whether the file of this size that begins with `first` takes the next segment too."""
-        shrinking = self._job.shrinking
+        shrinking = self._job.shrink_settings
         if shrinking is None or not following or 2 * size >= shrinking.segment_bytes:
             return False
         if shrinking.segment_ms is None:
@@ -278,7 +277,7 @@ class _Rewriting:
 
         Retention takes a segment's age from its first frame, so that one must keep its time.
         """
-        shrinking = self._job.shrinking
+        shrinking = self._job.shrink_settings
         writer = self._writer
         if shrinking is None or shrinking.segment_ms is None:
             return shrinking is not None

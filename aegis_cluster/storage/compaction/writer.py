@@ -1,7 +1,7 @@
 """Writes the file that replaces one or several segments, under a temporary name.
 
-Consecutive frames (log entries) that compaction removes are replaced by one placeholder, a gap. The
-gap records the indexes, offsets and chain (the log's running hash) of what it replaces.
+Consecutive frames that compaction removes are replaced by one placeholder, a gap. The gap records
+the indexes, offsets and chain (the log's running hash) of what it replaces.
 """
 
 from __future__ import annotations
@@ -31,8 +31,7 @@ def may_share_gap(job: CompactionJob, header: FrameHeader, following: FrameHeade
 
     A gap has a single term, and Raft compares the terms of all frames that some member may lack.
     """
-    # `shrinking` has the settings for removing whole frames, if that is allowed.
-    replicated_by_all = job.shrinking.held if job.shrinking else 0
+    replicated_by_all = job.shrink_settings.held if job.shrink_settings else 0
     return header.term == following.term or following.index <= replicated_by_all
 
 

@@ -1,4 +1,4 @@
-"""Budgets the file descriptors of a shard, which is one of a node's worker processes.
+"""Budgets the file descriptors of a shard.
 
 The idea: there are three kinds. The store's *files* can be closed and opened again, so they use
 what the others leave (`shard_disk`). *Connections* of clients are refused before they take what the
@@ -38,7 +38,7 @@ class Descriptors:
         self.connections = 0
         """The connections that the listeners have accepted. The shard's sockets keep this up to
         date."""
-        self.relieve: Callable[[], bool] = lambda: False
+        self.wait_for_closed_connections: Callable[[], bool] = lambda: False
         """Waits a moment for connections above the limit to be closed, in any thread. Returns False
         if there can be none."""
         self._others = 0
@@ -49,7 +49,7 @@ class Descriptors:
         if used is not None:
             self._others = max(0, used - self._files() - self.connections)
 
-    def look(self) -> None:
+    def maybe_measure(self) -> None:
         """Measure, unless the limit is far away. Call this regularly."""
         if 4 * (self._others + self._files() + self.connections) > self.limit:
             self.measure()

@@ -290,7 +290,6 @@ class RealDisk:
         return RealFile(_descriptor(path, flags))
 
     def make_dir(self, path: str) -> None:
-        # Under root, `owners` gives new files to the owner of their directory.
         owners.make_folders(path)
 
     def list_dir(self, path: str) -> list[str]:

@@ -29,7 +29,6 @@ MANIFEST_DIR: Final = "manifest"
 PARTITIONS_DIR: Final = "partitions"
 REMOVED_DIR: Final = "removed"
 QUARANTINE_DIR: Final = "quarantine"
-# A shard is one of a node's broker processes.
 SHARDS_DIR: Final = "shards"
 NODE_DIRS: Final = (MANIFEST_DIR, PARTITIONS_DIR, REMOVED_DIR, QUARANTINE_DIR)
 

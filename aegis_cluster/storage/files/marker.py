@@ -1,4 +1,4 @@
-"""The marker that a shard (broker process) writes after the disk has refused a write or a sync.
+"""The marker that a shard writes after the disk has refused a write or a sync.
 
 The idea: after a failed fsync, the page cache may have bytes that never reach the disk. So a file
 that can be read after a restart is not proof that it is durable. The marker stores what was durable

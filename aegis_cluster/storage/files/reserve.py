@@ -1,10 +1,9 @@
 """A file that reserves disk space, so that a shard can still work when the disk is full.
 
-The idea: free space alone is not a reserve, because other programs use it too. So each shard
-(broker process) keeps a file of zeros. A write that finds no space shortens this file by what it
-needs, and is repeated at once. Space that becomes free goes back into the file, and the disk counts
-as full until the file has its full size again. This also works with a quota, which does not show in
-the free space.
+The idea: free space alone is not a reserve, because other programs use it too. So each shard keeps
+a file of zeros. A write that finds no space shortens this file by what it needs, and is repeated at
+once. Space that becomes free goes back into the file, and the disk counts as full until the file
+has its full size again. This also works with a quota, which does not show in the free space.
 
 The rule it protects: the reserve is not given away before it is needed, because the program that
 has filled the disk would take it.

@@ -3,8 +3,8 @@
 The file has no name and is never synced, so it ends with its process, and its calls reach no
 further than the page cache as a rule. It is divided into slots whose sizes are powers of two.
 
-The rule it protects: data comes back as it was stored, or the shard (broker process) stops. What
-the disk does not take stays in memory.
+The rule it protects: data comes back as it was stored, or the shard stops. What the disk does not
+take stays in memory.
 """
 
 from __future__ import annotations

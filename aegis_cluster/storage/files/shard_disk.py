@@ -212,8 +212,11 @@ class ShardDisk:
                 limit = self.count.limit
                 self.count.measure(1)
                 is_raised = self.count.limit > limit
-                # `relieve` waits briefly for surplus network connections to be closed.
-                if not (is_raised or self._close(CLOSED_AT_ONCE) or self.count.relieve()):
+                if not (
+                    is_raised
+                    or self._close(CLOSED_AT_ONCE)
+                    or self.count.wait_for_closed_connections()
+                ):
                     raise
         return operation()
 

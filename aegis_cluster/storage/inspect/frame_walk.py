@@ -1,4 +1,4 @@
-"""Reads the frames (log entries) of a file that may be damaged, and continues after damaged parts.
+"""Reads the frames of a file that may be damaged, and continues after damaged parts.
 
 The idea: recovery stops at the first damaged frame, because later ones may not be trusted. A person
 who inspects a log, or recovers data from it, also needs the later frames. A frame's CRC covers its

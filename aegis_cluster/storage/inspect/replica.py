@@ -1,8 +1,8 @@
 """Describes the files of one replica, and what recovery would do with them.
 
-A replica's frames (log entries) are in its segments, and the newest also in the write-ahead journal
-of its shard. `proves_all` makes recovery verify the checksum of every frame. In reports, `group` is
-the id of the Raft log, and `watermark` the last index that was ever durable.
+A replica's frames are in its segments, and the newest also in the write-ahead journal of its shard.
+`proves_all` makes recovery verify the checksum of every frame. In reports, `group` is the id of the
+Raft log, and `watermark` the last index that was ever durable.
 """
 
 from __future__ import annotations

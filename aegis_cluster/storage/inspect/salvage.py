@@ -1,9 +1,9 @@
 """Reads all intact batches of one replica, in order, and reports what is missing.
 
-The idea: first, all valid frames (log entries) are listed from the segments, from the shard's
-journal and from the files that recovery of a damaged log has saved. If two have the same index, the
-newer term counts, as in recovery. Then the batches are returned by index, with a report of every
-gap between them. Nothing is written.
+The idea: first, all valid frames are listed from the segments, from the shard's journal and from
+the files that recovery of a damaged log has saved. If two have the same index, the newer term
+counts, as in recovery. Then the batches are returned by index, with a report of every gap between
+them. Nothing is written.
 
 The rule it protects: every batch was once appended here, byte for byte, and every gap between two
 batches is reported with its offsets.
@@ -89,7 +89,6 @@ def _lost_tail(
     replica: LogFiles, hole: Loss | None, expected: int, offset: int | None
 ) -> Loss | None:
     """Return the loss of frames that were once synced here and follow the last readable batch."""
-    # The state in the last checkpoint, unless a snapshot has replaced the log since.
     state = replica.state if replica.journal.reset is None else None
     durable = replica.journal.durable
     if durable >= expected:  # nothing readable follows

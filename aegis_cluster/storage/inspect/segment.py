@@ -1,8 +1,8 @@
 """Describes the content of a segment's file without changing it.
 
-The idea: recovery decides which frames (log entries) count, and repairs the log. Reports read the
-same files and only describe them, damaged or not, frame by frame if requested. They are meant for a
-directory that no node uses. If one does, the end of the report may be slightly out of date.
+The idea: recovery decides which frames count, and repairs the log. Reports read the same files and
+only describe them, damaged or not, frame by frame if requested. They are meant for a directory that
+no node uses. If one does, the end of the report may be slightly out of date.
 """
 
 from __future__ import annotations
@@ -207,7 +207,6 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
 def _batch_of(frame: FrameHeader, data: bytes, position: int) -> BatchHeader | None:
     if frame.kind is not FrameKind.DATA:
         return None
-    # The annotation is metadata between a frame's header and its batch.
     return batch_header(data, position + FRAME_HEADER_BYTES + frame.annotation_size)
 
 

@@ -1,7 +1,7 @@
 """Describes the journals and checkpoints of a stopped node, as recovery assesses them.
 
-A shard's write-ahead journal consists of rounds (group commits). Each checkpoint starts a new
-generation of rounds, and is written to one of two alternating files, the slots.
+A shard's journal consists of rounds (group commits). Each checkpoint starts a new generation of
+rounds, and is written to one of two alternating files, the slots.
 """
 
 from __future__ import annotations
@@ -47,7 +47,6 @@ def read_shards(node_dir: str) -> tuple[list[ShardFiles], list[str]]:
 def describe_shard(files: ShardFiles) -> dict[str, Any]:
     """Return a shard's checkpoints, journals and problems for a report."""
     problems = files.slots.errors + [file_problem.reason for file_problem in files.file_problems]
-    # The marker is a file that records a failed write or sync.
     if files.marker is not None:
         reason = files.marker.reason
         last = files.marker.synced_round

@@ -1,4 +1,1 @@
-"""The shard's journal and checkpoints, which need only one sync for many partitions.
-
-A shard is one of a node's broker processes.
-"""
+"""The shard's journal and checkpoints, which need only one sync for many partitions."""

@@ -61,8 +61,7 @@ class LogState(NamedTuple):
     log_id: LogId
     hard_state: HardState
     durable: LogPoint
-    """The end of the durable frames (log entries) in the segments: index, term, running hash, next
-    offset."""
+    """The end of the durable frames in the segments: index, term, running hash, next offset."""
     first_index: LogIndex
     """The first index of the log. Older segments were dropped on purpose."""
     commit_index: LogIndex

@@ -1,8 +1,8 @@
 """The shard's write-ahead journal, which makes writes to many logs durable with one fdatasync.
 
-A *round* is one group commit, with the new frames (log entries) and Raft hard states of all logs. A
-log's *chain* is the running hash of its frames. A *claim* records that a log's own segment file
-was synced up to an index.
+A *round* is one group commit, with the new frames and Raft hard states of all logs. A log's *chain*
+is the running hash of its frames. A *claim* records that a log's own segment file was synced up to
+an index.
 
 The idea: two preallocated files are used in turn. A *generation* of rounds fills one of them from
 its start. A checkpoint begins the next generation in the other file, and frees the old file when it

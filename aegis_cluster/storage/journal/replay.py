@@ -1,8 +1,8 @@
 """Decides what a shard's journal contributes after a restart, as pure functions.
 
-The write-ahead journal consists of numbered rounds (group commits); each checkpoint starts a new
-generation of them. A round has frames (log entries), truncations ("cuts"), and claims: the durable
-indexes of logs whose segments were synced directly.
+The journal consists of numbered rounds (group commits); each checkpoint starts a new generation of
+them. A round has frames, truncations ("cuts"), and claims: the durable indexes of logs whose
+segments were synced directly.
 
 The idea: rounds continue the checkpoint's number without a gap. The first missing or damaged round
 ends the replay. If no later `synced up to` reaches it, it is a torn tail, whatever follows it on

@@ -6,8 +6,8 @@ because each costs its own sync. Measured on two cores and a virtual disk, p50 o
 of 128 KB takes 0.75 ms through the journal and 0.51 ms directly, four of 256 KB take 2.8 and 1.9
 ms, eight of 64 KB 3.1 and 2.7 ms, sixteen of 64 KB 6.0 and 6.6 ms.
 
-The rule it protects: a log that was truncated since the last checkpoint always uses the
-journal, because only the journal can distinguish its new frames (log entries) from the old ones.
+The rule it protects: a log that was truncated since the last checkpoint always uses the journal,
+because only the journal can distinguish its new frames from the old ones.
 """
 
 from __future__ import annotations

@@ -82,5 +82,5 @@ class PendingSnapshot:
     """The name of the temporary file."""
     snapshot: Snapshot
     """The snapshot without its bulk data, which is passed separately."""
-    installs: int
+    install_count: int
     """The number of replacements of the log before. A snapshot of an older log is useless."""

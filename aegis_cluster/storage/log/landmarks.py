@@ -1,7 +1,7 @@
 """The positions of new terms, log starts and membership changes in a log.
 
-These landmarks are kept in memory, so that finding them reads no frames (log entries). A log start
-is an entry that advances the first readable offset, as Kafka's DeleteRecords does.
+These landmarks are kept in memory, so that finding them reads no frames. A log start is an entry
+that advances the first readable offset, as Kafka's DeleteRecords does.
 """
 
 from __future__ import annotations

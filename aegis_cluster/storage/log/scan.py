@@ -1,4 +1,4 @@
-"""Reads and checks the frames (log entries) in a segment's file.
+"""Reads and checks the frames in a segment's file.
 
 The idea: a scan starts at a point with a known state (a segment's header or an index entry) and
 checks CRC, batch, chain (running hash of the log), index and offset of each frame. So every frame

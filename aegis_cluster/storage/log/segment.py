@@ -1,4 +1,4 @@
-"""One segment of a log: a header and consecutive frames (log entries).
+"""One segment of a log: a header and consecutive frames.
 
 The idea: a segment's header has the state of the log before it (term, next offset, and the chain,
 which is a running hash of all frames). So each file can be checked and read alone, and a log whose

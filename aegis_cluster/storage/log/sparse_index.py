@@ -1,9 +1,9 @@
 """The sparse index of one segment, with the position and state of some of its frames.
 
-The idea: an entry has the position of a frame (log entry) and the state *before* it: the next
-offset, the largest timestamp and the chain (running hash of the log). So a read can start at any
-entry, and a `footer` entry at the end of a sealed segment summarises it. There is an entry for the
-first frame, at fixed distances in bytes, and at each change of term, so `term_at` never scans.
+The idea: an entry has the position of a frame and the state *before* it: the next offset, the
+largest timestamp and the chain (running hash of the log). So a read can start at any entry, and a
+`footer` entry at the end of a sealed segment summarises it. There is an entry for the first frame,
+at fixed distances in bytes, and at each change of term, so `term_at` never scans.
 
 The file is derived data. It is written without a sync while its segment grows, so after a crash any
 part may be missing or old. Each entry's CRC continues the CRC before it, so entries are accepted

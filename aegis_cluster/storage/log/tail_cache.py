@@ -1,8 +1,8 @@
 """Keeps the newest frames of all logs of a shard in memory, with a common size limit.
 
-The idea: followers, consumers and the leader nearly always read frames (log entries) that were just
-written. Frames of all logs are in one queue by age; above the limit, the oldest is removed. A frame
-that is not yet in its segment stays, because it can only be read from memory.
+The idea: followers, consumers and the leader nearly always read frames that were just written.
+Frames of all logs are in one queue by age; above the limit, the oldest is removed. A frame that is
+not yet in its segment stays, because it can only be read from memory.
 """
 
 from __future__ import annotations
@@ -66,7 +66,6 @@ def read_meta(
     time = None
     first = header.index
     if header.kind is DATA:
-        # The annotation is metadata between a frame's header and its batch.
         batch = batch_header(frame, position + FRAME_HEADER_BYTES + header.annotation_size)
         if batch.base_offset != offset or batch.last_offset_delta < 0:
             raise CorruptRecord(

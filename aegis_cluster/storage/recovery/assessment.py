@@ -2,8 +2,8 @@
 
 The idea: checkpoint, journal and damage marker (written after a failed sync) are read first and
 assessed by pure functions (`journal.replay`). Then each log is checked (`recovery.log`). When a
-shard (broker process) starts, `recovery.shard` carries the decisions out; reports on a stopped node
-print them, so the two agree.
+shard starts, `recovery.shard` carries the decisions out; reports on a stopped node print them, so
+the two agree.
 
 The rule it protects: names and journals are synced before they are used. After `kill -9`, they may
 be only in the page cache, and later files that depend on them would be lost with them.
@@ -74,7 +74,7 @@ class LogFiles:
     def decide(self, *, proves_all: bool = False) -> LogRecovery:
         """Assess the log.
 
-        proves_all: read every frame (log entry), including those that the checkpoint covers.
+        proves_all: read every frame, including those that the checkpoint covers.
         """
         directory = self.home.directory
         file_problems = [*self.file_problems]
@@ -85,7 +85,6 @@ class LogFiles:
         except CorruptLog as error:
             self.snapshot = None
             file_problems.append(FileProblem(snapshot_path(directory), 0, str(error)))
-        # An installed snapshot came from another replica, and replaces the whole log.
         if self.snapshot is not None and not self.snapshot.installed:
             # Everything that it covers was durable here when it was saved, which may be later than
             # the last stored watermark.
@@ -153,7 +152,6 @@ class ShardFiles:
         for name in NODE_DIRS:
             disk.sync_dir(f"{node_dir}/{name}")
         disk.sync_dir(self.directory)
-        # The two files between which checkpoints alternate.
         self.slots = CheckpointSlots(disk, self.directory)
         newest = self.slots.load()
         self._states = {state.log_id: state for state in newest.logs} if newest else {}
@@ -212,7 +210,6 @@ class ShardFiles:
 
     def _read_journals(self) -> list[ScannedRound]:
         all_rounds: list[ScannedRound] = []
-        # Each checkpoint starts a new generation of the journal.
         generation = self.checkpoint.generation
         for name in JOURNAL_NAMES:
             path = f"{self.directory}/{name}"

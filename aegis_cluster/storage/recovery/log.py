@@ -1,9 +1,8 @@
-"""Restores one log's segments to the state in checkpoint and journal (the write-ahead log).
+"""Restores one log's segments to the state in checkpoint and journal.
 
-The idea: frames (log entries) that the checkpoint covers are trusted and found with the sparse
-index; only later ones are scanned. There, the journal's frames replace those in the segment, other
-frames are checked one by one, and they are kept as long as their chain (running hash of the log)
-continues.
+The idea: frames that the checkpoint covers are trusted and found with the sparse index; only later
+ones are scanned. There, the journal's frames replace those in the segment, other frames are checked
+one by one, and they are kept as long as their chain (running hash of the log) continues.
 
 The rule it protects: if the readable log ends below the durable watermark, that is damage. It is
 reported, and nothing is cut or deleted. If the log ends at or above the watermark, the rest is a
@@ -127,7 +126,6 @@ class LogRecovery:
         self.asides = [name for name in names if name.endswith(COMPACTING_SUFFIX)]
         named = (parse_segment_name(name) for name in names)
         bases = sorted(base for base in named if base is not None)
-        # A reset: a snapshot has replaced the log since the checkpoint.
         if self._journal.reset is not None:
             self._find_reset(bases, self._journal.reset)
         else:

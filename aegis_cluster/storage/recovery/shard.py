@@ -108,8 +108,7 @@ def _set_aside_journals(disk: Disk, directory: str) -> None:
 
 
 def _at_least(state: HardState, term: Term) -> HardState:
-    """Raise the term to that of the last frame (log entry). This voter has not voted in that
-    term."""
+    """Raise the term to that of the last frame. This voter has not voted in that term."""
     return state if state.term >= term else HardState(term, None)
 
 
@@ -121,7 +120,6 @@ def _frozen(
     if damage is None:
         return None
     old = state or LogState(log.log_id, hard_state, LOG_BEGIN, LogIndex(1), NO_INDEX)
-    # `watermark` is the last index that was durable.
     last = old.last._replace(watermark=max(journal.durable, damage.index))
     return old._replace(hard_state=hard_state, last=last, damage=damage)
 
@@ -169,7 +167,6 @@ def open_journal(shard: ShardFiles, limits: StoreLimits) -> Journal:
     disk.sync_dir(shard.directory)
     journal = Journal(files, sizes, limits.journal_bytes)
     journal.last_round = shard.rounds.round_max
-    # A generation is the rounds between two checkpoints.
     journal.start_generation(shard.rounds.generation_max + 1)
     return journal
 

@@ -1,4 +1,1 @@
-"""The parts of a running `ShardStore`, each with its own state.
-
-A shard is one of a node's broker processes.
-"""
+"""The parts of a running `ShardStore`, each with its own state."""

@@ -1,8 +1,8 @@
 """Syncs the segments from time to time, so that the journal's space can be used again.
 
-The write-ahead journal consists of rounds (group commits). A checkpoint covers all rounds so far,
-starts the journal's next generation, and goes to one of two alternating files, the slots. Its
-ticket lists the disk work for a worker thread.
+The journal consists of rounds (group commits). A checkpoint covers all rounds so far, starts the
+journal's next generation, and goes to one of two alternating files, the slots. Its ticket lists the
+disk work for a worker thread.
 
 The rule it protects: a checkpoint is written after the files that it describes are synced, and
 dropped segments are deleted after that.
@@ -39,7 +39,7 @@ may have a page that the disk has lost, or has never stored."""
 
 @dataclass(slots=True, eq=False)
 class Checkpoints:
-    """The checkpoints of one shard (broker process), one at a time: `begin`, `sync`, `end`."""
+    """The checkpoints of one shard, one at a time: `begin`, `sync`, `end`."""
 
     _disk: ShardDisk
     _node_dir: str
@@ -87,7 +87,7 @@ class Checkpoints:
             return False
         if self._space.is_due(now_ms):
             with self._health.guard("look at the free space"):
-                self._space.look(now_ms)
+                self._space.refresh(now_ms)
         rounds = self._rounds
         logs = self._logs
         # Held writes wait for a truncation to be durable, and are only in the journal.
@@ -96,7 +96,6 @@ class Checkpoints:
         if rounds.blocked or rounds.journal.is_half_full:
             return True
         is_old = self.is_urgent or now_ms - self._ended_ms >= self._interval_ms
-        # Claims are durable indexes that the journal has not recorded yet.
         return is_old and bool(logs.changed or rounds.claims or logs.removed)
 
     def begin(self) -> JournalCheckpoint:
@@ -104,7 +103,6 @@ class Checkpoints:
         self._health.check()
         if self._current is not None or self._rounds.held:
             raise Misuse("a checkpoint begins when it is due")
-        # Writes to the segments what is only in the journal.
         self._rounds.write_behind()
         with self._health.guard("begin a checkpoint"):
             journal = self._rounds.journal

@@ -1,8 +1,4 @@
-"""The logs of a running store, and which of them the next round and checkpoint have to take.
-
-A round is a group commit to the shard's write-ahead journal. A log has frames (its entries), and
-may have runs (SSTables that belong to its snapshot).
-"""
+"""The logs of a running store, and which of them the next round and checkpoint have to take."""
 
 from __future__ import annotations
 
@@ -38,7 +34,7 @@ class StoredLog:
     staged_hard_state: HardState | None = None
     held: deque[tuple[int, LogOp]] = field(default_factory=deque)
     """Operations with their round, which wait until a truncation is durable in the journal."""
-    installs: int = 0
+    install_count: int = 0
     """The number of times the log was replaced since the start."""
     newest_snapshot: PendingSnapshot | None = None
     """The last one that was put in place, unless the log was replaced since."""

@@ -1,8 +1,8 @@
 """Makes the staged work of many logs durable with few syncs.
 
-A round is one such group commit. The work consists of frames (log entries), truncations ("cuts")
-and Raft hard states. The journal is the write-ahead log that the logs share. A log is synced
-*directly* if its frames bypass the journal, and its work is *forced* if it must use the journal.
+A round is one such group commit. The work consists of frames, truncations ("cuts") and Raft hard
+states. A log is synced *directly* if its frames bypass the journal, and its work is *forced* if it
+must use the journal.
 
 The idea: `begin` writes all of it to the journal and to the segments, or only to the segments if
 that is cheaper (`sync_plan`). A small round costs one write for all its logs: their frames go to
@@ -47,7 +47,7 @@ _ITEM_SPACE: Final = item_bytes(_ITEM_BYTES_MAX)
 
 
 class GroupCommitter:
-    """The journal of one shard (broker process), and the rounds that are under way."""
+    """The journal of one shard, and the rounds that are under way."""
 
     def __init__(
         self,

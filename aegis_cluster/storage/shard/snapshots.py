@@ -60,7 +60,7 @@ class Snapshots:
     def begin(
         self, log_id: LogId, index: LogIndex, body: Any, runs: tuple[RunRef, ...] = ()
     ) -> PendingSnapshot:
-        """Prepare a snapshot of the state after the frame (log entry) `index`.
+        """Prepare a snapshot of the state after the frame `index`.
 
         That frame must be durable here. At the next start, a log that ends before its own snapshot
         counts as damaged.
@@ -77,7 +77,9 @@ class Snapshots:
         # It may replace an installed snapshot whose log is not yet replaced, and then requires the
         # same.
         snapshot = Snapshot(point, body, installed=log.is_being_replaced, runs=runs)
-        return PendingSnapshot(log_id, log.directory, TEMPORARY_NAME, snapshot, stored.installs)
+        return PendingSnapshot(
+            log_id, log.directory, TEMPORARY_NAME, snapshot, stored.install_count
+        )
 
     def begin_install(
         self, log_id: LogId, begin: LogPoint, body: Any, runs: tuple[RunRef, ...] = ()
@@ -86,7 +88,7 @@ class Snapshots:
         stored = self._logs.get(log_id)
         snapshot = Snapshot(begin, body, installed=True, runs=runs)
         return PendingSnapshot(
-            log_id, stored.log.directory, INCOMING_NAME, snapshot, stored.installs
+            log_id, stored.log.directory, INCOMING_NAME, snapshot, stored.install_count
         )
 
     def write(self, ticket: PendingSnapshot, slices: Sequence[bytes]) -> bool:
@@ -118,7 +120,7 @@ class Snapshots:
         """Put a written snapshot in place. Returns False if the log was replaced since."""
         with self._health.guard(f"snapshot of log {ticket.log_id}"):
             stored = self._logs.all.get(ticket.log_id)
-            if stored is None or stored.installs != ticket.installs:
+            if stored is None or stored.install_count != ticket.install_count:
                 return False
             stored.runs.keep_also(ticket.snapshot.runs)
             stored.newest_snapshot = ticket
@@ -162,8 +164,11 @@ class Snapshots:
         committed = max(stored.log.begin.index, stored.log.commit_index)
         if begin.index < committed and not rebuild:
             raise Misuse("a snapshot never takes a log back", have=begin.index, group=log_id)
-        invariant(stored.installs == ticket.installs, "one replacement after the other", at=log_id)
-        # Writes to the segments what is only in the journal (the write-ahead log).
+        invariant(
+            stored.install_count == ticket.install_count,
+            "one replacement after the other",
+            at=log_id,
+        )
         self._rounds.write_behind()
         with self._health.guard(f"install log {log_id}"):
             put_in_place(self._disk, ticket.directory, ticket.aside)
@@ -172,7 +177,7 @@ class Snapshots:
                 write_manifest(self._disk, self._node_dir, stored.entry)
         stored.runs.keep_only(ticket.snapshot.runs)
         stored.newest_snapshot = None
-        stored.installs += 1
+        stored.install_count += 1
         stored.frozen = stored.state()  # the old segments stay until the reset is in the journal
         stored.staged.append(stored.log.stage_reset(begin))
         stored.log.commit_index = begin.index

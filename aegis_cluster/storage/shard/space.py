@@ -50,7 +50,7 @@ class DiskSpace:
         return is_half or not self.has_space_for(self.coordinator_space // 2)
 
     @property
-    def takes_deletions(self) -> bool:
+    def has_space_for_deletions(self) -> bool:
         """Whether a quarter of the reserve is left. The rest is for metadata and for a start."""
         return 4 * self._reserve.left >= self._limits.reserve_bytes
 
@@ -90,16 +90,16 @@ class DiskSpace:
             self._reserve.grow(self._measure())
 
     def is_due(self, now_ms: int) -> bool:
-        """Whether it is time to `look`."""
+        """Whether it is time to `refresh`."""
         checked_ms = self._checked_ms
         return checked_ms is None or now_ms - checked_ms >= self._limits.checkpoint_interval_ms
 
-    def look(self, now_ms: int) -> None:
+    def refresh(self, now_ms: int) -> None:
         """Measure the free space and the free descriptors. Raises `OSError`."""
         self.free_bytes = self._measure()
         if self._reserve.update(self.free_bytes):
             self.free_bytes = self._measure()
-        self._disk.count.look()
+        self._disk.count.maybe_measure()
         self._disk.trim()
         self._full_checks = self._full_checks + 1 if self.is_full else 0
         self._checked_ms = now_ms

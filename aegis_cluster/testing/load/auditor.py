@@ -36,7 +36,6 @@ class Auditor(Client):
         self._record = record
         super().__init__(**rest)
 
-    # `Client` runs this in a simulated process, with a client of the cluster (the engine).
     async def work(self, engine: StreamingEngine) -> None:
         topics = list(dict.fromkeys(source.topic for source in self._positions))
         config = SubscribeConfig(start=Offset.EARLIEST)
@@ -102,7 +101,6 @@ class LastReader(Client):
             for message in await engine.history_after(topic, EPOCH, timeout=READ_S):
                 source = TopicPartition(topic, message.partition)
                 rows[source].append((message.offset, key_of(message), message.payload))
-            # `final` has the committed output, which the checks compare with the orders.
             into = self._record.inputs if topic == self._inputs else self._record.final
             into.update(rows)
             self.left.remove(topic)

@@ -1,7 +1,7 @@
 """A simulated CDC workload: programs write to a SQLite file, and connectors capture its changes.
 
-The changes go to a topic (the feed), which a mirror applies to a second file. `keep` runs a process
-and restarts it after faults, until these end (`have_faults_ended`). With `leave_requests`, a
+The changes go to a topic, which a mirror applies to a second file. `keep` runs a process and
+restarts it after faults, until these end (`have_faults_ended`). With `leave_requests`, a
 connector's last requests may arrive after its death.
 
 The rule it protects: whichever process dies, the feed has every change once and in order. So the

@@ -1,7 +1,7 @@
 """Clients of a simulated cluster: they use the real client code, and record calls and results.
 
-The idea: each client is a process with its own connection (engine), and makes the public calls that
-a program would make: publish, read, ask for offsets. Everything goes into the `History`.
+The idea: each client is a process with its own connection, and makes the public calls that a
+program would make: publish, read, ask for offsets. Everything goes into the `History`.
 
 The rule it protects: a client records only what those calls have reported.
 """
@@ -80,7 +80,6 @@ class Client:
         topic: LoadTopic,
     ) -> None:
         self.number = number
-        # A program is a simulated process with its own event loop.
         self.program = programs.new(f"client-{number}")
         self._scheduler = scheduler
         self._bootstrap = bootstrap
@@ -230,7 +229,6 @@ class ReadingClient(Client):
         start = error.details["log_start"]
         offset = self.positions[partition]
         if start > offset:
-            # `Gone` records that retention has deleted the reader's position.
             self._history.gone.append(Gone(self.number, partition, offset, start))
             self.positions[partition] = start
             await subscriber.seek(partition, start)

@@ -53,7 +53,6 @@ class ClosingWorkload(Workload):
         """Send some messages and close the engine; return those that are not stored."""
         sent: dict[int, Pending] = {}
         try:
-            # An engine is a client of the cluster; closing it closes its producers.
             async with self.engine() as engine:
                 producer = engine.producer()
                 for _ in range(self.rng.randint(1, SENT_MAX)):

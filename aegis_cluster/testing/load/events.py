@@ -5,11 +5,7 @@ knows every event of the stream, and which of them are hidden. All others must b
 every replica, byte for byte, even after scavenging.
 
 The rule it protects: the check reads only frames, and does not ask the cluster which events are
-hidden.
-
-Events are hidden by a deletion or by a stream's limit, and scavenging then removes them from disk.
-A frame is a log entry, whose annotation names the streams and versions of its events.
-"""
+hidden."""
 
 from __future__ import annotations
 

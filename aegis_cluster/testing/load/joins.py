@@ -50,7 +50,6 @@ class Joins(Workload):
 
     fault_kinds: tuple[str, ...] = ("pause", "close", "kill", "kill", "replace")
     has_files = True
-    # Records that have waited for the join are processed three at a time.
     knobs = ((task, "STREAM_RELEASE_RECORDS", 3),)
 
     async def prepare(self, engine: StreamingEngine) -> None:

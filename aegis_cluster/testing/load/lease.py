@@ -46,7 +46,6 @@ class Holder(Producer):
         if self._lease.producer_id is None:
             number = await engine.cluster.new_producer_id(engine.deadline(None))
             self._lease.producer_id = self._lease.producer_id or number
-        # The sender behind the client's `publish`, which puts the id and epoch into each batch.
         sender = engine._own_producer()._accumulator_now().sender  # noqa: SLF001
         sender.first_epoch = self._token * EPOCHS_PER_TOKEN
         sender.producer_id = self._lease.producer_id

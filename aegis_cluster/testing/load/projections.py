@@ -4,8 +4,8 @@ The rule it protects: streams have no gaps. An append is stored once and whole, 
 was acknowledged to its writer. A follower gets each event once and in order, from any position. A
 projection has the state that a plain pass over the streams gives.
 
-In this simulated workload, `keep` runs a function in a process with its own cluster client
-(engine), and restarts the process after faults until the function returns.
+In this simulated workload, `keep` runs a function in a process with its own cluster client, and
+restarts the process after faults until the function returns.
 """
 
 from __future__ import annotations
@@ -144,8 +144,6 @@ class Projections(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        # `running_programs` and `replaced` name the processes that still run, the latter beside a
-        # successor.
         await self.until(
             lambda: (
                 not any(

@@ -1,7 +1,7 @@
 """A simulated workload for a queue (a persistent subscription), with some very slow jobs.
 
-A job's lock is its visibility timeout, and a parked job is set aside until a replay. `keep` runs
-a function in a process with its own cluster client (engine), and restarts the process after faults.
+A job's lock is its visibility timeout, and a parked job is set aside until a replay. `keep` runs a
+function in a process with its own cluster client, and restarts the process after faults.
 
 The rule it protects: an acknowledged job is not delivered again, any other one is delivered until
 it is handled, and no job is parked that no program has seen. Without faults, every job is delivered

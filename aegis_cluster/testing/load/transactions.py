@@ -157,7 +157,6 @@ class TransactionRun:
         load = self.load
         record = self.record
         self._active = True
-        # The isolation checks treat these partitions as append-only lists.
         record.lists = set(self._partitions(ACCOUNTS))
         record.compacted = set(self._partitions(BALANCES))
         record.one_writer_at_a_time = load.inputs == 1 and not load.tellers
@@ -229,7 +228,6 @@ class TransactionRun:
         """Whether the group has committed the position after every order."""
         at = self._watcher.positions
         ends = self._watcher.ends
-        # A write is `settled` once it has an outcome.
         return (
             settled(self.orders.writes)
             and len(ends) == self.load.inputs

@@ -66,7 +66,6 @@ class OrderHandler(TransactionalClient):
             return
         transaction = self.new_transaction()
         if self._rng.random() < 0.7:
-            # Reads a whole account within the transaction, for the isolation checks.
             await self.poll(transaction, engine, accounts)
         thinks = not self.hurries and self._rng.random() < 0.3
         think_s = self._rng.randrange(self._think_us) / SECOND if thinks else 0.0

@@ -115,7 +115,7 @@ class Workload:
         return StreamingEngine.connect(self.bootstrap, config=StreamingConfig(), **options)
 
     def keep(self, name: str, work: Work) -> None:
-        """Run `work` as `keep_running` does, with a cluster client (engine) of its own."""
+        """Run `work` as `keep_running` does, with a cluster client of its own."""
         self.keep_running(name, partial(self._with_engine, work))
 
     async def _with_engine(self, work: Work) -> None:
@@ -166,7 +166,7 @@ class Workload:
         try:
             await work()
         except ends:
-            self._scheduler.after(RESTART_US, self._again, name, program)
+            self._scheduler.after(RESTART_US, self._restart, name, program)
             return
         except Exception as error:  # noqa: BLE001 - any error is a finding of this run
             self.report_violation(f"{name} has ended by {type(error).__name__}: {error}")
@@ -174,7 +174,7 @@ class Workload:
         if process is not None and process.program is program:  # else it was replaced
             del self._lives[name]
 
-    def _again(self, name: str, ended: Program) -> None:
+    def _restart(self, name: str, ended: Program) -> None:
         """Start the work of an ended process again, unless it was replaced or the run is over."""
         ended.kill()
         process = self._lives.get(name)
@@ -218,7 +218,7 @@ class Workload:
     def _disturb(self, name: str, process: WorkloadProcess, kind: str) -> None:
         if kind == "kill":
             process.program.kill()
-            self._scheduler.after(RESTART_US, self._again, name, process.program)
+            self._scheduler.after(RESTART_US, self._restart, name, process.program)
         elif kind == "close":
             process.program.loop.call_soon(process.task.cancel)
         else:

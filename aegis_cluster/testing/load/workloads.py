@@ -1,7 +1,4 @@
-"""The simulator's workloads by name: programs that run under faults and check their results.
-
-A run's plan chooses among them, by `Plan.workloads`.
-"""
+"""The simulator's workloads by name: programs that run under faults and check their results."""
 
 from __future__ import annotations
 

@@ -128,7 +128,6 @@ class ChaosRun:
 
     def _warn_of_few_replicas(self) -> None:
         topics = self._engine.cluster.metadata.topics
-        # Listed topics are those of applications, not internal ones.
         fragile = [
             name
             for name, info in sorted(topics.items())

@@ -54,7 +54,6 @@ class ScratchWorkload:
         """The name of the topic and of the group."""
         self.problems: list[str] = []
         self._engine = engine
-        # One key for each partition, which routes a record there.
         self._keys = keys_for(partitions)
         self._interval_s = max(INTERVAL_S, seconds * partitions / RECORDS_MAX)
         self._history = History()

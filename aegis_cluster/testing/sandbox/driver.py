@@ -75,9 +75,9 @@ class Driver:
         try:
             async with asyncio.timeout(self.timeout_s) as limit:
                 before = None
-                # `public_ends` are the end offsets of the application's topics. Windows that only
-                # wait for an idle timeout are closed next, which may write more records.
-                while before != (ends := (await self._until_idle()).public_ends):
+                # Windows that only wait for an idle timeout are closed next, which may write more
+                # records.
+                while before != (ends := (await self._until_idle()).user_topic_ends):
                     await self._in_engines(engine_state.pass_event_time)
                     before = ends
         except TimeoutError:
@@ -106,8 +106,6 @@ class Driver:
 
     async def _round(self, before: node_state.NodeState) -> list[str]:
         """Return the names of all that is busy."""
-        # An engine is one of the application's clients. Its background work consumes the `served`
-        # queues, and the test itself consumes the `polled` ones.
         engines = await self._in_engines(engine_state.state_of, before.ends)
         node = await self._in_node(node_state.state_of)
         self._due_ms = min([node.due_ms, *(engine.due_ms for engine in engines)])
@@ -145,7 +143,6 @@ class Driver:
     ) -> list[T]:
         results = []
         for session in self.observer.sessions():
-            # `work` is the session's background work, and `users` are its open consumers.
             if session.home is not None and (session.work or session.users):
                 future = asyncio.run_coroutine_threadsafe(call(session, *given), session.home.loop)
                 results.append(await asyncio.wrap_future(future))

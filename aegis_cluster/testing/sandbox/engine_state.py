@@ -1,8 +1,4 @@
-"""Finds out what the background work of one client (engine) has left to do, on its event loop.
-
-The test sandbox uses it to wait until an application is idle. `session.users` has the client's open
-consumers, each with the name of the background function that opened it, if one did.
-"""
+"""Finds out what the background work of one client has left to do, on its event loop."""
 
 from __future__ import annotations
 
@@ -44,7 +40,6 @@ async def state_of(session: Session, ends: Mapping[TopicPartition, int]) -> Engi
             state.busy.append(work.label)
         state.due_ms = min(state.due_ms, work.due_in_ms())
     for user, function in list(session.users.items()):
-        # A queue's consumer has a `runner` if it calls a handler for each message.
         if isinstance(user, PersistentSubscription):
             (state.served if user.runner or function else state.polled).add((user.topic, user.name))
             if user.runner and user.runner.is_busy:  # a handler may go on after its `ack`

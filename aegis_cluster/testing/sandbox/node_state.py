@@ -1,9 +1,5 @@
 """Reads the pending work of a test sandbox's node, and shortens its delays.
 
-The functions run on the thread of the node's broker loop (its `Shard`). `shard.later` schedules
-delayed messages, and `shard.subscriptions` coordinates queues, each of which has its in-memory
-state in a `LiveSubscription`.
-
 The rule it protects: no clock is set, so retention, sessions, locks and leases notice nothing. And
 no request does this, so it cannot happen to a node in production.
 """
@@ -28,20 +24,19 @@ class NodeState:
     """The pending work of a node.
 
     ends: those of the partitions with an application's records.
-    public_ends: the same without the topics of processors.
+    user_topic_ends: the same without the topics of processors.
     queues: whether each one with consumers is idle, by topic and name.
     due_ms: the time until the next delay ends; 0 while delayed messages are under way.
     """
 
     ends: dict[TopicPartition, int] = field(default_factory=dict)
-    public_ends: dict[TopicPartition, int] = field(default_factory=dict)
+    user_topic_ends: dict[TopicPartition, int] = field(default_factory=dict)
     queues: dict[tuple[str, str], bool] = field(default_factory=dict)
     due_ms: float = math.inf
 
 
 def state_of(shard: Shard) -> NodeState:
     state = NodeState()
-    # `shard.table` is the cluster's metadata.
     for topic in shard.table.topics.values():
         is_public = topic.role is topic_roles.USER
         if is_public or topic.name.endswith(".repartition"):
@@ -50,24 +45,21 @@ def state_of(shard: Shard) -> NodeState:
                 name = TopicPartition(topic.name, number)
                 state.ends[name] = partition.high_watermark if partition else 0
                 if is_public:
-                    state.public_ends |= {name: state.ends[name]}
+                    state.user_topic_ends |= {name: state.ends[name]}
     waits = []
     for scheduler in shard.later:
         waits.append(scheduler.idle_in_ms())
         if waits[-1] == 0:
             scheduler.tick(shard.env.now_ms)
     for coordinator in shard.subscriptions:
-        # The outbox has delayed messages that the coordinator has yet to publish.
         if coordinator.state_machine.table.outbox:
             waits += [0]
-        # Each manager has a table of task states and results, which expire when it is flushed.
         for manager in coordinator.managers.values():
             manager.flush_ms = 0
             if manager.table.rows:
                 waits += [0]
         for key, live in coordinator.live.items():
             waits.append(live.dispatcher.idle_in_ms(live.now_ms))
-            # A queue is an orphan if its topic has been deleted.
             if live.consumers:
                 state.queues[key.topic, key.name] = _is_idle(
                     live, state
@@ -88,14 +80,11 @@ def skip(shard: Shard, ms: int) -> None:
 
 
 def _is_idle(live: LiveSubscription, state: NodeState) -> bool:
-    # The dispatcher delivers a queue's messages. `held` counts those that consumers have locked,
-    # `dead_letters` those still to be written as such, and `scan` tracks how far each log is read.
     dispatcher = live.dispatcher
     queue = live.dispatcher.queue
     topic = live.state.key.topic
     # Messages may wait behind a retry with their key.
     is_ready = queue.has_ready if isinstance(queue, KeyQueues) else len(queue)
-    # A queue with task states or limits has a dispatcher that applies these.
     if live.tasks is not None:
         is_ready = live.tasks.can_deliver
     if live.state.rules.paused:

@@ -66,7 +66,6 @@ class Sandbox:
             # freezegun would stop the timers of the application's event loops, and all their work.
             stack.enter_context(patch("asyncio.BaseEventLoop.time", lambda _: system.monotonic()))
             self._start_node(stack)
-            # `call` runs a function on the thread of the node's broker (its shard).
             self._observer = SandboxState(
                 self._node.call(lambda shard: shard.context.cluster_id).result()
             )
@@ -74,7 +73,6 @@ class Sandbox:
             stack.callback(ACTIVE_SANDBOXES.remove, self._observer)
             stack.callback(_point_to, os.environ.get(BOOTSTRAP_VARIABLE))
             _point_to(self.bootstrap)
-            # Clients (engines) that `connect()` has opened without an address, before the sandbox.
             self._opened_before = [
                 open_engine for open_engine in list(DEFAULT_ADDRESS_SESSIONS) if open_engine.is_open
             ]
@@ -99,7 +97,6 @@ class Sandbox:
             listens_also=endpoints,
         )
         stack.enter_context(closing(self._node)).start()
-        # Lets `connect()` with the directory's path reach this node.
         stack.enter_context(served(data, endpoints))
 
     def run_until_idle(
@@ -131,8 +128,6 @@ class Sandbox:
         """
         drive = self._prepared(time, jump, allow_failures, timeout)
         for session in self._observer.sessions():
-            # A client's session runs its background `work` and its consumers (`users`) on its
-            # `home` loop.
             is_here = (
                 session.home is not None and session.home.loop is python_internals.running_loop()
             )

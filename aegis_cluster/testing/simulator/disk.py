@@ -199,9 +199,7 @@ class SimulatedDisk:
         self.open_files_max: int | None = None
         """The limit for the open files of each process; None for no limit."""
         self.user: int | None = None
-        """The number of the worker process (shard) that uses the disk now; None for the node's own
-        process.
-        """
+        """The number of the shard that uses the disk now; None for the node's own process."""
         self.open_files: defaultdict[int | None, WeakKeyDictionary[SimulatedFile, str]]
         self.open_files = defaultdict(WeakKeyDictionary)
         """The open files of each process, with the paths under which they were opened."""

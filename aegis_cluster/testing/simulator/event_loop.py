@@ -6,10 +6,7 @@ alone decides the order of callbacks. A blocking call such as `time.sleep` delay
 of its own loop.
 
 The rule it protects: nothing waits for the outside world. Methods that need a real descriptor,
-signal or process raise `Misuse` with a sentence that names the method.
-
-A `Program` is a simulated process, and its `surroundings` supply its clocks.
-"""
+signal or process raise `Misuse` with a sentence that names the method."""
 
 from __future__ import annotations
 

@@ -4,11 +4,7 @@ The idea: each kind of fault is a method of the same name, which also plans the 
 (restart, mend, resume). So the cluster recovers between faults, unless they happen to overlap.
 
 The rule it protects: no fault takes away what a correct cluster needs. Disks lose only unsynced
-data, unless a kind of fault says otherwise.
-
-A shard is a worker process of a node, and its journal is its write-ahead log. Settled data was
-durable at the last checkpoint.
-"""
+data, unless a kind of fault says otherwise."""
 
 from __future__ import annotations
 
@@ -79,22 +75,21 @@ class FaultScheduler:
             node.disk.forget_faults()
             node.disk.capacity = None
             node.end_hang()
-            # The share of this machine's syncs that are slow.
             node.traits.sync_slow = 0.0
             if index in dead:
                 node.restart_after_us = _never
                 node.kill("stays down for a while")
                 node.held_down = True
             else:
-                self._mend_node(node)
+                self._restart_node(node)
 
     def revive(self) -> None:
         """Start the nodes that `heal` left dead."""
         for node in self._nodes:
             node.held_down = False
-            self._mend_node(node)
+            self._restart_node(node)
 
-    def _mend_node(self, node: SimulatedNode) -> None:
+    def _restart_node(self, node: SimulatedNode) -> None:
         node.restart_after_us = _soon
         node.resume()
         if not node.up:

@@ -1,8 +1,8 @@
 """The gateways of a simulated node: the real ones for Kafka's protocol and for HTTP.
 
-The idea: a gateway is a simulated process (a `Program`) on its node's machine, beside the broker
-processes (shards), so it meets the same network partitions. Its process begins with its first
-connection, and a run without such clients pays nothing for it.
+The idea: a gateway is a simulated process (a `Program`) on its node's machine, beside the shards,
+so it meets the same network partitions. Its process begins with its first connection, and a run
+without such clients pays nothing for it.
 
 The rule it protects: a gateway ends and pauses with its node, and remembers nothing afterwards.
 """
@@ -154,7 +154,6 @@ def _http(given: GatewayArguments) -> Factory:
     from aegis_cluster.http.server import HttpConnection, HttpGateway, session_of
     from aegis_cluster.schemas.examiner import SchemaJobRunner, in_this_process
 
-    # Checks schemas for the registry, here without a child process.
     schema_runner = SchemaJobRunner(in_this_process)
     state = ServerState()
     config = HttpGateway(session_of(given), given, schema_runner).configured(given.advertised.host)

@@ -31,7 +31,7 @@ LOOK_US: Final = SILENT_MS * MS // 2
 """The interval at which the other end is checked."""
 NODES_MAX: Final = 40
 SHARDS_MAX: Final = 10
-"""The most worker processes of a node, each of which has its own endpoints."""
+"""The most shards of a node, each of which has its own endpoints."""
 
 ADDRESSES: Final = {
     endpoint(*Machine.address_of(node), shard): (Port(node, shard), listener)
@@ -74,7 +74,6 @@ class SimulatedSocket:
         self._inbox: deque[list[WireBuffer]] = deque()
         self._heard_us = 0
         """The time of the last sign of life from the other end."""
-        # The program, a simulated process, calls this when it is killed.
         self._program.at_end[self] = self.close
         host = host_of(endpoint) or FIRST_HOST
         port, listener = ADDRESSES.get(endpoint.replace(host, FIRST_HOST), NOWHERE)

@@ -90,7 +90,9 @@ class Machine:
         self._powers = 0
         """The number of power losses."""
 
-    def guarded(self, shard: int | None, call: Callable[..., None], *arguments: Any) -> None:
+    def run_catching_crash(
+        self, shard: int | None, call: Callable[..., None], *arguments: Any
+    ) -> None:
         """Run a part of a shard's process (or of the node, if shard is None), and end the process
         if that fails."""
         raise NotImplementedError
@@ -110,7 +112,6 @@ class Machine:
             ),
             steady_ms=lambda: self.scheduler.now_us // MS,
             boot=f"machine {self.number}, power {self._powers}",
-            # Whether NTP has set the time of day.
             is_kept_right=lambda: self.traits.wall_offset_ms == 0,
         )
 

@@ -1,9 +1,9 @@
 """A network in memory that can lose, delay, repeat and reorder messages, and cut hosts off.
 
-The idea: to broker processes (shards) and clients it looks like ZeroMQ. A client has one connection
-for each dial, learns when it is up and when it breaks, and drops it then; a server knows the origin
-of each request and can reply to it. Below that, everything may go wrong. A cut loses the messages
-of one direction silently, and breaks connections only after a while. A process that ends resets its
+The idea: to shards and clients it looks like ZeroMQ. A client has one connection for each dial,
+learns when it is up and when it breaks, and drops it then; a server knows the origin of each
+request and can reply to it. Below that, everything may go wrong. A cut loses the messages of one
+direction silently, and breaks connections only after a while. A process that ends resets its
 connections at once; a machine that dies resets none.
 
 The rule it protects: all random decisions come from the generator that it was given.
@@ -72,7 +72,6 @@ class Host(Protocol):
     def boot(self) -> int:
         """The number of the process's start; connections end with it."""
 
-    # A shard has separate listening sockets for its peers, for records and for control requests.
     def requested(
         self, listener: Listener, origin: bytes, message: Sequence[WireBuffer]
     ) -> None: ...

@@ -4,10 +4,9 @@ A node starts like a real one: it prepares its directory for the number of shard
 each shard's process. A shard that ends alone is restarted alone, as the supervisor does; a power
 loss ends all of them.
 
-A shard is a worker process that holds partitions, and a turn is one iteration of its loop.
-`settled` and `older` are copies of the synced segments, for faults that corrupt them. A disk has
-"gone back" if it was rolled back to an old copy. A member is a node's identity in Raft: its id and
-the incarnation of its data directory.
+A turn is one iteration of a shard's loop. `settled` and `older` are copies of the synced segments,
+for faults that corrupt them. A disk has "gone back" if it was rolled back to an old copy. A member
+is a node's identity in Raft: its id and the incarnation of its data directory.
 """
 
 from __future__ import annotations
@@ -51,7 +50,6 @@ class DiskCopy(NamedTuple):
 
     disk: SimulatedDisk
     member: Member
-    # The nodes' addresses, as stored in the data directory.
     book: AddressBook | None
     has_gone_back: bool
 
@@ -126,7 +124,7 @@ class SimulatedNode(Machine):
             return
         self.up = True
         self.paused = False
-        self.guarded(None, self._prepare)
+        self.run_catching_crash(None, self._prepare)
         for number in range(self.shards):
             if self.up:  # the power may go while another shard recovers
                 self._start_process(number)
@@ -288,7 +286,9 @@ class SimulatedNode(Machine):
         for process in self._processes:
             process.stall(time_us)
 
-    def guarded(self, shard: int | None, call: Callable[..., None], *arguments: Any) -> None:
+    def run_catching_crash(
+        self, shard: int | None, call: Callable[..., None], *arguments: Any
+    ) -> None:
         """Run a call, and turn a simulated crash or a failure of storage into the end of its
         process."""
         self.disk.user = shard

@@ -46,7 +46,6 @@ class Operations:
         """All topics, internal ones included, as the controller knows them or knew them last."""
         controller = self.controller()
         if controller is not None:
-            # `table` is the cluster's metadata.
             self._known = dict(controller.table.topics)
         return self._known
 
@@ -74,7 +73,7 @@ class Operations:
         return max(serving, key=lambda partition: partition.replica.term, default=None)
 
     def controller(self) -> Shard | None:
-        """The broker process (shard) that leads the metadata log."""
+        """The shard that leads the metadata log."""
         leader = self.leader(METADATA_LOG)
         for node in self._nodes:
             for shard in node.running():

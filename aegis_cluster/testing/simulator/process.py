@@ -1,4 +1,4 @@
-"""One worker process (shard) of a simulated node.
+"""One shard of a simulated node.
 
 The idea: it is a real `broker.Shard` over a real `ShardStore`, driven in the order of
 `broker.loop`: finished disk work, peers, links, clients, step, write. The work of helper threads
@@ -6,11 +6,7 @@ takes virtual time here: a sync happens at one event, its result arrives at a la
 anything may happen between them, even a crash.
 
 The rule it protects: nothing of an ended process continues. Every event has the number (`boot`) of
-the start that it belongs to.
-
-A turn is one iteration of the shard's loop, and a round is one group commit to its write-ahead log
-(journal). Settled segments are covered by a checkpoint, so that faults may corrupt them.
-"""
+the start that it belongs to."""
 
 from __future__ import annotations
 
@@ -124,8 +120,7 @@ class SimulatedProcess:
         self._links = {}
         self._reads = deque()
         self._syncing = self._checkpointing = self._turn_planned = self._is_stuck = False
-        # `guarded` turns a simulated crash or a storage failure into the end of the process.
-        self.node.guarded(self.number, self._open_shard)
+        self.node.run_catching_crash(self.number, self._open_shard)
         self._plan_tick()
 
     def _open_shard(self) -> None:
@@ -141,7 +136,6 @@ class SimulatedProcess:
             clock=node.clock(),
             now_ms=node.now_ms,
             supervisor=node.supervisor,
-            # Callbacks that store the cluster's format release and the nodes' addresses.
             note_release=node.note_release,
             store_book=node.store_book,
         )
@@ -208,7 +202,7 @@ class SimulatedProcess:
         self._turn_planned = False
         if self.paused:
             return
-        self.node.guarded(self.number, self._handle_inbox)
+        self.node.run_catching_crash(self.number, self._handle_inbox)
         if self.up and self._on_turn is not None:
             self._on_turn(self.node, self)
 
@@ -350,7 +344,9 @@ class SimulatedProcess:
         if self.paused:
             self._scheduler.after(10 * MS, self._in_thread, boot, work, *arguments)
             return
-        self.node.guarded(self.number, self.node.run_job, self, partial(work, *arguments))
+        self.node.run_catching_crash(
+            self.number, self.node.run_job, self, partial(work, *arguments)
+        )
 
     @property
     def holds_lock(self) -> bool:
@@ -399,7 +395,7 @@ class SimulatedProcess:
     def unsent_total(self) -> int:
         return 0
 
-    def read_later(self, job: Callable[[], T], done: Callable[[T], None]) -> None:
+    def run_in_thread(self, job: Callable[[], T], done: Callable[[T], None]) -> None:
         """Read in the helper thread, which handles one read after the other."""
         now_us = self._scheduler.now_us
         self._reads_until_us = max(now_us, self._reads_until_us) + READ_US
@@ -410,7 +406,7 @@ class SimulatedProcess:
         self, job: CompactionJob, done: Callable[[CompactionResult | None], None]
     ) -> None:
         store = self._running.store
-        self.read_later(lambda: compact_here(store, job), done)
+        self.run_in_thread(lambda: compact_here(store, job), done)
 
     def _read(self, job: Callable[[], T], done: Callable[[T], None]) -> None:
         self._reads.append((job, done))

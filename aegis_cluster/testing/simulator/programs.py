@@ -79,10 +79,8 @@ class Programs:
             (link, "PlainSocket", SimulatedSocket),
             (cluster, "new_context", NoContext),
             (background, "LoopThread", SimulatedLoopThread),
-            # The process-wide set that tracks open producers whose sends nobody awaits.
             (losses, "_SENDING", set()),
             (handlers.Threads, "submit", lambda _, work: started_in_thread(work)),
-            # Workers look here for threads and child processes that a handler has left running.
             (leftovers, "activities", dict),
             (leftovers, "descendants", list),
             (process_end, "watch", lambda _: None),

@@ -1,7 +1,7 @@
 """Compares the files of a compacted topic's replicas with everything that was ever committed.
 
 The idea: whatever compaction has removed on a replica, a reader of committed records must get the
-same last value for each key there as from the log entries (frames) that were first applied.
+same last value for each key there as from the frames that were first applied.
 """
 
 from __future__ import annotations

@@ -79,8 +79,7 @@ class ThreadPreemption:
         if job.process.paused and job.lives:
             self._scheduler.after(10 * MS, self._wake, job)
         else:
-            # `guarded` turns a simulated crash or a storage failure into the end of the process.
-            node.guarded(job.process.number, self._continue, job)
+            node.run_catching_crash(job.process.number, self._continue, job)
 
     def end(self) -> None:
         """End all interrupted jobs, since the run is over."""

@@ -1,6 +1,6 @@
 """Checks each simulated replica after every iteration (turn) of its process's loop.
 
-A frame is a log entry, and its `chain` is a hash chained over the log. A node with `keeps_settled`
+ A node with `keeps_settled`
 is one whose synced data the faults may corrupt, so some checks skip it.
 
 The idea: it checks Raft's guarantees (figure 3 of the paper) over all replicas at once. A term has
@@ -156,17 +156,16 @@ class ReplicaWatch:
             for key in [key for key in known if key[0].node == node.number]:
                 del known[key]
 
-    def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
+    def check_turn(self, node: SimulatedNode, process: SimulatedProcess) -> None:
         """Check everything that the last turn of a process may have changed."""
         # Meanwhile, disk operations are not counted and do not fail.
         node.disk.inspected = True
         try:
-            self._look(node, process)
+            self._check_process(node, process)
         finally:
             node.disk.inspected = False
 
-    def _look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
-        # The shard is the broker in the process; there is none while the process is down.
+    def _check_process(self, node: SimulatedNode, process: SimulatedProcess) -> None:
         if process.shard is None:
             return
         states = self._states.setdefault((node.number, process.boot), {})

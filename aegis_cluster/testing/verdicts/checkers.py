@@ -36,7 +36,6 @@ def _observed(history: History) -> Iterator[tuple[int, int, bytes, str]]:
                 yield write.partition, write.base_offset + index, value, who
     for read in history.reads:
         yield read.partition, read.offset, read.value, f"reader {read.reader}"
-    # `final` has each partition's records, as read after all faults have ended.
     for partition, records in history.final.items():
         for offset, value in records:
             yield partition, offset, value, "the last read"
@@ -145,7 +144,7 @@ def torn_batch(history: History) -> Iterator[str]:
 def poll_skip(history: History) -> Iterator[str]:
     """A reader gets every offset in order, except those before the present log start."""
     last: dict[tuple[int, int], int] = {}
-    # `gone` lists the reads before the log start, after which the reader went on at that start.
+    # After a read before the log start, a reader goes on at that start.
     onward = {(gone.reader, gone.partition, gone.offset): gone.start for gone in history.gone}
     for read in history.reads:
         key = (read.reader, read.partition)

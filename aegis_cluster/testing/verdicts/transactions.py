@@ -48,7 +48,6 @@ def _observed(history: TransactionHistory) -> Iterator[tuple[TopicPartition, byt
         for poll in transaction.polls:
             for value in poll.values:
                 yield poll.partition, value, _name(transaction)
-    # `final` has each partition's committed records, as read after all faults have ended.
     for partition, rows in history.final.items():
         for _, _, value in rows:
             yield partition, value, FINAL
@@ -268,7 +267,6 @@ def latest_of_key(history: TransactionHistory) -> Iterator[str]:
 def isolation(history: TransactionHistory) -> Iterator[str]:
     """The reads of transactions have none of Adya's anomalies G1a, G1b and G1c, nor G0 if one
     transaction writes at a time."""
-    # `lists` are the partitions that transactions read whole, as append-only lists.
     orders: dict[Hashable, list[Hashable]] = {
         partition: [value for _, _, value in rows]
         for partition, rows in history.final.items()

@@ -1,8 +1,8 @@
 """The requests of a backup; see docs/internals/design/backups.md. A token identifies one run.
 
 A backup copies all logs up to one consistent point, the *cut*. It pins the logs of each shard
-(broker process) against deletion, holds them briefly to take the cut, and then reads their state
-snapshots and their frames (Raft log entries). Bulk data follows a reply's fields as a raw part.
+against deletion, holds them briefly to take the cut, and then reads their state snapshots and their
+frames. Bulk data follows a reply's fields as a raw part.
 """
 
 from typing import Annotated, Final

@@ -1,8 +1,8 @@
 """Requests about streams of events.
 
-Events travel after a message's fields as raw parts: record batches in a request, frames (Raft log
-entries) in a reply. A *stamp* is a hybrid logical timestamp that orders appends across partitions,
-and a fingerprint identifies the last frame that a reader has seen.
+Events travel after a message's fields as raw parts: record batches in a request, frames in a reply.
+A *stamp* is a hybrid logical timestamp that orders appends across partitions, and a fingerprint
+identifies the last frame that a reader has seen.
 """
 
 from typing import Annotated, Any

@@ -126,12 +126,12 @@ class MembersState(Message):
 
     coordinator: number of its node.
     exists: whether there is such a group.
-    natives: the number of members that are not hosted.
+    native_members: the number of members that are not hosted.
     """
 
     coordinator: Number
     exists: bool
-    natives: Number
+    native_members: Number
     host: ShortText
     revision: Number
     heading: GroupHeader

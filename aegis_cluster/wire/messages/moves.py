@@ -1,10 +1,7 @@
 """Requests that move replicas and leaders: about nodes that come and go, and about balance.
 
 The controller answers them, apart from `AskReplicaReport` and `ElectPreferred`. Each may be
-repeated.
-
-A shard is one broker process of a node, and a log is the Raft log of one partition.
-"""
+repeated."""
 
 from enum import StrEnum
 from typing import Annotated, Any, Final, Literal

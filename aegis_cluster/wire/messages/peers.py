@@ -1,6 +1,6 @@
-"""Requests between shards (the broker processes of nodes), besides those about transactions.
+"""Requests between shards, besides those about transactions.
 
-Frames, the entries of a Raft log, follow a message's fields as raw parts, without encoding.
+Frames follow a message's fields as raw parts, without encoding.
 """
 
 from typing import Annotated, Any, Final

@@ -1,7 +1,6 @@
 """Requests about topics and their records, and about the nodes that hold them.
 
-A shard, one broker process of a node, answers them. Each partition is a Raft log, whose entries are
-called frames. Batches and frames follow a message's fields as raw parts. A fingerprint identifies a
+ Batches and frames follow a message's fields as raw parts. A fingerprint identifies a
 frame, even if a restore has made offsets repeat.
 """
 

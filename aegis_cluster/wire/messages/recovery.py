@@ -1,8 +1,4 @@
-"""Requests of `aegis partition recover` and `aegis cluster recover`. Each may be repeated.
-
-Recovery restarts a Raft log that has lost its majority. Each shard (broker process) lists its
-replicas, and one is chosen for each log. `__cluster` is the log of the metadata table.
-"""
+"""Requests of `aegis partition recover` and `aegis cluster recover`. Each may be repeated."""
 
 from typing import Annotated, Any, Final
 

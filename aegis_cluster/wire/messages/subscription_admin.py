@@ -313,7 +313,7 @@ class DismissLetters(SubscriptionRequest[FreshLetters]):
 class ResetSubscription(SubscriptionRequest[EmptyReply]):
     """Resets a queue.
 
-    keeps_others: logs without a start stay as they are; see `versions.SHARE_GROUPS`.
+    keeps_other_logs: logs without a start stay as they are; see `versions.SHARE_GROUPS`.
     finished, parked: later messages that are not delivered, as a backup has them; see
         `versions.QUEUE_DEFINITIONS`.
     """
@@ -321,7 +321,7 @@ class ResetSubscription(SubscriptionRequest[EmptyReply]):
     api = Api.SUBSCRIPTION_RESET
     token: IdempotencyToken
     starts: tuple[StartOffset, ...]
-    keeps_others: bool | UnsetType = UNSET
+    keeps_other_logs: bool | UnsetType = UNSET
     finished: tuple[Range, ...] = ()
     parked: tuple[Parked, ...] = ()
 

@@ -6,11 +6,7 @@ that has moved refuses a request with `SubscriptionNotFound`, whose detail `hold
 to try.
 
 A *task key* is `LOG.OFFSET` for a task in its topic, or `#NAME` for one that was given a name
-because its position was not known yet. `$ID` is that of a value which a program has stored.
-
-`__later+` is the internal topic of delayed messages, to which older rows are flushed. A schedule is
-one encoded delayed message, and a raw part is bytes that follow a request's fields.
-"""
+because its position was not known yet. `$ID` is that of a value which a program has stored."""
 
 from enum import StrEnum
 from typing import Annotated, Final, Literal, TypeVar
@@ -128,7 +124,7 @@ class TaskRow(Message, gc=False):
     worker: str = ""
     started_ms: int = 0
 
-    def within(self, size: int) -> "TaskRow":
+    def fitted_to(self, size: int) -> "TaskRow":
         """Return it without its data, if that is larger."""
         fits = len(self.data or b"") <= max(size, SMALL_BYTES)
         return self if fits else msgspec.structs.replace(self, data=None)

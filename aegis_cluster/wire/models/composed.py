@@ -34,7 +34,7 @@ from aegis_cluster.wire.models.hints import (
     members_of,
     unwrapped,
 )
-from aegis_cluster.wire.models.kinds import is_pydantic, is_table, name_of, parts_of
+from aegis_cluster.wire.models.kinds import is_pydantic, is_sqlmodel_table, name_of, parts_of
 from aegis_cluster.wire.models.mismatch import Mismatch
 from aegis_cluster.wire.models.unions import HAS_NAMES, NAME_KEY, Members, literal_json, members
 
@@ -48,8 +48,11 @@ _ENTRIES = msgspec.json.Decoder(dict[str, Raw]).decode
 
 def is_for_pydantic(kind: Any) -> bool:
     parts = [class_of(part) for part in parts_of(kind)]
-    # `is_table` recognises the table models of SQLModel.
-    if any(map(is_struct, parts)) or any(map(is_table, parts[1:])) or _has_open_choice(kind):
+    if (
+        any(map(is_struct, parts))
+        or any(map(is_sqlmodel_table, parts[1:]))
+        or _has_open_choice(kind)
+    ):
         return False
     return any(map(is_pydantic, parts))
 

@@ -48,7 +48,7 @@ def _names_of_fields(kind: Any) -> tuple[str, ...] | None:
     return getattr(kind, "__struct_fields__", None)
 
 
-def is_table(kind: Any) -> bool:
+def is_sqlmodel_table(kind: Any) -> bool:
     """Whether this is a table model of SQLModel, whose constructor validates nothing."""
     return is_pydantic(kind) and bool(getattr(kind, "model_config", {}).get("table"))
 

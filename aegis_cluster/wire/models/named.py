@@ -54,7 +54,6 @@ def encode_named(value: Any) -> tuple[bytes, list[Rest]]:
         raise UnsupportedPayload(f"A processor cannot keep this value: {error}") from error
     generic = {}
     for difference in differences(value, decoded):
-        # `way` is the path to the differing value, as (container, key) pairs.
         field = difference.way[0][1] if difference.way else None
         if not any(
             declared.name == field and has_variables(declared.kind)

@@ -1,11 +1,7 @@
 """Makes values of a program's type from the payloads of records.
 
 The rule it protects: a reader with a type gets a value of this type, or `CorruptRecord`, whatever
-the record holds and whatever the type's own checks raise.
-
-The type is usually a model: a dataclass, a msgspec struct or a Pydantic model. A record's
-declaration is a header with the writer's class name and the types that JSON lacks.
-"""
+the record holds and whatever the type's own checks raise."""
 
 from __future__ import annotations
 

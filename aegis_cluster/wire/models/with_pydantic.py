@@ -27,7 +27,7 @@ from aegis_cluster.wire.models.kinds import (
     fields_of,
     is_model,
     is_pydantic,
-    is_table,
+    is_sqlmodel_table,
     name_of,
     paths_read,
 )
@@ -69,8 +69,10 @@ def _writer(kind: Any) -> Callable[[Any], bytes]:
 
 
 def written(model: Any) -> bytes:
-    # `is_table` recognises the table models of SQLModel.
-    if is_table(type(model)) and type(model).__pydantic_fields__.keys() - vars(model).keys():
+    if (
+        is_sqlmodel_table(type(model))
+        and type(model).__pydantic_fields__.keys() - vars(model).keys()
+    ):
         raise ValueError("some fields are not loaded; after a commit, call session.refresh(…)")
     return _writer(model.__class__)(model)
 
@@ -113,7 +115,9 @@ def reader_of(kind: Any) -> Callable[[bytes], Any]:
 
     adapter = _adapter(kind)
     nodes = list(_nodes(dict(adapter.core_schema)))
-    validate = partial(_table_row, kind) if is_table(kind) else adapter.validator.validate_json
+    validate = (
+        partial(_table_row, kind) if is_sqlmodel_table(kind) else adapter.validator.validate_json
+    )
     has_two_names = any(map(_has_two_names, nodes))
     has_choice = any(map(_is_choice, nodes))
 

@@ -159,17 +159,17 @@ class Story:
         for feature, move in self.moves.preparations:
             if not feature or feature in self.features:
                 yield from move(self)
-                self.look()
+                self.reload_catalog()
 
     def next_move(self) -> Statements:
         special = [move for name in self.features for move in self.moves.by_feature[name]]
         if special and self.chance(0.55):
             yield from self.pick(special)(self)
-            self.look()
+            self.reload_catalog()
         else:
             yield from self.pick(self.moves.writes)(self)
 
-    def look(self) -> None:
+    def reload_catalog(self) -> None:
         """Read the catalog again."""
         self.tables = self.database.tables()
 

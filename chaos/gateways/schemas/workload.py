@@ -146,7 +146,7 @@ class Schemas(GatewayWorkload):
         elif now.alive:
             await self._while_referred_to(name, now)
         if rng.random() < 0.5:
-            await self._look(name)
+            await self._query(name)
 
     def _some_shape(self, now: Subject) -> Shape:
         rng = self.rng
@@ -226,7 +226,7 @@ class Schemas(GatewayWorkload):
         for query in ("", "?permanent=true"):
             self._expect(f"{user} is deleted", await self._ask("DELETE", user + query), [1])
 
-    async def _look(self, name: str) -> None:
+    async def _query(self, name: str) -> None:
         """Ask for something that the last change may have touched."""
         now, path = self._possible[name][0], f"/subjects/{name}/versions"
         kind = self.rng.randrange(3)

@@ -166,7 +166,7 @@ def test_a_log_gives_back_whole_segments_and_copies_only_to_free_half_of_it(
     partition.set_log_start.side_effect = NotLeader("It hands over.")
     capacity = space.SpaceReclaimer(partition)
     capacity.horizon += horizon
-    capacity.look(needed_from, needed_bytes)
+    capacity.reclaim(needed_from, needed_bytes)
     call = partition.set_log_start.call_args
     assert (call and call.args[0], capacity.horizon) == (new_start, new_horizon)
 
@@ -178,5 +178,5 @@ def test_a_small_log_is_freed_once_it_is_old(age_ms, horizon, monkeypatch):
     partition.log.log_starts = []
     partition.log.segments = [Mock(end=100, **{"header.before.offset": 0})]
     log = space.SpaceReclaimer(partition)
-    log.look(0, 0)
+    log.reclaim(0, 0)
     assert log.horizon == horizon

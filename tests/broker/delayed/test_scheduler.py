@@ -378,11 +378,11 @@ def test_nothing_counts_that_was_read_from_a_replica_that_is_replaced_meanwhile(
     follower.run(id, done := Mock())
     follower.tick()
     partition.configure_mock(**change)
-    step, finish = env.transport.read_later.call_args.args
+    step, finish = env.transport.run_in_thread.call_args.args
     finish(step())
     follower.tick()
     done.assert_called_once_with(partition.not_leader())
-    assert (follower.reached, env.transport.read_later.call_count) == (0, 1)
+    assert (follower.reached, env.transport.run_in_thread.call_count) == (0, 1)
     finish(errors.CorruptLog("Its files are gone."))
     assert not partition.integrity.unreadable.called
 
@@ -390,13 +390,13 @@ def test_nothing_counts_that_was_read_from_a_replica_that_is_replaced_meanwhile(
 def test_the_timetable_goes_once_its_replica_has_left_the_node(site, tmp_path):
     later, env, old = site.shard.later, site.shard.env, site.scheduler.follower
     later._env = closed = Mock(metadata=env.metadata, partitions={}, context=env.context)
-    closed.transport.read_later.side_effect = lambda work, _: work()
+    closed.transport.run_in_thread.side_effect = lambda work, _: work()
     later._follow()
     assert old.timetable.targets()
     closed.context = Mock(me="no member", event_index=str(tmp_path / "events"))
     later._follow(), later._follow()
     assert (old.timetable.targets(), site.followers) == ({}, [])
-    assert closed.transport.read_later.call_count == 1
+    assert closed.transport.run_in_thread.call_count == 1
     (tmp_path / f"later-{old.partition.log_id}.sqlite").touch()
     later._absent.clear()  # as after a restart
     later._follow()

@@ -287,7 +287,7 @@ def test_events_that_were_being_indexed_when_the_index_was_dropped_are_indexed_a
     with indexing._index.file.opened() as connection:
         connection.execute("UPDATE spans SET frame = frame - 1")
     jobs: deque[Any] = deque()
-    monkeypatch.setattr(indexing, "_read_later", lambda *job: jobs.append(job))
+    monkeypatch.setattr(indexing, "_run_in_thread", lambda *job: jobs.append(job))
     fields = [store.log_id, "a", None, None, True, 1 << 20]
     numbers = [store.client.send(Api.EVENT_READ, fields) for _ in range(2)]
     store.cluster.settle()
@@ -311,7 +311,7 @@ def test_a_read_whose_replica_is_removed_meanwhile_is_to_be_repeated(
     store.read("a")
     shard = store.client.host.alive
     jobs: deque[Any] = deque()
-    monkeypatch.setattr(shard.events._indexer, "_read_later", lambda *job: jobs.append(job))
+    monkeypatch.setattr(shard.events._indexer, "_run_in_thread", lambda *job: jobs.append(job))
     number = store.client.send(Api.EVENT_READ, [store.log_id, "a", None, None, True, 1 << 20])
     store.cluster.settle()
     shard.manager.remove(store.log_id)

@@ -228,8 +228,8 @@ def test_added_partitions_are_assigned_and_deleted_topics_are_revoked() -> None:
     coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     member = coordinator.group.members["a"]
     assert len(coordinator.hear(beat_of("a", SeenState(member.version, member.assigned)))[1]) == 8
-    assert coordinator.group.is_later(TopicPartition("orders", 6))
-    assert not coordinator.group.is_later(TopicPartition("orders", 5))
+    assert coordinator.group.is_added_later(TopicPartition("orders", 6))
+    assert not coordinator.group.is_added_later(TopicPartition("orders", 5))
     coordinator.topics = {}
     coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     member = coordinator.group.members["a"]
@@ -244,10 +244,10 @@ def test_a_subscribed_topic_existed_before_this_node_learned_of_it() -> None:
     coordinator.topics = {"orders": 1}
     coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     assert coordinator.group.partitions == {"orders": 1}
-    assert not coordinator.group.is_later(TopicPartition("orders", 0))
+    assert not coordinator.group.is_added_later(TopicPartition("orders", 0))
     coordinator.topics = {"orders": 2}
     coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
-    assert coordinator.group.is_later(TopicPartition("orders", 1))
+    assert coordinator.group.is_added_later(TopicPartition("orders", 1))
 
 
 def test_a_node_with_old_metadata_takes_no_topic_from_members() -> None:
@@ -287,7 +287,7 @@ def test_a_recreated_topic_is_revoked_and_assigned_again() -> None:
     assert coordinator.hear(beat_of("a", SeenState(version, kept), topics=names))[1] == everything
     assert coordinator.group.has_left(old, LogId(1))
     assert not coordinator.group.has_left(old, LogId(50))
-    assert coordinator.group.is_later(old), "a recreated topic is read from its beginning"
+    assert coordinator.group.is_added_later(old), "a recreated topic is read from its beginning"
 
 
 def test_a_pattern_follows_new_topics_from_their_beginning() -> None:
@@ -296,8 +296,8 @@ def test_a_pattern_follows_new_topics_from_their_beginning() -> None:
     coordinator.topics = {"orders.eu": 1, "orders.us": 1, "invoices": 1}
     coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     assert set(coordinator.group.partitions) == {"orders.eu", "orders.us"}
-    assert coordinator.group.is_later(TopicPartition("orders.us", 0))
-    assert not coordinator.group.is_later(TopicPartition("orders.eu", 0))
+    assert coordinator.group.is_added_later(TopicPartition("orders.us", 0))
+    assert not coordinator.group.is_added_later(TopicPartition("orders.eu", 0))
 
 
 def test_a_rolling_restart_moves_few_partitions() -> None:

@@ -79,7 +79,7 @@ def test_a_member_that_waits_for_a_topic_reads_it_from_its_beginning(monkeypatch
                 assert remembered(world) == [(set(), {"t"})]
                 await engine.create_topic("t", partitions=1)
                 await asyncio.sleep(1)
-                assert tables(world)[0].get("g").is_later(TopicPartition("t", 0))
+                assert tables(world)[0].get("g").is_added_later(TopicPartition("t", 0))
                 await engine.delete_topic("t")
                 await asyncio.sleep(1)
             async with engine.subscribe("other.*", group="g"):

@@ -24,7 +24,7 @@ def a_restarted_node_takes_recoveries_for_done(monkeypatch):
         self.started_ms = env.now_ms
 
     def wrong(self, partition, decided):
-        decided_ms = decided.lost_ms - START_MS
+        decided_ms = decided.data_loss_ms - START_MS
         return decided_ms > self.started_ms and is_due(self, partition, decided)
 
     monkeypatch.setattr(takeovers.Takeovers, "__init__", starting)
@@ -71,7 +71,7 @@ def a_replica_that_returns_trusts_its_commits(monkeypatch):
 
 
 def nobody_ends_hanging_transactions(monkeypatch):
-    monkeypatch.setattr(HangingTransactions, "look", lambda _: None)
+    monkeypatch.setattr(HangingTransactions, "find_hanging", lambda _: None)
 
 
 MISTAKES = [

@@ -52,7 +52,7 @@ def start(old, now_ms=NOW_MS):
 
 def test_the_new_table_has_only_survivors_and_passes_an_earlier_new_one(old):
     table, later, loader = start(old), start(old, NOW_MS + 60_000), TableLoader()
-    assert (set(table.nodes), set(table.removed), set(table.holds)) == ({1}, {2, 3}, {ME})
+    assert (set(table.nodes), set(table.removed), set(table.replica_counts)) == ({1}, {2, 3}, {ME})
     assert len(table.recoveries) == 3  # also the two partitions without any replica
     for name in ("index", "next_log_id", "next_producer_id"):
         assert getattr(old, name) + 10**6 < getattr(table, name) < getattr(later, name) - 50
@@ -92,8 +92,8 @@ def test_what_a_recovery_means_for_transactions():
         KnownOutcome(asked[3], is_pending=True),
     ]
 
-    def aborts(log_id, lost_ms, first_producer):
-        shortened = Recovery(log_id, ME, TERM_LEAP, 0, lost_ms, first_producer)
+    def aborts(log_id, data_loss_ms, first_producer):
+        shortened = Recovery(log_id, ME, TERM_LEAP, 0, data_loss_ms, first_producer)
         return recovered.must_abort(txn, 9, {log_id: shortened}, 200)
 
     assert [aborts(1, 101, 8), aborts(1, 99, 8), aborts(2, 101, 8)] == [True, False, False]

@@ -99,11 +99,11 @@ def delays_stand_still_with_their_coordinator(patch):
 
 
 def expired_segments_stay_on_the_disk(patch):
-    patch.setattr(Retention, "_carry_out", lambda *_: None)
+    patch.setattr(Retention, "_delete_segments", lambda *_: None)
 
 
 def tombstones_never_expire(patch):
-    patch.setattr(CleanPoint, "timed", lambda self, *_: self)
+    patch.setattr(CleanPoint, "with_tombstone_times", lambda self, *_: self)
 
 
 def a_compacted_topic_grows_with_every_write(patch):

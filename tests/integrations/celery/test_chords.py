@@ -95,13 +95,13 @@ def test_a_frozen_chord_that_has_finished_can_be_sent_again(place):
 
 def test_a_finished_chord_leaves_the_disk(place, monkeypatch):
     logs = set()
-    look = SpaceReclaimer.look
+    look = SpaceReclaimer.reclaim
 
     def note_log(self, *arguments):
         logs.add(self._partition.log)
         look(self, *arguments)
 
-    monkeypatch.setattr(SpaceReclaimer, "look", note_log)
+    monkeypatch.setattr(SpaceReclaimer, "reclaim", note_log)
 
     def stored_bytes():
         return max(sum(segment.end for segment in log.segments) for log in logs)

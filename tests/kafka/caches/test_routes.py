@@ -41,7 +41,7 @@ async def route_anew(world):
 
 async def compare(world, engine, gateway, change, way):
     leaders, names, peer = gateway.state(LeaderCache), gateway.state(TopicNames), Peer()
-    await leaders.look(["t"])
+    await leaders.refresh(["t"])
     await names.renew()
     (old,) = await leaders.routes(PARTITIONS)
     await leaders.link(old.endpoint, peer)
@@ -58,7 +58,7 @@ async def compare(world, engine, gateway, change, way):
     assert topic_id(new.topic) == new.topic.random_id
 
     if way == "look":
-        await leaders.look(["t"])
+        await leaders.refresh(["t"])
     elif way == "metadata":
         await gateway.cluster.refresh(["t"], gateway.cluster.deadline_in(5))
     else:

@@ -39,12 +39,12 @@ def test_an_answer_does_not_count_after_a_roll_call_has_overtaken_it(monkeypatch
         return {"first": status}
 
     monkeypatch.setattr(seeking, "ask_all", ask_all)
-    asyncio.run(seeking.ClusterDiscovery(node, [], lambda _: None)._look(None))
+    asyncio.run(seeking.ClusterDiscovery(node, [], lambda _: None)._try_once(None))
     assert (node.entry is None) == has_roll_call
 
 
 @pytest.mark.parametrize("difference", [{"incarnation": "new disk"}, {"base_port": 7300}])
 def test_an_initial_member_is_known_by_its_disk_and_its_address(difference):
     node = empty_node(replace(SECOND, **difference))
-    assert not node.heard(empty_node(FIRST).create_cluster([FIRST, SECOND]), node.roll_calls)
+    assert not node.try_join(empty_node(FIRST).create_cluster([FIRST, SECOND]), node.roll_calls)
     assert node.entry is None

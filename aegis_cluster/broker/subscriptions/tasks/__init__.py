@@ -1,8 +1,8 @@
 """The states and results of tasks; see docs/internals/design/tasks.md.
 
 A task is a message of a queue, so its state is mostly that of the queue. What else is known of it
-are its *records* (`wire.task_records`), which are stored as *rows*, in the same frames (log
-entries) as the queue's commands.
+are its *records* (`wire.task_records`), which are stored as *rows*, in the same frames as the
+queue's commands.
 
 Without I/O:
 

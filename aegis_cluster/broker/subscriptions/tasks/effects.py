@@ -24,7 +24,6 @@ class Effects:
     claims: ClaimChanges  # of the locks that tasks have on their unique names
     records: list[TaskRecord] = field(default_factory=list)
     cancelled: list[OffsetRun] = field(default_factory=list)
-    # The time and the offset ranges of an operator's purge of the queue.
     purge: Purge | None = None
     dropped: list[Position] = field(default_factory=list)
     schedules: list[bytes] = field(default_factory=list)

@@ -1,11 +1,7 @@
 """Finds the offsets at which tasks in a state can be, as far as their coordinator knows.
 
 Outcomes that have been flushed are indexed in the internal topic `__later+`. Clients check each
-candidate, so there may be too many, but none may be missing.
-
-In a queue's progress, offsets below `position` or in `ahead` are settled, `open` ones are
-delivered, `parked` ones have failed, and `spilled` ones wait on disk for a retry.
-"""
+candidate, so there may be too many, but none may be missing."""
 
 from __future__ import annotations
 
@@ -40,7 +36,6 @@ def candidates(table: TaskTable, queue: Deliveries | None, request: ListTasks) -
 
 def _in_table(table: TaskTable, log: LogId, state: str) -> Iterator[Span]:
     for row in table.all_rows():
-        # A row is a stored record of a task, and its slot is the kind of record.
         if row.slot == Slot.OUTCOME and row.state == state:
             position = position_in(row.key)
             if position is not None and position[0] == log:

@@ -1,7 +1,5 @@
 """Merges the stored records (rows) of some tasks from the in-memory task table and from disk.
 
-A task has one current row in each slot (kind of record), such as its outcome or its progress.
-
 The rule it protects: no row is missed, even if it is flushed while the disk is being asked.
 """
 

@@ -213,7 +213,6 @@ class TaskMachine:
         return TaskSnapshot(State.CANCELLED, implied=implied)
 
     def _in_queue(self, position: Position) -> TaskSnapshot:
-        # Offsets that the queue had finished before it was renamed.
         if self._table.finished and position[1] in self._table.inherited.get(position[0], ()):
             return SETTLED
         return NOT_DELIVERED if self._queue is None else self._queue.status_of(position)

@@ -1,9 +1,4 @@
-"""A task table in use, for one term of its coordinator: its timers and its waiting clients.
-
-The table has the recent records (rows) of a topic's tasks, one in each slot (kind of record), and
-their claims on unique names. A sweep is a periodic check for tasks whose messages are gone. A
-placement links a task's name to the offset of its message.
-"""
+"""A task table in use, for one term of its coordinator: its timers and its waiting clients."""
 
 from __future__ import annotations
 
@@ -72,7 +67,6 @@ class TaskManager:
 
     @property
     def is_here(self) -> bool:
-        # A table moves to the coordinator of the queue that runs its tasks.
         return self.table.ownership.state == TaskTableState.HERE
 
     @property
@@ -121,7 +115,7 @@ class TaskManager:
     def appended(
         self, commands: Sequence[SubscriptionCommand], index: LogIndex, now_ms: int
     ) -> None:
-        """Apply the table's commands of a new frame (log entry), and notify the watchers."""
+        """Apply the table's commands of a new frame, and notify the watchers."""
         self.index = index
         for command in commands:
             if isinstance(command, TaskCommand):
@@ -170,7 +164,6 @@ def view_of(key: str, status: TaskSnapshot, lookup: Lookup) -> TaskView:
         rows = tuple(
             [row for row in rows if row.slot != Slot.OUTCOME or row.state == State.EXPIRED]
         )
-    # `implied` is an outcome or placement that follows from other records.
     if status.implied is not None:
         implied = status.implied.row()
         rows = (*(row for row in rows if row.slot != implied.slot), implied)
@@ -182,7 +175,6 @@ def confirmation_of(view: TaskView, dispatcher: TaskDispatcher | None, now_ms: i
     position = position_in(view.key)
     if dispatcher is None or position is None:
         return EndTaskReply(view=view)
-    # `stopping` has the cancelled tasks whose workers do not know yet.
     return EndTaskReply(
         view=view,
         is_worker_notified=position not in dispatcher.stopping,

@@ -245,12 +245,10 @@ class TaskRequests:
             views = manager.views(coordinator.deliveries_of(manager), request.keys, lookup)
             left = REPLY_BYTES
             for view in views:
-                # `within` omits the data of a row that is too large for the remaining bytes.
-                view.rows = tuple([row.within(left) for row in view.rows])
+                view.rows = tuple([row.fitted_to(left) for row in view.rows])
                 left -= sum([len(row.data or b"") for row in view.rows])
             queue = None if request.keys else coordinator.queue_of(manager)
             progress = {} if queue is None else queue.state.progress
-            # How far the queue has come in each log.
             reach = [
                 messages.QueueProgress(
                     log,
@@ -281,7 +279,6 @@ class TaskRequests:
     def _check_keys(self, request: messages.TaskRequest[Any], keys: Sequence[str]) -> None:
         logs = self._subscriptions.of(request).logs_of(request.topic)
         for key in keys:
-            # Programs can store values under their own keys beside the results of tasks.
             if is_value(key):
                 raise PeerViolation("A request names a value in the place of a task.")
             if (position := position_in(key)) is not None and position[0] not in logs:

@@ -114,7 +114,6 @@ class RowStore:
                     coordinator.append_for(manager, [Flushed(manager.key, rows[-1].version)])
                     self.flush(coordinator, manager)
 
-        # The id of the topic's first log, which identifies the topic.
         target = manager.table.ownership.log
         manager.is_sending = True
         if messages := messages_with(rows, target):

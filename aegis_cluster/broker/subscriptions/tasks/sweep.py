@@ -55,7 +55,6 @@ def sweep(
     if queue is not None and queue.tasks is not None:  # these hold up other tasks
         claims += manager.table.claims.blocking(queue.tasks.blocked(CLAIMS_AT_ONCE))
     watched = list(manager.watchers.by_key) if is_thorough else manager.watchers.next_keys()
-    # Clients also watch values, which programs store beside the results of tasks.
     watched = [key for key in watched if not is_value(key)]
     if claims:
         keys = list(dict.fromkeys(claim.key for claim in claims))
@@ -120,7 +119,6 @@ def notify_of_ended(
         in_memory = []
         on_disk = []
         for key in seen:
-            # A row is a stored record of a task, and its slot is the kind of record.
             if any(row.slot == Slot.OUTCOME for row in manager.table.rows.get(key, ())):
                 in_memory.append(key)
             elif not machine.is_unfinished(key):
@@ -135,5 +133,4 @@ def notify_of_ended(
 def _has_news(view: TaskView, seen: int) -> bool:
     if is_value(view.key):
         return (value := view.row(Slot.OUTCOME)) is not None and value.version > seen
-    # `PLACED`: the offset of a named task's message has become known.
     return view.state in FINAL_STATES or view.state == State.PLACED

@@ -36,8 +36,7 @@ if TYPE_CHECKING:
 VERSIONS_PER_MS: Final = 1_000
 """Versions follow the log's clock, so that they rise even if a table was lost."""
 FRAME_ROW_BYTES: Final = 6 * MIB
-"""More than the results of one request, so that these share a frame (log entry) with their
-acknowledgement."""
+"""More than the results of one request, so that these share a frame with their acknowledgement."""
 FRAME_CLAIMS: Final = 10_000
 ROW_BYTES: Final = 100
 """About the size of a stored row beside its key and data."""

@@ -88,11 +88,9 @@ class Watchers:
     def notify(self, view: TaskView) -> None:
         """Note that a task has ended, or that its offset (placement) is known. `flush` has to
         follow."""
-        # Rows are the task's stored records, and a slot is the kind of a record.
         rows = [row for row in view.rows if row.slot in (Slot.OUTCOME, Slot.PLACEMENT)]
         for watcher in self.by_key.pop(view.key, ()):
-            # `within` leaves out the data of a row that is too large.
-            fitting = tuple([row.within(READY_BYTES - watcher.size) for row in rows])
+            fitting = tuple([row.fitted_to(READY_BYTES - watcher.size) for row in rows])
             watcher.size += sum([len(row.data or b"") for row in fitting])
             watcher.ready.append(replace(view, rows=fitting))
             del watcher.keys[view.key]

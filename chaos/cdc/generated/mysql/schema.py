@@ -133,7 +133,7 @@ def create_table(
 
 def fill(story: Story, table: Table) -> Statements:
     """Give rows to a table that was just created."""
-    story.look()
+    story.reload_catalog()
     for there in story.tables:
         if there.sql.lower() == table.sql.lower():
             yield insert(story, there, story.rng.randint(3, 14))

@@ -108,7 +108,7 @@ def create_table(story: Story, name: str = "") -> Statements:
 
 def fill(story: Story, name: str) -> Statements:
     """Give rows to a table that was just created."""
-    story.look()
+    story.reload_catalog()
     for table in story.tables:
         if table.sql == name:
             yield insert(story, table, story.rng.randint(3, 14))

@@ -31,7 +31,7 @@ def _create_table(story: Story, name: str) -> Statements:
     if story.uses("generated", 0.8):
         columns += f", g AS (n + 1) {story.one_of('VIRTUAL', 'STORED')}"
     yield f"CREATE TABLE {name} ({columns}, {key}) {options}"
-    story.look()
+    story.reload_catalog()
     yield from (_insert(story, table, 12) for table in story.tables if table.sql == name)
 
 
