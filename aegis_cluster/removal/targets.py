@@ -20,7 +20,7 @@ from aegis_cluster.databases.address import Address, quoted
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.removal.plan import Artifact, Removal
 from aegis_cluster.stream.sinks.sql_types import is_own
-from aegis_cluster.stream.sinks.table_writer import target_of
+from aegis_cluster.stream.sinks.targets import target_of
 
 if TYPE_CHECKING:
     Target = PostgresTarget | SQLiteTarget

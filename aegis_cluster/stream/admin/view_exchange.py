@@ -26,7 +26,7 @@ from aegis_cluster.databases.catalog import (
 from aegis_cluster.databases.errors import sqlstate_of
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.stream.sinks.sql_types import GUESSED, OWN
-from aegis_cluster.stream.sinks.table_writer import offsets_key
+from aegis_cluster.stream.sinks.table_checks import offsets_key
 from aegis_cluster.stream.tables.specs import GENERATED_KEY
 from aegis_cluster.stream.views import replaced_views
 from aegis_cluster.stream.views.definitions import ViewName

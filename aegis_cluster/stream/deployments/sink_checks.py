@@ -1,17 +1,12 @@
-"""Looks at the tables of an application's `TableSink`s before a deployment, and changes nothing.
-
-A sink stores its offsets in the target database, with a "history": the version of the deployment in
-which it began to write. `spelled` normalizes the case of a name as that database does.
-"""
+"""Checks the tables of an application's `TableSink`s before a deployment, and changes nothing."""
 
 from __future__ import annotations
 
-import os
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from aegis_cluster.client.message import to_ms
 from aegis_cluster.errors import ProcessingFailed, SourceError, SourceUnavailable
@@ -25,6 +20,7 @@ from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment
+    from aegis_cluster.stream.sinks.targets import SinkTarget
     from aegis_cluster.stream.topology import Node, Topology
 
 
@@ -73,16 +69,16 @@ async def table_contents(topology: Topology, node: Node) -> TableContents:
 
 
 def _contents(node: Node, app: str) -> TableContents:
-    from aegis_cluster.stream.sinks import table_writer  # it imports all of CDC
+    from aegis_cluster.stream.sinks import table_checks, targets  # it imports all of CDC
 
     sink = node.spec.target
-    if not sink.address.is_postgres and _is_new_file(sink.address.place):
-        return TableContents(0)
-    with closing(table_writer.target_of(sink.address)) as target:
+    with closing(targets.target_of(sink.address)) as target:
+        if not target.exists():
+            return TableContents(0)
         target.open_to_read()
         with target.reading():
-            is_written = table_writer.HISTORY in table_writer.offsets_of(target, sink, app)
-            if not (is_written and table_writer.has_rows(target, sink.table)):
+            is_written = table_checks.HISTORY in table_checks.offsets_of(target, sink, app)
+            if not (is_written and target.has_rows(sink.table)):
                 return TableContents(0)
             table = target.named(sink.table)
             ((rows,),) = target.ask(f"SELECT count(*) FROM {table}")
@@ -102,72 +98,59 @@ def _time_ms(stored: object) -> int:
 
 
 def _require_usable(node: Node, app: str) -> None:
-    from aegis_cluster.stream.sinks import table_writer  # it imports all of CDC
+    from aegis_cluster.stream.sinks import table_checks, targets  # it imports all of CDC
 
     sink = node.spec.target
-    with closing(table_writer.target_of(sink.address)) as target:
+    with closing(targets.target_of(sink.address)) as target:
         try:
-            # For SQLite, `place` is the path of the file.
-            if not sink.address.is_postgres and _is_new_file(sink.address.place):
+            if not target.exists():
                 return
             target.open_to_read()
             with target.reading():
-                may_have_rows = table_writer.offsets_of(target, sink, app) or sink.keep_rows
-                if not may_have_rows and table_writer.has_rows(target, sink.table):
-                    raise table_writer.foreign_rows(target, sink.table, app)
+                may_have_rows = table_checks.offsets_of(target, sink, app) or sink.keep_rows
+                if not may_have_rows and target.has_rows(sink.table):
+                    raise table_checks.foreign_rows(target, sink.table, app)
         except SourceError as error:
             text = f"{node.name} cannot write to {target.name}. {error}"
             raise ProcessingFailed(text, step=node.name) from error
 
 
-def _is_new_file(path: str) -> bool:
-    """Whether a SQLite file has yet to be created. Raises `SourceError` if it cannot be."""
-    if not os.path.isdir(directory := os.path.dirname(path) or "."):
-        raise SourceError(
-            f"SQLite is unable to open it: there is no directory {directory}; create it."
-        )
-    return not os.path.exists(path)
-
-
 def _check(topology: Topology, node: Node, stored: Deployment, report: SinkReport) -> None:
-    from aegis_cluster.stream.sinks import table_writer  # it imports all of CDC
+    from aegis_cluster.stream.sinks import table_checks, targets  # it imports all of CDC
 
     sink = node.spec.target
     app = topology.application_id
-    blank = f"The database of {node.name} lacks the rows that {app} has written to {sink.table}."
-    if not sink.address.is_postgres and _is_new_file(sink.address.place):
-        report.missing_rows[node.name] = blank
-        return
-    with closing(table_writer.target_of(sink.address)) as target:
+    why = f"The database of {node.name} lacks the rows that {app} has written to {sink.table}."
+    with closing(targets.target_of(sink.address)) as target:
+        if not target.exists():
+            report.missing_rows[node.name] = why
+            return
         target.open_to_read()
         with target.reading():
-            offsets = table_writer.offsets_of(target, sink, app)
-            history = offsets.pop(table_writer.HISTORY, None)
+            offsets = table_checks.offsets_of(target, sink, app)
+            history = offsets.pop(table_checks.HISTORY, None)
             if is_there := target.key_of(sink.table) is not None:
                 may_have_rows = history is not None or sink.keep_rows
-                if not may_have_rows and table_writer.has_rows(target, sink.table):
-                    raise table_writer.foreign_rows(target, sink.table, app)
+                if not may_have_rows and target.has_rows(sink.table):
+                    raise table_checks.foreign_rows(target, sink.table, app)
                 if node.spec.with_record:
-                    table_writer.require_windows(target, sink.table, app)
+                    table_checks.require_windows(target, sink.table, app)
                 _check_key(topology, node, target)
                 _check_columns(topology, node, target)
     if offsets and not is_there:
         report.dropped.add(node.name)
     if history != stored.histories.get(node.name, 0) or node.name in report.dropped:
-        report.missing_rows[node.name] = blank
+        report.missing_rows[node.name] = why
 
 
-def _check_key(topology: Topology, node: Node, target: Any) -> None:
-    from aegis_cluster.stream.sinks import managed_tables
-
+def _check_key(topology: Topology, node: Node, target: SinkTarget) -> None:
     sink = node.spec.target
-    # The SQL view whose rows the sink gets unchanged, if there is one.
     view = view_before(topology, node)
     may_change = sink.migrate and view is not None and not view.spec.topics
-    if not sink.key or (may_change and managed_tables.is_created(target, sink.table)):
+    if not sink.key or (may_change and target.is_managed(sink.table)):
         return
     # A key that is too long for a unique constraint has hash indexes instead.
-    hashed = frozenset(managed_tables.hashed_key(target, sink.table) or ())
+    hashed = frozenset(target.hashed_key(sink.table) or ())
     keys = [key for key in (hashed, *target.unique_keys(sink.table)) if key]
     if frozenset(map(target.spelled, sink.key)) not in keys:
         has = f"the key ({', '.join(sorted(keys[0]))})" if keys else "no key"
@@ -178,17 +161,14 @@ def _check_key(topology: Topology, node: Node, target: Any) -> None:
         )
 
 
-def _check_columns(topology: Topology, node: Node, target: Any) -> None:
-    """A sink adds columns only to tables that it has created (`is_own`). The columns of an
+def _check_columns(topology: Topology, node: Node, target: SinkTarget) -> None:
+    """A sink adds columns only to tables that it has created. The columns of an
     aggregate are known beforehand."""
     sink = node.spec.target
     output = topology.nodes[node.inputs[0].node]
     if not isinstance(output.spec, TableOutput) or output.spec.inputs[0].transforms:
         return
     table = topology.nodes[output.inputs[0].node].spec
-    if isinstance(table, GroupBy) and sink.address.is_postgres:
-        from aegis_cluster.stream.sinks.sql_types import is_own
-
+    if isinstance(table, GroupBy):
         names = table.aggregate.parts if isinstance(table.aggregate, Together) else ()
-        if not is_own(target, sink.table):
-            target.prepare(sink.table, [*names], ())
+        target.require_columns(sink.table, [*names])

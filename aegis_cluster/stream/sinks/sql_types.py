@@ -6,14 +6,13 @@ column has that guess.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from aegis_cluster.cdc.names import quoted
-from aegis_cluster.cdc.targets.postgres import PostgresTarget
 from aegis_cluster.cdc.targets.target import PLACEHOLDER
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.databases.catalog import RELATIONS, CannotPreserve, Catalog
@@ -25,7 +24,7 @@ from aegis_cluster.stream.tables.column_types import TYPES_SENT_AS_TEXT, Field, 
 from aegis_cluster.wire.types import TypedText, text_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
+    from aegis_cluster.cdc.targets.postgres import PostgresTarget
     from aegis_cluster.stream.sinks.table_sink import TableSink
 
 OWN: Final = "Columns are managed by an Aegis TableSink."
@@ -70,60 +69,7 @@ def alter(target: PostgresTarget, table: str, how: str) -> None:
     )
 
 
-def fitted(
-    target: PostgresTarget | SQLiteTarget,
-    sink: TableSink,
-    rows: list[dict[str, Any]],
-    key: Sequence[str],
-    expected: Mapping[str, Field] = {},
-    more: Sequence[str] = (),
-) -> list[dict[str, Any]]:
-    """Make sure that a table can store these rows, and return them in forms that it takes."""
-    return [*map(converter(target, sink, rows, key, expected, more), rows)]
-
-
-def converter(
-    target: PostgresTarget | SQLiteTarget,
-    sink: TableSink,
-    rows: list[dict[str, Any]],
-    key: Sequence[str],
-    expected: Mapping[str, Field] = {},
-    more: Sequence[str] = (),
-) -> Callable[[dict[str, Any]], dict[str, Any]]:
-    """Make sure that a table can store these rows. Returns a function that gives a row the form
-    which the table takes.
-
-    expected: the captured columns that its own come from.
-    more: columns that no row may have.
-    """
-    names = [*dict.fromkeys(name for row in (*rows, more, sink.columns) for name in row)]
-    types = {}
-    documents = {name for name, field in expected.items() if widest_type(field) == "jsonb"}
-    if isinstance(target, PostgresTarget):
-        _Table(target, sink, rows).fit(names, key, expected)
-        types = target.types_of(sink.table)
-    else:
-        target._declared = sink.columns  # noqa: SLF001
-    target.prepare(sink.table, names, key)
-    return lambda row: {
-        n: _converted(n, v, types.get(n, ""), n in documents) for n, v in row.items()
-    }
-
-
-def retype(
-    target: PostgresTarget | SQLiteTarget, sink: TableSink, fields: Mapping[str, Field]
-) -> None:
-    """Give the columns of a view their types. One whose type has changed is text while it has old
-    and new values."""
-    if isinstance(target, PostgresTarget):
-        types = target.types_of(sink.table)
-        for column, field in fields.items():
-            kind = field.column.type if field.is_exact else widest_type(field)
-            if types.get(column) == "text" and kind not in ("", "text"):
-                _Table(target, sink, []).narrow(column, kind)
-
-
-class _Table:
+class PostgresTable:
     """A table in PostgreSQL, and the rows that it has to store."""
 
     def __init__(self, target: PostgresTarget, sink: TableSink, rows: list[dict[str, Any]]) -> None:
@@ -151,7 +97,7 @@ class _Table:
                 return
             self._is_marked = any("Aegis" in text for name, text in comments.items() if name)
             for column in unfit:
-                # No type is wider than two exact ones but text, until `retype`.
+                # No type is wider than two exact ones but text, until `narrow`.
                 wanted = {"text"} if column in exact and column in types else kinds[column]
                 self._fit_column(column, types.get(column), wanted, comments.get(column))
         target.types_of(table, is_fresh=True)
@@ -180,11 +126,13 @@ class _Table:
         for column, kind in types.items():
             self._mark(column, kind)
 
-    def _fit_column(self, column: str, old: str | None, kinds: set[str], said: str | None) -> None:
+    def _fit_column(
+        self, column: str, old: str | None, kinds: set[str], comment: str | None
+    ) -> None:
         name = quoted(column)
         if old is None:
             self._alter(f"ADD {name} {(new := self._type_for(column, kinds))}")
-        elif said == GUESSED + old or (not self._is_marked and old in _guessable()):
+        elif comment == GUESSED + old or (not self._is_marked and old in _guessable()):
             # While a column has had only NULL, no value has confirmed its type.
             has_value = f"SELECT 1 FROM {self._name} WHERE {name} IS NOT NULL LIMIT 1"
             is_unset = not self._target.ask(has_value)
@@ -311,7 +259,7 @@ def _type_of(value: Any) -> str:
     return kind
 
 
-def _converted(name: str, value: Any, kind: str, is_document: bool) -> Any:
+def converted(name: str, value: Any, kind: str, is_document: bool) -> Any:
     """Return a value as the database's driver takes it.
 
     kind: the column's type in PostgreSQL; empty in SQLite.
