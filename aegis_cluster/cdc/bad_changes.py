@@ -81,7 +81,6 @@ async def skipped_changes(engine: StreamingEngine, feed: str = "") -> list[dict[
 
     feed: empty: all feeds.
     """
-    # Read the latest message of each key from the control topic.
     messages = await (newest(engine, SKIPPED, feed) if feed else newest_of_all(engine, SKIPPED))
     records = [{**message.payload, "feed": feed_in(name)} for name, message in messages.items()]
     return sorted(records, key=lambda record: record["time_ms"])

@@ -291,11 +291,16 @@ def _mirror(directory: Path, settings: dict[str, Any], source: str) -> MirrorCon
     elif not address.startswith(SQLITE):
         raise ConfigError(f"`cdc.mirror.target` is missing or unknown; allowed: {allowed}.")
     elif options:
-        raise ConfigError(f"`cdc.mirror.{min(options)}` is for PostgreSQL.")
+        raise ConfigError(
+            f"`cdc.mirror.{min(options)}` is for PostgreSQL, and the target is SQLite. Remove it."
+        )
     else:
         target = SQLiteTarget(_path(directory, address))
     if "schema" not in options and _database(directory, address) == _database(directory, source):
-        raise ConfigError("`cdc.mirror.target` is the source, so its changes would have no end.")
+        raise ConfigError(
+            "`cdc.mirror.target` is the source, so its changes would have no end. Name another"
+            " database."
+        )
     name = address if address.startswith(SQLITE) else address.rpartition("@")[2].partition("?")[0]
     on_error = settings.get("on_error", "stop")
     if "dead_letter" in settings and on_error != "dead_letter":
@@ -372,14 +377,18 @@ def _source(directory: Path, values: dict[str, Any]) -> Source:
     wanted = values["source"]
     options = {name: values[name] for name in _SOURCE_OPTIONS if name in values}
     if "databases" in values and not wanted.startswith(MYSQL):
-        raise ConfigError("`cdc.databases` is for MySQL and MariaDB.")
+        raise ConfigError(
+            "`cdc.databases` is for MySQL and MariaDB, and the source is neither. Remove it."
+        )
     if wanted.startswith(POSTGRES):
         specific = {
             name: values[name] for name in ("keeps_max", "descendants", "slot") if name in values
         }
         return PostgresSource(wanted, **options, **specific)
     if "keeps_max" in values:
-        raise ConfigError("`cdc.keeps_max` is for PostgreSQL, which keeps its log for each feed.")
+        raise ConfigError(
+            "`cdc.keeps_max` is for PostgreSQL, and the source is another database. Remove it."
+        )
     if wanted.startswith(MYSQL):
         return MySQLSource(wanted, databases=values.get("databases"), **options)
     if wanted.startswith(SQLITE):

@@ -126,7 +126,6 @@ class Connector:
         signals: SignalChoice | None = None,
     ) -> None:
         self.state = ConnectorState()
-        # Identifies the connector in the monitoring.
         self.subject = ConsumerIdentity("connector", info.name, "")
         self.last_error: AegisError | None = None
         """The one after which it has last retried."""
@@ -152,7 +151,6 @@ class Connector:
         chosen = getattr(source, "signal_tables", set[str]())
         self.signals = SignalTables(engine, info.name, signals, chosen, self._take_catalog)
         self.holds = Holds(source, self.checkpoints)
-        # Takes requested snapshots, and records their ranges of offsets.
         self.snapshots = NotedSnapshots(engine, source, info, self.checkpoints)
         # Up to four batches are in memory: being read, waiting, merged, and being sent.
         self._rows_max = max(1, buffer_size // 4)
@@ -266,7 +264,6 @@ class Connector:
             self.on_change()
 
     async def _run_once(self) -> None:
-        # An exclusive engine shares its cluster with no other process.
         if self._engine.is_exclusive:
             await self._hold(None)
             return
@@ -417,7 +414,6 @@ class _Prefetcher:
             self._news.clear()
             await self._news.wait()
         batch = self._batches.popleft()
-        # A plain batch has only changes, with no mark or checkpoint.
         if batch.is_plain:
             batch = self._joined(batch)
         self._rows -= len(batch.changes)
@@ -431,7 +427,6 @@ class _Prefetcher:
         if not more:
             return first
         changes = list(first.changes)
-        # The last transaction boundary, with the tables whose snapshots are unfinished there.
         point = first.consistency
         for batch in more:
             point = batch.consistency or (point and point.followed_by(batch.changes))

@@ -65,7 +65,6 @@ class FeedFollower(ScopedTask):
             await self.close()
             raise
         self._failure.clear()
-        # The engine collects the failures that no caller has seen yet.
         self._failure.unseen = self._engine.session.failures
         self._running = self._tasks.start(self._run(), name=f"cdc {self._feed}")
         return self
@@ -92,7 +91,6 @@ class FeedFollower(ScopedTask):
     async def _run(self) -> None:
         try:
             reported = self._engine.session.reporter.running(self._subject, self._as_report)
-            # Register as background work of the engine while the block runs.
             with self._engine.session.work.having(self), reported:
                 await self._keep_following()
         except Exception as error:  # noqa: BLE001 - the top of this task

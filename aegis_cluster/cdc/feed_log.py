@@ -4,10 +4,8 @@ The idea: the leader refuses a position that it already has, so a frame without 
 again. The error `StalePosition` then means that an earlier attempt was stored. Each partition has
 one frame in flight at a time.
 
-A position is a change's place in the source database, and a mark is the source's opaque resume
-state. Each partition also stores the name of its current writer. The connector encodes notes in
-that name: the offset of the last consistent point (a transaction boundary outside any snapshot),
-and the digest of the table definitions (the catalog).
+Besides its position and mark, each partition stores the name of its current writer. The connector
+encodes notes in that name: the offset of the last consistent point, and the digest of the catalog.
 """
 
 from __future__ import annotations

@@ -60,7 +60,6 @@ class FeedSender:
         info = self._feed.info
         now_ms = time.time_ns() // 1_000_000
         changes: list[EncodedChange] = []
-        # Encode the changes. An unreadable or oversized one becomes a `BadChange`.
         results = encode_within_limit(
             batch.changes, info.name, info.settings.max_message_bytes, now_ms
         )
@@ -68,7 +67,6 @@ class FeedSender:
             if not isinstance(change, BadChange):
                 changes.append(change)
             elif not await self._passes(change):
-                # A plain batch has only changes, with no mark.
                 if batch.is_plain:  # rows of a snapshot count only together with their mark
                     await self._send_all(changes, None, None)
                 raise change.error(f"{change} {how_to_skip(change)}", skip=change.id)

@@ -64,7 +64,6 @@ class FirstStart(NamedTuple):
     async def of(cls, engine: StreamingEngine, source: Source) -> FirstStart:
         if isinstance(source, Installer):
             with suppress(AegisError):  # the connector reports it
-                # The thread's call is awaited to its end, even after a cancellation.
                 installed = await in_thread_to_end(source.installation)
                 return cls(engine, source, not installed.objects)
         return cls(engine, source, False)

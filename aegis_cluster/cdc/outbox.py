@@ -187,7 +187,6 @@ class OutboxRouter(FeedPublisher):
             else:
                 await self._make(topic)
                 await tx.send(topic, message)
-        # Errors that concern only this record, such as its size.
         except RECORD_ERRORS as error:
             dead_letter = self._config.dead_letter
             if dead_letter is None:

@@ -94,7 +94,6 @@ class FeedPublisher(FeedFollower):
         self._read: dict[int, int] = {}
         """The offsets after the records that `_prepare` has got."""
         self._name = planner.group
-        # Identifies the publisher in the monitoring.
         self._subject = ConsumerIdentity(
             "outbox" if self._changes_keys else "debezium", feed, self._name
         )

@@ -177,7 +177,6 @@ class NotedSnapshots:
     def _why_no_rows(self, table: str) -> str:
         for source in self._meant(table):
             settings = self._settings.of(source)
-            # A copy is a migration tool's shadow table of a table with masked columns.
             if self._settings.is_copy(source) or (settings and not settings.snapshot):
                 return f"The connector's settings leave out the snapshots of {source.full_name}."
         return ""

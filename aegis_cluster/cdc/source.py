@@ -42,7 +42,7 @@ def table_names(tables: str | Sequence[str]) -> list[str]:
     asked = [tables] if isinstance(tables, str) else arguments.iterable(tables, "tables", hint)
     names = list(dict.fromkeys(arguments.name(table, "table") for table in asked))
     if not names:
-        raise Misuse("Name at least one table or pattern.")
+        raise Misuse("No table was given. Name at least one table or pattern.")
     return names
 
 

@@ -146,7 +146,6 @@ class SourceOrder:
         return bool(whole)
 
     async def _close_batches(self) -> None:
-        # Ask each partition for the source position of its last change.
         points = await FeedLog(self._engine.cluster, self._info).read(self._engine.deadline(None))
         reached = [point.position for point in points]
         now = self._engine.cluster.now()

@@ -273,11 +273,13 @@ class ChangeSubscription:
             return
         if self._config.name is not None and self._ack_mode is not AckMode.MANUAL:
             raise Misuse(
-                "Transactions of a named subscription need ack_mode=AckMode.MANUAL and their ack()."
+                "Cannot read the transactions of a named subscription that acknowledges by itself."
+                " Give ack_mode=AckMode.MANUAL, and call each transaction's ack()."
             )
         if len(await self._engine.offsets(self._feed)) > 1:
             raise Misuse(
-                f"Transactions need a feed with one partition, and {self._feed} has several."
+                f"Cannot read transactions from {self._feed}, which has several partitions. Use a"
+                " feed with one partition."
             )
         self._has_transactions = True
 

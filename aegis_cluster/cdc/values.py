@@ -49,7 +49,6 @@ def encode_value(value: Any) -> tuple[Any, str | None]:
         return str(value), "json"
     if isinstance(value, datetime):  # CDC topics have UTC as +00:00
         return value.isoformat(), "timestamp" if value.tzinfo is None else "timestamptz"
-    # The entry for this type in the table of value types, with its text codec.
     row = type_of(value)
     if row is None or row.name == "duration":  # readers of release 0.3 would stop at its tag
         return str(value), None

@@ -53,7 +53,6 @@ class AggregateRoot:
         `apply` gets a copy, which it may keep and change. A model as the data becomes JSON-like
         first, so that `apply` gets the same now and after loading.
         """
-        # A model is an application's record class, such as a dataclass.
         if is_model(type(event.data)):
             event._decode_data(*event._encoded_data())  # noqa: SLF001
         kept = copy_event(event)

@@ -62,7 +62,6 @@ class AppendCall:
         self.partitions = partitions
         self.deadline = deadline
         self.future = future
-        # An append `is_alone` if it may not share a group.
         self.spans_partitions = self.is_alone = False
         self.size = 0
         for write in writes:

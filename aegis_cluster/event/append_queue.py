@@ -8,7 +8,7 @@ The rule it protects: an append is sent only with or after the end of all earlie
 streams, including their retries.
 
 A rejection names those appends' streams as its *obstacles*. A stream is *held* while an open
-transaction locks it. A *stamp* is a logical timestamp that orders appends across partitions.
+transaction locks it.
 """
 
 from __future__ import annotations
@@ -51,7 +51,6 @@ class AppendQueue:
     """The appends of one `StreamingEngine` to one topic; belongs to its event loop."""
 
     def __init__(self, session: Session, link: EventStoreClient) -> None:
-        # The link sends the requests to the partitions' leaders.
         self.link = link
         self._cluster = session.cluster
         self._transactions = EventTransactions(session, link)

@@ -70,7 +70,7 @@ def ids_of(stream: str, events: Sequence[Event]) -> bytes:
     """Join the ids of the events of one append. Raises `Misuse`."""
     ids = [event.id_bytes for event in events]
     if len(set(ids)) != len(ids):
-        raise Misuse(f"An append to {stream!r} has two events with one id.")
+        raise Misuse(f"An append to {stream!r} has two events with one id. Give each its own.")
     return b"".join(ids)
 
 
@@ -113,7 +113,8 @@ def _encoded(
     if event.subject is not None:
         if keys is None:
             raise Misuse(
-                "An event with a subject needs EventStore(…, subject_keys=SubjectKeys(…))."
+                "Cannot encrypt an event with a subject, since the store has no keys. Use"
+                " EventStore(…, subject_keys=SubjectKeys(…))."
             )
         value = keys.encrypt(event.subject, event.event_id, value or b"")
         headers = [
@@ -129,7 +130,9 @@ def _encoded(
     if given := _metadata_of(event):
         metadata, marker = encode_payload(given)
         if not marker:
-            raise UnsupportedPayload("An event's metadata is a JSON-like mapping.")
+            raise UnsupportedPayload(
+                "Cannot encode the event's metadata. Give a JSON-like mapping."
+            )
         headers.append((METADATA_HEADER, metadata))
         if marker[0][0] == TYPES_HEADER:
             headers.append((METADATA_TYPES_HEADER, marker[0][1]))

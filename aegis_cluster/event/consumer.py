@@ -249,7 +249,6 @@ class EventConsumer:
         if rest:
             put_back(self.subscription, rest)
         for message in lost:
-            # Report that retention has removed the message's event.
             lose(self.subscription, message)
         return events
 

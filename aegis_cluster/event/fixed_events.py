@@ -17,7 +17,6 @@ def frozen_events(events: Any) -> Any:
     """Copy an event or a collection of events now, and those of an iterator as they are yielded."""
     if isinstance(events, Event):
         return OwnedEvents([copy_event(events)])
-    # A series is an iterable of values, unlike a string or a single record.
     if type(events) is OwnedEvents or not (type(events) is list or is_series(events)):
         return events
     copies = map(copy_event, events)

@@ -316,8 +316,6 @@ class EventStoreClient:
             for waiting, fields in zip(reads, answer.results, strict=False):
                 if fields[:1] == [0] and not waiting.future.done():
                     head = read(StreamRead, fields[1:])
-                    # Spans are the runs of events found, and `following` is the version to read
-                    # next.
                     if head.spans or head.following is None:  # else others have filled the reply
                         waiting.future.set_result((head, decoded))
         except AegisError as error:

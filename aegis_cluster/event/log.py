@@ -145,7 +145,6 @@ class EventLog:
             )
             for version, record in page.records[:left]:
                 yield self.decode(stream, version, partition, record)
-            # `following` is the version at which the next page begins.
             if page.following is None or page.following < 0:
                 return
             start = page.following
@@ -318,7 +317,6 @@ class EventLog:
         cluster = self._engine.cluster
         topic = self._topic
         config = TopicConfig(partitions=self._partitions, kind=EVENT_STORE)
-        # A permission error in this block gets advice on the fitting ACL preset.
         async with with_acl_hint(cluster, "producer" if writes else "consumer", topic=[topic]):
             try:
                 await create_named_topic(self._engine.session, topic, config, deadline)
@@ -377,7 +375,7 @@ def upcast(event: Event, upcasters: Mapping[str, Upcaster]) -> Event:
             return event
         # The declared field types were those of the old event type.
         event._types = None  # noqa: SLF001
-    raise Misuse(f"The upcasters of {event.event_type!r} lead round in circles.")
+    raise Misuse(f"The upcasters of {event.event_type!r} form a cycle. Remove one of them.")
 
 
 def optional_non_negative(name: str, value: Any) -> int | None:

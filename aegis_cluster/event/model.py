@@ -101,13 +101,13 @@ class Event:
         """
         if not isinstance(event_type, str) or not event_type or not is_unicode(event_type):
             raise Misuse(
-                "An event's type is a text with at least one character, and one that UTF-8 can"
-                f" hold, not {event_type!r}."
+                f"Invalid event type {event_type!r}. Give a text with at least one character, and"
+                " one that UTF-8 can hold."
             )
         if metadata is not None and not hasattr(metadata, "keys"):
-            raise Misuse(f"An event's metadata is a mapping of names to values, not {metadata!r}.")
+            raise Misuse(f"Invalid event metadata {metadata!r}. Give a mapping of names to values.")
         if subject is not None and (not isinstance(subject, str) or not subject):
-            raise Misuse(f"An event's subject is the name of a person, not {subject!r}.")
+            raise Misuse(f"Invalid event subject {subject!r}. Give the name of a person.")
         self.event_type = event_type
         self.data: Any = {} if data is None else data
         self.metadata: dict[str, Any] = dict(metadata) if metadata else {}
@@ -132,7 +132,6 @@ class Event:
 
         data: ModelT
         if self._types is None and isinstance(self.data, dict):
-            # A model is a record class, such as a dataclass. `Branch` gives the fields a type name.
             data = model_of(type).convert(Branch(self.event_type, self.data))
         else:
             data = model_of(type).decode(*self._encoded_data())
@@ -245,7 +244,7 @@ def _id_from(value: uuid.UUID | str) -> uuid.UUID:
     try:
         return uuid.UUID(value)
     except (ValueError, AttributeError, TypeError):
-        raise Misuse(f"An event's id is a UUID, not {value!r}.") from None
+        raise Misuse(f"Invalid event id {value!r}. Give a UUID.") from None
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,8 +19,8 @@ def check_stream(name: object) -> None:
     """Raise `Misuse` for a value that cannot be the name of a stream."""
     if not isinstance(name, str) or not 1 <= len(name) <= STREAM_NAME_CHARS_MAX:
         raise Misuse(
-            f"A stream's name is a text of 1 to {STREAM_NAME_CHARS_MAX} characters, not"
-            f" {name!r:.300}."
+            f"Invalid stream name {name!r:.300}. Give a text of 1 to {STREAM_NAME_CHARS_MAX}"
+            " characters."
         )
     if name.startswith(SYSTEM_PREFIX):
         raise Misuse(f"{name!r}: names that begin with '$' are the store's own. Use another one.")

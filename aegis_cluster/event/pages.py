@@ -88,7 +88,6 @@ class FrameDecoder:
         whole.batches.sort()
         if self._size > KEPT_BYTES:
             self._forget()
-        # Set the timer, unless it is due earlier.
         self._alarm.fire_by(self._loop.time() + KEPT_S)
         return whole
 

@@ -76,7 +76,6 @@ def _guarded(base: type) -> type:
             if self.connection.get_transaction_status() == _IDLE or (
                 type(query) is str and ";" in query and _ROLLBACK.search(_NO_SQL.sub(" ", query))
             ):
-                # The message for a projection that tries to end the runner's transaction.
                 raise Misuse(ENDS_TRANSACTION_MESSAGE)
             super().execute(query, vars)
 

@@ -179,7 +179,6 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         self._is_open = False
         self._database = name_of(self._target)
         name = f"{projection.name}@{short(self._database)}"
-        # The projection's identity in the monitoring.
         self._subject = ConsumerIdentity("projection", store.topic, name)
         self._reads: Collection[int] | None = None
         """The partitions with its events, once it has begun to read."""
@@ -308,7 +307,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
 
     def _states(self) -> StateProjection:
         if not isinstance(self._projection, StateProjection):
-            raise Misuse("Only a StateProjection has states; ask others by `query`.")
+            raise Misuse("Cannot read states, since this is no StateProjection. Use `query`.")
         return self._projection
 
     async def catch_up(self, progress: Progress | None = None) -> int:
@@ -543,7 +542,6 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         cluster = self._store.engine.cluster
         if not isinstance(projection, StateProjection):
             return await self._calls.retrying(self._writer.apply, events, begin, end)
-        # An addition is a format feature that only newer releases can read.
         allowed = {
             addition: True
             for addition in (versions.PACKED_STATES, versions.STORED_TYPES)

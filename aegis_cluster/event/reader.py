@@ -124,7 +124,6 @@ class EventReader:
     async def chunks(self, begin: Checkpoint) -> AsyncGenerator[EventChunk]:
         try:
             self._positions = begin.offsets
-            # A narrow filter names one stream, or a prefix.
             if self._filter.is_narrow:
                 self._indexed = {n: _IndexCursor(point) for n, point in begin.points.items()}
             else:

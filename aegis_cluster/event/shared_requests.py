@@ -64,7 +64,6 @@ class SharedRequests(Generic[R]):
     ) -> tuple[R, bytes]:
         """Return the item's result and raw part. Raises its error, `Unavailable` if nothing was
         sent, and `OutcomeUnknown`."""
-        # A link is the connection to one shard.
         link = self._cluster.link(leader.endpoint)
         loop = asyncio.get_running_loop()
         if not link.is_ready:

@@ -216,7 +216,7 @@ class EventStore(EventLog):
             for name, given in listed.items()
         ]
         if not writes:
-            raise Misuse("An append needs at least one event.")
+            raise Misuse("Nothing to append. Give at least one event.")
         if expected or len(writes) > 1:
             writes += [self._write(name, [], version, info) for name, version in expected.items()]
             writes += self._holding_conditions(writes, info)
@@ -390,7 +390,7 @@ class EventStore(EventLog):
         if not isinstance(position, Checkpoint | Position | None):
             raise Misuse(f"position = {position!r}: give `subscription.position`, or its text.")
         if position is not None and from_now:
-            raise Misuse("Follow from a position or from now on, not both.")
+            raise Misuse("Cannot follow both from a position and from now on. Give only one.")
         if order not in ("partition", "global"):
             raise Misuse(f"order = {order!r}: use 'partition' or 'global'.")
         chosen = Filter.of(streams, event_types)

@@ -51,7 +51,7 @@ def checked_events(stream: str, events: Any) -> list[Event]:
         given = arguments.iterable(listed, what, "give events")
         listed = [arguments.instance(event, Event, what, "give events") for event in given]
     if not listed:
-        raise Misuse(f"An append to {stream!r} needs at least one event.")
+        raise Misuse(f"Nothing to append to {stream!r}. Give at least one event.")
     if len(listed) > EVENTS_PER_APPEND_MAX:
         raise MessageTooLarge(
             f"An append of {len(listed)} events is over the limit of {EVENTS_PER_APPEND_MAX}."

@@ -3,12 +3,7 @@
 Events are records of a log, so a subscription reads partitions and skips the events that its filter
 excludes. Its *position* is one offset for each partition; a subscription that starts there misses
 no event and repeats none. A subscription to one stream from the beginning first loads its visible
-events.
-
-A *checkpoint* has a `Point` for each partition: the offset, and a checksum (*fingerprint*) of what
-precedes it. *Stamps* are logical timestamps that order events across partitions; after a *seal*, a
-leader gives only higher ones.
-"""
+events."""
 
 from __future__ import annotations
 
@@ -189,7 +184,6 @@ class EventSubscription(BackgroundActivity):
         while event is None and await self._more(until):
             event = self._next_ready()
         if event is not None:
-            # Note that the program has this event, until it asks for more.
             self.delivery.hand_over((event,))
         return event
 
@@ -472,7 +466,6 @@ class EventSubscription(BackgroundActivity):
         while not self._closed:
             page = await retry_transient(partial(self._store.page, name, start))
             if not end and last < 0:
-                # The partition's last stable offset, and the stream's newest version.
                 end = page.head.stable
                 last = page.head.last
             # Events that were appended since then are read from the log.

@@ -87,7 +87,6 @@ class EventTransactions:
     def __init__(self, session: Session, link: EventStoreClient) -> None:
         self._session = session
         self._cluster = session.cluster
-        # The link sends the requests to the partitions' leaders.
         self._link = link
         self._idle: list[_TransactionalWriter] = []
         self._free_writers = asyncio.Semaphore(WRITERS_MAX)

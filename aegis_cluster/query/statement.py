@@ -79,7 +79,7 @@ def parsed(connection: Any, text: str) -> Statement:
     nodes = list(nodes_in(tree))
     if any(node.get("type") == "SHOW_REF" and node.get("query") is None for node in nodes):
         if not _SHOW_TABLES.search(text):
-            raise Misuse("Each topic is a table, and SHOW TABLES names them.")
+            raise Misuse("This form of SHOW is not supported. Use SHOW TABLES to list the topics.")
         return parsed(connection, explain + _SHOW_TABLES.sub(f'FROM "{TOPICS_TABLE}"', text))
     columns = frozenset(name for node in nodes for name in _names(node))
     casts = [node for node in nodes if node.get("class") == "CAST"]

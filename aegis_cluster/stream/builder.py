@@ -55,7 +55,6 @@ class TopologyBuilder:
     def accept_deletions(self, port: NodeOutput) -> None:
         """Let None fit the type of a source that is read as a table."""
         node = self.nodes[port.node]
-        # A source's `model` is the declared type of its values.
         if isinstance(node.spec, spec.Source) and node.spec.model is not None:
             source = replace(node.spec, model=node.spec.model.or_none())
             self.nodes[port.node] = replace(node, spec=source)

@@ -52,7 +52,10 @@ class DatabaseSink:
         if is_async(self.connect):
             raise ConfigError("A DatabaseSink's connect cannot be async.", key="connect")
         if not callable(self.connect) and Address.of(self.connect) is None:
-            raise ConfigError(f"A DatabaseSink needs a function, or {ALLOWED}.", key="connect")
+            raise ConfigError(
+                f"Cannot connect a DatabaseSink with this value. Give a function, or {ALLOWED}.",
+                key="connect",
+            )
 
     async def write(self, rows: list[Sequence[Any]]) -> dict[int, Exception]:
         """Write and commit rows. Returns the errors of the rows that the database rejects, by

@@ -63,7 +63,6 @@ def _line(topology: Topology, node: Node, is_root: bool) -> str:
     what = _what(topology, node)
     if is_root:
         return f"{node.name} {what}".rstrip()
-    # A port is the output of an earlier node that feeds this one.
     inputs = ", ".join(_from(topology, port) for port in node.inputs)
     return f"{node.name} <- {inputs} {what}".rstrip()
 
@@ -85,7 +84,6 @@ def _output(node: Node, output: int) -> str:
 def _what(topology: Topology, node: Node) -> str:
     spec = node.spec
     if isinstance(spec, Source):
-        # A source's `model` is the declared type of its values.
         return f"[{', '.join(spec.topics)}]" + (f" as {spec.model.name}" if spec.model else "")
     if isinstance(spec, Sink):
         return f"[{spec.topic}]"
@@ -106,7 +104,6 @@ def _in_words(spec: WindowAggregate | StreamJoin | RunningAggregate) -> str:
     """Return what a step with state computes, with durations as options take them."""
     if isinstance(spec, RunningAggregate):
         kept = "" if spec.ttl_ms is None else f", kept for {duration_text(spec.ttl_ms)}"
-        # An aggregate's `form` is its name, such as "Count".
         return f"running {spec.aggregate.form}{kept}"
     grace = f", grace {duration_text(spec.grace_ms)}" if spec.grace_ms else ""
     if isinstance(spec, StreamJoin):

@@ -1,8 +1,4 @@
-"""The kinds of operators in a topology, each with its options, as plain values.
-
-Each `topology.Node` has one such value as its `spec`. Those of incrementally maintained tables
-("live tables") are in `tables.specs`.
-"""
+"""The kinds of operators in a topology, each with its options, as plain values."""
 
 from __future__ import annotations
 

@@ -97,7 +97,6 @@ def feed_source(
         return row and decode_row(row, with_exact_json(tags) if tags else {})
 
     def change_of(envelope: Envelope, table: str, schema: str) -> dict[str, Any]:
-        # Tags name the types of the columns whose values JSON cannot express.
         tags = envelope.types or _NO_TYPES
         after = row_of(envelope.after, tags.get("after"))
         is_needed = after is None or not is_table  # a live table has the old row
@@ -206,7 +205,6 @@ def messages(topic: str) -> SpecialTopic:
 def stored_messages(partition: int, batch: RecordColumns) -> Iterator[list[Any]]:
     """Yield the records of a batch, except those that an event store keeps for itself."""
     batch = batch.after(0)  # a copy, since `events_in` changes it
-    # An annotation is metadata of a whole batch, which an event store adds to its appends.
     is_of_store = bool(batch.annotation) and any(
         ID_HEADER in dict(headers) for headers in batch.headers
     )

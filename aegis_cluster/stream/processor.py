@@ -139,11 +139,9 @@ class StreamProcessor(BackgroundPart):
             raise ConfigError(f"source({topics!r}): name a topic, or several.", key="source")
         if special is not None and type is not None:
             raise ConfigError(
-                "type= is for topics of messages, not for changes or events; convert these in a"
-                " map().",
+                "Cannot use type= with changes or events. Convert them in a map().",
                 key="type",
             )
-        # A model decodes values to the declared type.
         model = None if type is None else model_of(type)
         time_reader(timestamp)
         self.builder.check_one_time(listed, timestamp)
@@ -378,7 +376,11 @@ class Stream:
         if processes is not None:
             check_pooled(_callable("map", function), processes)
             if with_key or with_record:
-                raise ConfigError("map(processes=…) gives the value only.", key="with_key")
+                raise ConfigError(
+                    "Cannot pass the key or the record to a function in other processes. Leave"
+                    " out with_key= and with_record=, or processes=.",
+                    key="with_key",
+                )
             return _step(self, "map", spec.PooledMap(function, processes), name)
         return self._call(
             "map", function, Columns.with_values, name, with_key=with_key, with_record=with_record
@@ -457,7 +459,7 @@ class Stream:
         """Split the stream. Returns one stream for each condition, with the values for which it is
         the first that is true, and a last stream with all other values."""
         if not conditions:
-            raise ConfigError("branch() needs a condition at least.", key="branch")
+            raise ConfigError("branch() got no condition. Give at least one.", key="branch")
         for condition in conditions:
             _callable("branch", condition)
         port = self.processor.builder.add(
@@ -583,15 +585,22 @@ class Stream:
         wait_ms = None if wait is None else span_ms(wait, "wait", least=0)
         if isinstance(other, Table):
             if within is not None:
-                raise ConfigError("A join with a table takes no within=.", key="within")
+                raise ConfigError(
+                    "Cannot use within= in a join with a table. Leave it out.", key="within"
+                )
             _check_how(how, "inner", "left")
             _same_processor(self, (other.changes,))
             return self._looked_up(other.changes, function, how, load_first, wait_ms, name, convert)
         _same_processor(self, (other,))
         if load_first or wait is not None:
-            raise ConfigError("load_first= and wait= are for a join with a table.", key="wait")
+            raise ConfigError(
+                "Cannot use load_first= or wait= in a join of two streams. Join with a table.",
+                key="wait",
+            )
         if within is None:
-            raise ConfigError("A join of two streams needs within=.", key="within")
+            raise ConfigError(
+                "Cannot join two streams without a time limit. Give within=.", key="within"
+            )
         _check_how(how, "inner", "left", "outer")
         within_ms = span_ms(within, "within", least=0)
         has_grace = grace is not NO_GRACE
@@ -730,7 +739,9 @@ class WindowedStream:
         Raises `ConfigError`.
         """
         if (early is None) != (every is None):
-            raise ConfigError("early= and every= only work together.", key="early")
+            raise ConfigError(
+                "Got only one of early= and every=. Give both, or neither.", key="early"
+            )
         early_ms = None if every is None else span_ms(every, "every")
         aggregator = aggregator_of(aggregate)
         step_spec = spec.WindowAggregate(
@@ -869,7 +880,6 @@ class _LiveTable(Table):
     __hash__ = object.__hash__
 
     def __repr__(self) -> str:
-        # An input's `lineage` names the step, filters and maps that its rows come from.
         return f"<Table {self.input.lineage}>"
 
     @property
@@ -916,7 +926,6 @@ class _LiveTable(Table):
         if on is not None:
             fields = keys.fields_in("on", on)
             is_text = self.has_message_keys
-            # A row's route is its foreign key or group key.
             left = self.input._replace(route=keys.route_reader(fields, self._key_names, match))
             detail = f"{how} on {keys.described(fields)}"
         inputs = left, other.input._replace(match=match)

@@ -126,7 +126,6 @@ async def start(
     with engine.session.reporter.starting(
         subject_of(topology), lambda: report_of(topology, settings)
     ):
-        # Check and store the topology, and create its internal topics.
         layout = await deployed(engine, topology, settings)
     directory = state_directory(engine, topology.application_id, settings.state_dir)
     is_temporary = directory == temporary_state_directory(engine, topology.application_id)

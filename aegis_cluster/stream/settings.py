@@ -139,7 +139,8 @@ class ProcessorSettings(Options):
                 raise invalid_option(name, None, "a value, or leave it out")
         if self.dead_letter is not None and self.on_error != "dead_letter":
             raise ConfigError(
-                "dead_letter only applies with on_error='dead_letter'.", key="dead_letter"
+                "dead_letter would have no effect. Set on_error='dead_letter', or leave it out.",
+                key="dead_letter",
             )
 
     def dead_letter_topic(self, application_id: str) -> str:

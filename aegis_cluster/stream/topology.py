@@ -78,7 +78,6 @@ class Node:
 
     number: int
     name: str
-    # The kind of the operator, with its options.
     spec: Any
     inputs: tuple[NodeOutput, ...]
     is_named: bool = False
@@ -120,7 +119,6 @@ class Node:
         spec = self.spec
         kind = type(spec).__name__
         if isinstance(spec, WindowAggregate):
-            # An aggregate's `form` names the layout of its state, such as "Count".
             form = "values" if self.aggregator is None else self.aggregator.form
             return f"{kind} {spec.window} grace {spec.grace_ms} ms of {form}"
         if isinstance(spec, RunningAggregate):
@@ -256,7 +254,6 @@ class Topology:
         """The nodes for whose rows a later live table or join waits."""
         numbers: set[int] = set()
         for node in reversed(self.nodes):
-            # A derived step computes its state from the rows of other tables.
             if (
                 node.number in numbers
                 or is_derived(node.spec)

@@ -64,7 +64,7 @@ def test_events_may_be_written_in_any_usual_json_layout(tmp_path: Path, text: st
     [
         ('{"type": "A"}\n{"data": 1}', "line 2: is not an event: write an object with event_type"),
         ('{"type": "A", "dta": 1}', "line 1: is not an event"),
-        ('{"type": "A", "event_id": "7"}', "line 1: An event's id is a UUID, not '7'"),
+        ('{"type": "A", "event_id": "7"}', "line 1: Invalid event id '7'. Give a UUID"),
         ('{"type": "A", "data": 1, "data_as": "base64"}', "line 1: has no {"),
         (json.dumps([row_of(*loaded(ERASED))]), "value 1: has data that was erased"),
         ('{"type": "A"', "is not JSON"),

@@ -188,7 +188,7 @@ def test_upcasters_convert_old_events_when_they_are_read(store_run: Run) -> None
             return event
 
         circle = another(store, upcasters={"Paid": turned, "Credited": turned})
-        with pytest.raises(Misuse, match="circles"):
+        with pytest.raises(Misuse, match="form a cycle"):
             await circle.load("a")
 
     store_run(work)

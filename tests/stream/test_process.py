@@ -116,7 +116,7 @@ def at_once(_, state):
     [
         (lambda *_: {"a": 1}, None, "Yield results"),
         (at_once, None, "on_timer="),
-        (at_once, at_once, "the timer of key 'k' .* only set later timers"),
+        (at_once, at_once, "the timer of key 'k' .* Give a later time"),
         (lambda _, state: state.set_timer(60), ring, "ambiguous"),
         (lambda _, state: setattr(state, "value", object()), None, "object"),
     ],

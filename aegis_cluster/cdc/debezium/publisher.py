@@ -97,7 +97,6 @@ class DebeziumPublisher(FeedPublisher):
         prefix = feed if config.prefix is None else config.prefix
         super().__init__(engine, feed, debezium_planner(feed, config))
         self._config = config
-        # Decides which unpublishable changes are skipped, and records them.
         self._skips = SkipPolicy(engine, feed, config.skip, "publisher")
         self._declared = DeclaredColumns(source)
         self._form = DebeziumFormat(

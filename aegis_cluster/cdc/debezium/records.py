@@ -195,7 +195,6 @@ class TableRecords:
             return self._former[former]
         if today is not None and (declared is None or value is None or value is UNCHANGED):
             return today
-        # The field that the value's Python type suggests.
         natural = natural_field(value, decimals)
         if declared is None and isinstance(value, (Decimal, datetime, time)):
             self._warn(name, f"{name} in a guessed unit: the change does not declare its type.")

@@ -1,11 +1,7 @@
 """The checkpoints of a mirror, as rows of numbers in the target's table of offsets.
 
 Beside a partition's offset, two rows with negative numbers have its fingerprint, and the offset
-that this belongs to. Releases up to 0.3 pass over both, and may move the offset alone.
-
-A mirror applies a change feed to a target database. A fingerprint identifies the record before an
-offset, and so reveals a feed that was recreated or restored.
-"""
+that this belongs to. Releases up to 0.3 pass over both, and may move the offset alone."""
 
 from __future__ import annotations
 

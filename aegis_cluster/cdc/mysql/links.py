@@ -80,7 +80,6 @@ def links_of(
 
     tables: those of the captured databases.
     """
-    # A table's `refusal` is the reason why it cannot be captured.
     tables = [table for table in tables if not table.refusal]
     waiting = {
         Name(table.database, table.name) for table in tables if table.engine.lower() == MERGE

@@ -59,7 +59,6 @@ class MySQLInspector(SourceInspector):
 
     def tables(self) -> list[SourceTable]:
         """See `SourceInspector`."""
-        # Read the table definitions again.
         self._schema.read_catalog()
         return [
             SourceTable(self._scope.source(name), table.names, table.key, table.rows)

@@ -24,7 +24,6 @@ log = logging.getLogger("aegis_cluster.cdc.mysql.reader")
 def resume_tables(scope: Scope, schema: Schema, database: str, progress: CaptureProgress) -> None:
     """Find the tables that have to be read again because of what an earlier connector did."""
     notes = progress.notes
-    # The databases and tables that the last run has captured.
     before = scope.with_choice(notes.databases, TableChoice.from_stored(progress.wanted))
     if (before.databases, progress.wanted) != (scope.databases, scope.choice.stored()):
         notes.catalogue = 0

@@ -155,7 +155,6 @@ class Schema:
         self._until = log_end(connection)
         self.is_settled = False
         wanted = {name: self.tables[name] for name in scope.wanted(self.tables)}
-        # A table's `refusal` is the reason why it cannot be captured.
         self.captured = {name: table for name, table in wanted.items() if not table.refusal}
         self._fed.update(self.captured)
         self._checked.clear()

@@ -1,10 +1,9 @@
 """Reads the rows of tables between the transactions of the binary log's stream.
 
-A *snapshot* sends all rows of a table, and its chunks are in the change feed's marks, the resume
-state that is stored with the changes. A *pass* reads a *stale* table, whose rows have changed
-without the log, and sends only what differs from the rows that were sent (`sent_rows`). After a
-start these are unknown, so a first pass only learns them. A table that is stale before that is
-emptied and gets a snapshot.
+A *snapshot* sends all rows of a table, and its chunks are in the feed's marks. A *pass* reads a
+*stale* table, whose rows have changed without the log, and sends only what differs from the rows
+that were sent (`sent_rows`). After a start these are unknown, so a first pass only learns them. A
+table that is stale before that is emptied and gets a snapshot.
 
 Such changes come from cascading foreign keys, whose tables are the schema's `children`. Its
 `doubted` tables had another key in the log than in the catalog.

@@ -1,10 +1,9 @@
 """Captures MySQL and MariaDB from their binary log, which it reads as a replica does.
 
-The server stores nothing for the connector. The change feed's marks (resume state that is committed
-with its records) store the place from which the log is read again (`progress`), and each
-partition's position determines which of those changes it already has. Existing rows are read in
-chunks, each at a known place in the log (`tables`), and are sent when the stream reaches that
-place. `reader` does the work in a thread.
+The server stores nothing for the connector. The change feed's marks store the place from which the
+log is read again (`progress`), and each partition's position determines which of those changes it
+already has. Existing rows are read in chunks, each at a known place in the log (`tables`), and are
+sent when the stream reaches that place. `reader` does the work in a thread.
 
 A position is a pair of numbers, the first of which encodes the log's file and offset.
 """
@@ -64,7 +63,6 @@ class MySQLSource(LogSource[MySQLReader]):
     ) -> None:
         import_driver()
         self._address = Address.parse(url)
-        # The database's name in status reports.
         self._place = (
             "mysql://{host}:{port}/".format(**self._address.options) + self._address.database
         )

@@ -236,7 +236,6 @@ class ChangeStream:
                 self._gap("A transaction (XA) was prepared in a part of the log that is gone.")
             for table in tables or ():
                 self._schema.pending.stale.update(self._schema.scope.captured(table))
-                # Mark the tables as stale to which these links lead.
                 self._schema.cause(self._schema.links_from(table))
         self._commit(was_prepared=prepared is not None)
 
@@ -256,7 +255,6 @@ class ChangeStream:
     def _query(self, event: Event) -> None:
         self._step()
         query = binlog.query_of(event)
-        # The parsed statement: its transaction control, and the tables that it affects.
         effect = self._meaning(query)
         control = effect.control
         if self._is_single is None:

@@ -18,7 +18,6 @@ def wrong_tables(database: str, schema: Schema) -> dict[str, str]:
     wrong = {}
     for name in schema.scope.wanted(schema.tables):
         table = schema.tables[name]
-        # A table's `refusal` is the reason why it cannot be captured.
         if table.refusal == SEQUENCE:
             wrong[name] = "an earlier release took this sequence for a table"
         elif table.refusal:

@@ -55,7 +55,6 @@ log = logging.getLogger(__name__)
 class Snapshots:
     """Reads the tables one after the other."""
 
-    # Runs an SQL statement, and returns its rows.
     _ask: RunQuery
     _system_catalog: SystemCatalog
     _publication: Publication

@@ -158,7 +158,6 @@ class PostgresReader:
         self._guard_at = 0.0
         self._has_slot = False
         self._wal_end = 0
-        # Chooses the linger time from the rate of changes.
         self._pace = AdaptiveLinger()
         self._has_read_all = False
         self._failure: SourceUnavailable | None = None

@@ -110,7 +110,6 @@ class PostgresSource(LogSource[PostgresReader]):
         except ValueError as error:
             raise ConfigError(f"keeps_max: {error}.", key="keeps_max") from None
         self._dsn = dsn
-        # The database's name in status reports.
         self._place = name_of(Address(dsn, True))
         self._options = Options(dsn, database, self._name, self._slot, wanted, self.may_start_over)
         self.definition = SourceDefinition.of(POSTGRES, wanted, slot=self._slot)

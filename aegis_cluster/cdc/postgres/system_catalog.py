@@ -142,7 +142,6 @@ class SystemCatalog:
         self._publication = publication
         self._warnings = warnings
         self._keyless: set[str] = set()
-        # The columns and key that the feed gets of each table, by oid.
         self._sending: dict[int, PublishedColumns] = {}
         self._version = publication.version
         self._declared: dict[tuple[int, int], str] = {}

@@ -224,7 +224,6 @@ class TableWatch:
         still_fits = (
             table and have and table.still_fits(have) and self._covers(name, have, table.basis)
         )
-        # A gap describes changes of rows that replication has not sent.
         gap = table and have and have.oid == table.basis.oid and system_catalog.gap(table, have)
         if table and have and still_fits and not gap and (waits or is_published):
             self.basis[name] = table.basis.after(have)

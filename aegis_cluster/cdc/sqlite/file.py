@@ -38,7 +38,6 @@ START: Final = "s"
 """An entry of the log: the rows of a table have to be read from here on."""
 GONE: Final = "g"  # the table was dropped
 CANDIDATE: Final = "x"  # a row that OR REPLACE may delete; not a change yet
-# Finds log entries after an id.
 NEW_ENTRIES_SQL: Final = f"SELECT 1 FROM {LOG} WHERE id > ? AND op <> '{CANDIDATE}'"
 
 

@@ -38,7 +38,6 @@ class SQLiteInspector(SourceInspector):
         """See `SourceInspector`."""
         connection = self._connection
         tables = []
-        # The connector's table of snapshots has a row for each captured table.
         if not connection.execute(f"PRAGMA table_info({SNAPSHOTS})").fetchall():
             raise SourceError(f"No connector has captured the database {self._name} yet.")
         captured = {name for (name,) in connection.execute(f"SELECT name FROM {SNAPSHOTS}")}

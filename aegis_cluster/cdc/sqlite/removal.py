@@ -25,7 +25,6 @@ from aegis_cluster.errors import Misuse, SourceError
 if TYPE_CHECKING:
     from pathlib import Path
 
-# The bookkeeping tables that change data capture creates in the file.
 _TABLES: Final = (LOG, ROWIDS, SCHEMAS, SNAPSHOTS, STATE)
 _SEQUENCES: Final = f"{PREFIX}_sequences"
 

@@ -122,7 +122,6 @@ class SQLiteSource(SourceThread["_Database"]):
         name: str | None = None,
     ) -> None:
         self._path = Path(path)
-        # The database's name in status reports.
         self._place = self._path.name
         super().__init__(name or self._path.stem)
         self._choice = TableChoice.of(tables, exclude)

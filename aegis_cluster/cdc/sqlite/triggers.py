@@ -213,7 +213,6 @@ class Triggers:
         self._create((), present)
         widen_log(self._file.connection, len(table.columns))
         self._create(expected_sql.values())
-        # Log a request for a snapshot.
         self._file.note(schema, START, void=void)
 
     def _create(self, triggers: Iterable[str], instead_of: Iterable[str] = ()) -> None:

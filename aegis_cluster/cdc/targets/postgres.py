@@ -1,7 +1,4 @@
-"""Writes a mirror's changes to PostgreSQL.
-
-A mirror applies a change feed to another database, and stores its offsets in a table there.
-"""
+"""Writes a mirror's changes to PostgreSQL."""
 
 from __future__ import annotations
 
@@ -269,7 +266,6 @@ class PostgresTarget(HasAddress, Target):
         values = [value for _, of_row in bound for value in of_row]
         return self.ask(f"VALUES {', '.join([row] * len(rows))}", *values)
 
-    # Yields the table's rows in chunks.
     def pieces(
         self, table: str, columns: Sequence[str], rows_max: int
     ) -> Iterator[Sequence[Sequence[Any]] | None]:
@@ -437,7 +433,6 @@ class PostgresTarget(HasAddress, Target):
         if deletes:
             self.execute(f"WITH {', '.join(deletes)} SELECT 1", ())
 
-    # Gives the SQL placeholders and the parameters for a row.
     def bound(self, table: str, row: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
         """See `Target`."""
         types = self._known[table].types

@@ -1,7 +1,4 @@
-"""Writes a mirror's changes to SQLite.
-
-A mirror applies a change feed to another database, and stores its offsets in a table there.
-"""
+"""Writes a mirror's changes to SQLite."""
 
 from __future__ import annotations
 
@@ -259,7 +256,6 @@ class SQLiteTarget(HasAddress, Target):
             self._connection.rollback()
             self.ask(f"DROP TABLE {_STORED}")
 
-    # Yields the table's rows in chunks.
     def pieces(
         self, table: str, columns: Sequence[str], rows_max: int
     ) -> Iterator[Sequence[Sequence[Any]] | None]:

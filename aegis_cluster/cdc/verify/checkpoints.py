@@ -82,7 +82,6 @@ class Checkpoints:
     _engine: StreamingEngine
     _source: Any
     _feed: str
-    # Filters and masks columns.
     tracker: ColumnFilter
     _requests: list[_Request] = field(default_factory=list)
     _watches: list[Watch] = field(default_factory=list)
@@ -137,7 +136,6 @@ class Checkpoints:
         """Return the source's next batch, or the batch of a request whose time has come."""
         await self._pause()
         batch = await self._read()
-        # Find the last transaction boundary, and the tables with unfinished snapshots there.
         if hasattr(self._source, "consistency"):
             point = await self._source.consistency()
         else:  # a source of the application's own
@@ -187,7 +185,6 @@ class Checkpoints:
             for change in batch.changes:
                 if (change.source.schema, change.source.table) != watch.table:
                     continue
-                # A change of the whole table, such as a truncate.
                 if change.is_broadcast:
                     watch.unchanged.clear()
                 else:

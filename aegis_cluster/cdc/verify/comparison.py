@@ -72,7 +72,6 @@ class Comparison:
     ) -> None:
         self._engine = engine
         self.feed = source.name
-        # Filters and masks columns as the connector does.
         self._tracker = tracker
         self.connector = link
         self.config = config
@@ -107,7 +106,6 @@ class Comparison:
         await self.worker.run(open_all)
 
     async def report(self, progress: VerifyProgress) -> None:
-        # The callback may be async, and its result is ignored.
         await call(discard_result, self._on_progress, progress)
 
     async def feed_ends(self) -> list[int]:

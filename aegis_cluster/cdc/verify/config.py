@@ -1,8 +1,4 @@
-"""The options of a verification.
-
-A verification compares a database's tables with their change feed, and with the databases to which
-that feed is applied (mirrors).
-"""
+"""The options of a verification."""
 
 from __future__ import annotations
 

@@ -3,10 +3,7 @@
 Each key has a *state*: its row, or NULL if there is none. In a table without a key, the row is the
 key, and the state is the number of such rows. A *suspect* is a key whose state in the table is not
 the one that the feed had before the table was read. While the feed is replayed further, triggers
-clear each suspect whose state the feed reaches.
-
-A suspect is `UNSETTLED` if retention may explain it. Tags name the types that JSON lacks.
-"""
+clear each suspect whose state the feed reaches."""
 
 from __future__ import annotations
 

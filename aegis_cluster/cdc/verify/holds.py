@@ -2,10 +2,7 @@
 
 The feed's downstream copies can then be compared with that snapshot, while the database's writers
 go on. The order is: `begin`, take the snapshot, `advance`, read the copies, `end`. A hold whose
-owner is gone ends by itself.
-
-`checkpoints.reach` waits until the feed has all that the database has committed.
-"""
+owner is gone ends by itself."""
 
 from __future__ import annotations
 

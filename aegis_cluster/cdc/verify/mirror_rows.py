@@ -56,7 +56,6 @@ class MirrorRows:
         self.behind = 0
         self.moved_at = 0.0
         """The number of records that the mirror lacked at the last look, and since when."""
-        # The temporary SQLite file in which rows are compared.
         self._spill = spill
         self._feed = feed
         self._copied = copied

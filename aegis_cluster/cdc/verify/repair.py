@@ -52,7 +52,6 @@ async def repair(
                 result.reason = f"It was not repaired. {error}"
     if not mended:
         return
-    # At a checkpoint, the feed has all that the database had committed.
     for number, afterwards in (
         await comparison.compare(mended, await comparison.checkpoint())
     ).items():

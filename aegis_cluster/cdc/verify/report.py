@@ -1,8 +1,4 @@
-"""The results and the progress of a verification.
-
-A verification compares tables with their copies: the change feed, and the databases to which that
-is applied (mirrors).
-"""
+"""The results and the progress of a verification."""
 
 from __future__ import annotations
 

@@ -169,7 +169,6 @@ class ConnectorLink:
             elif system.monotonic() > until + self._wait_s:
                 raise Unanswered(f"The connector cannot start: {connector.state.error}")
             await pauses.wait()
-        # An exclusive engine shares its cluster with no other process.
         if self._engine.is_exclusive:
             raise Unanswered(_NO_CONNECTOR)
         return await self._ask_elsewhere(request)

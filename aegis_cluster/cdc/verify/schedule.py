@@ -1,11 +1,7 @@
 """Lets a connector verify its feed regularly, and shows the result in its state and warnings.
 
 The last result is a message of the control topic. So a connector that takes over knows it, and
-keeps to the interval.
-
-To verify is to compare the change feed with the database's tables. An engine that `is_exclusive`
-shares its cluster with no other process, and stores no result.
-"""
+keeps to the interval."""
 
 from __future__ import annotations
 

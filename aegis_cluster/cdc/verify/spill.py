@@ -1,7 +1,4 @@
-"""The temporary SQLite file in which the rows of a verification meet, instead of in memory.
-
-A verification compares a database's tables with their change feed.
-"""
+"""The temporary SQLite file in which the rows of a verification meet, instead of in memory."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The base classes of projections, which an application derives from.
-
-A projection builds tables or states from events. Its *target* is the database that holds them.
-"""
+"""The base classes of projections, which an application derives from."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The dead letters of a projection.
 
-The projection's database (*target*) stores which events have failed as a metadata row (*note*), in
+The projection's database stores which events have failed as a metadata row (*note*), in
 the transaction that skips them. The runner that has committed it then publishes them and clears the
 note, so only a crash in between repeats one.
 """
@@ -36,7 +36,6 @@ class Failed(NamedTuple):
     @classmethod
     def of(cls, event: Event, error: Exception) -> Failed:
         """The text of an error may quote data, which must stay erasable if it is a subject's."""
-        # A subject is a person whose data is encrypted, and is erased by destroying the key.
         text = type(error).__name__ + ("" if event.subject else f": {str(error).strip()}")
         text = text[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
         return cls(

@@ -2,11 +2,7 @@
 
 The rule it protects: tables that have always had an upcaster, or keys, get no event without them.
 Other differences are only reported: applications add and edit upcasters all the time, mostly
-without another result, and their old and new versions run side by side.
-
-Upcasters are compared by *fingerprints*, hashes of their code. The keys decrypt the events that
-have a *subject*, a person whose data can be erased.
-"""
+without another result, and their old and new versions run side by side."""
 
 from __future__ import annotations
 

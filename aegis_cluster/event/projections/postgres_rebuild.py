@@ -187,7 +187,6 @@ class Rebuild:
         births = {live[key].changed_by_xid for key in tables} - {None}
         for key in {*new, *live}:
             if key not in live:
-                # A part's `step` is its kind, in the order in which parts are created.
                 if new[key].step != CreationOrder.GRANT or (key[0], "") not in live:
                     del old[key]
             elif live[key].changed_by_xid in births:

@@ -1,7 +1,4 @@
-"""The events that an operator lets a projection skip, although it stops at other failures.
-
-They are stored as a metadata row (*note*) in the projection's database (*target*).
-"""
+"""The events that an operator lets a projection skip, although it stops at other failures."""
 
 from __future__ import annotations
 

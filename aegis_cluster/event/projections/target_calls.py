@@ -79,7 +79,6 @@ class TargetCalls:
                 self.outage = f"Projection {self._name!r} waits. {error}"
                 self._warning.warn("target", self.outage)
                 self._store.engine.session.reporter.error(self._subject, error)
-            # A rebuild would have destroyed something that others have added to the tables.
             except CannotPreserve as lost:
                 raise Misuse(
                     f"Projection {self._name!r} is not rebuilt, and its tables are"

@@ -95,7 +95,6 @@ class ProjectionWriter:
         try:
             is_next = self._commit(events, begin, end)
         except Exception as error:
-            # Whether the database's driver has rejected the values of a row.
             is_row = is_driver_error(error) and classify(error) is ErrorCategory.ROW
             if not is_row or hasattr(error, "__notes__"):  # `_fail` has named its event
                 raise

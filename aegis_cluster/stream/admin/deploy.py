@@ -1,9 +1,9 @@
 """Compares a processor's topology with its stored deployment, and stores the new one.
 
-The plan says for each step whether its state is kept, filled (backfilled from old records) or
-dropped. A deployment's generation rises when its stateful steps change. Names of tables are checked
-against the catalogs (table definitions) of the CDC feeds, which also give each SQL view's "way": a
-description of how it is updated. A table sink is blank if its database lacks the rows.
+The plan says for each step whether its state is kept, filled or
+dropped. Names of tables are checked
+against the catalogs of the feeds, which also give each SQL view's "way": a
+description of how it is updated.
 """
 
 from __future__ import annotations
@@ -97,7 +97,6 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         warnings += topology_warnings(topology, compacted_sinks(engine, topology))
         reread = await inspection.reread(comparison)
         plan = replace(plan, steps=tuple(steps), warnings=tuple(warnings), reread=reread)
-        # A loss is a partition that no longer continues at its task's offset.
         refusals = await losses(app, comparison.topology, comparison.deployment)
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
         refusals = [str(error)]
@@ -138,7 +137,6 @@ async def deployed(
     ]
     # ACLs in audit mode only log denials, and may be enforced before these writes first happen.
     await report(engine.cluster, needs)
-    # A permission error in this block gets advice on the ACL preset for processors.
     async with with_acl_hint(
         engine.cluster, "processor", name, topic=sources, output=sinks, dead_letter=dead
     ):
@@ -311,12 +309,10 @@ class _Inspection:
         has_feeds = any(
             n.spec.reader and n.spec.reader.is_feed for n in self._topology.nodes if not n.inputs
         )
-        # Whether the cluster's release allows the steps that shield streams from CDC snapshots.
         may_add = has_feeds and await may_store(
             self._engine, versions.SNAPSHOT_STEPS, deadline, is_preview=is_preview
         )
         if any(isinstance(node.spec, TableSpec) for node in self._given.nodes):
-            # Add the repartitions that the tables need with these numbers of partitions.
             self._topology = with_repartitions(
                 self._given, await sources_of(self._engine, self._topology)
             )
@@ -471,7 +467,6 @@ class _Inspection:
         topics = {step.topic for step in stored.steps}.intersection(stored.repartitions)
         if has_workers:
             return frozenset(topics)
-        # A step's `shape` is its kind, with the settings on which its state depends.
         joins = {step.topic for step in stored.steps if step.shape in ("TableLookup", "TableJoin")}
         busy = set()
         if joins:

@@ -3,7 +3,7 @@
 The rule it protects: from the first change to the last, the stored deployment says that the work is
 unfinished, and no worker starts. So a call that was interrupted can simply be repeated.
 
-The output steps of live (incrementally maintained) tables have to remember which rows their sinks
+The output steps of live tables have to remember which rows their sinks
 have, to delete those that are gone. So a reset leaves their changelogs, and each task deletes the
 rest of its state there.
 """
@@ -92,7 +92,7 @@ async def reset_application(
     """
     start = Offset.of(to)
     if keep_state and replace_rows:
-        raise Misuse("A reset that keeps the state replaces no rows; give only one of the two.")
+        raise Misuse("Cannot both keep the state and replace rows. Give only one of the two.")
     app = await _Stopped.of(engine, application_id)
     if not (app.stored.number or app.committed or app.state_topics):
         raise GroupNotFound(f"There is no stream processor {app.id!r}.", group=app.id)
@@ -152,7 +152,6 @@ async def _skip(app: _Stopped, least: dict[TopicPartition, int], *, dry_run: boo
     least |= await app.offsets(app.repartitions, Offset.EARLIEST)
     now = {partition: position.offset for partition, position in app.committed.items()}
     for partition, entry in (await read_entries(app, app.logs(app.sources))).items():
-        # An offset `is_reset` if a tool has committed it, and no member of the group.
         if entry.offset is not None and (partition not in now or app.committed[partition].is_reset):
             now[partition] = entry.offset
     positions = {p: max(offset, now.get(p, 0)) for p, offset in sorted(least.items())}
@@ -180,7 +179,6 @@ async def delete_application(
     app = await _Stopped.of(engine, application_id)
     names = app.names
     before = app.stored
-    # The topics for watermarks, state queries, the progress of views, and deployments.
     others = names.progress_topic, names.questions_topic, names.shown_topic, names.topology_topic
     topics = [
         *app.state_topics,

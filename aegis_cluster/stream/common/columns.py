@@ -34,7 +34,6 @@ def column_of(values: list[Any], name: str) -> list[Any]:
     kind: Any = type(values[0]) if values else dict
     if issubclass(kind, Fields):  # partly decoded values; then all are of this type
         return list(map(kind.getters[name], values))
-    # A model is an application's record class, such as a dataclass.
     if is_model(kind) and not hasattr(kind, "__getitem__") and name in fields_of(values[0]):
         return [
             getattr(v, name, UNREADABLE_VALUE) if type(v) is kind else UNREADABLE_VALUE

@@ -43,7 +43,6 @@ async def adopted(
     read = sorted({partition.topic for partition in positions})
     repartitions, changelogs = await app.topics([*read, *topology.task_topics])
     saved = {topic: await _saved_steps(app, topic) for topic in changelogs}
-    # An offset `is_reset` if a tool has committed it, and no member of the group.
     committed = {p: at.offset for p, at in positions.items() if at.offset and not at.is_reset}
     if any(saved.values()):
         _require_unmoved(app, topology, stored, positions)

@@ -150,7 +150,6 @@ class Application:
         deadline = self.engine.deadline(None)
         if not await coordinators.exists(cluster, deadline, GROUPS_TOPIC):
             return {}
-        # `noted` also asks for each commit's details, such as whether it was a reset.
         return await coordinators.positions_of(cluster, self.id, None, deadline, noted=True)
 
     # ---- its topics
@@ -211,7 +210,6 @@ class Application:
         cluster = self.engine.cluster
         deadline = self.engine.deadline(None)
         info = await cluster.topic(partition.topic, deadline)
-        # Find out whether the log continues after this offset, has a gap there, or has diverged.
         status = await check(cluster, info, Checkpoint({partition.partition: point}), deadline)
         return status.continuity
 

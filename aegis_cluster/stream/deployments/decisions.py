@@ -130,7 +130,6 @@ def _live(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
             f" name, and add drop=[{name!r}]."
         )
         return StepDecision("rejected", misfit, refusal)
-    # A derived step computes its state from the current rows of other tables.
     elif not (diff.is_rebuilt and is_derived(node.spec)):
         return StepDecision("kept")
     return StepDecision("filled", "from the current rows")

@@ -206,7 +206,6 @@ def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
     """Describe the steps with state. Those of each topic are in the order in which they run."""
     origins = origins_of(topology)
     fingerprints = StreamFingerprints(topology)
-    # A port is the output of an earlier node that feeds an input.
     return tuple(
         StoredStep(
             node.name,

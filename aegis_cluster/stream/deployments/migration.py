@@ -94,7 +94,6 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     for number, label in list(labels.items()):
         node = steps.get(name_in(label))
         is_gone = deployment.dropped.get(name_in(label), 0) > generation
-        # An output is the step that sends a table's changes, and remembers what it has sent.
         is_gone |= is_reset and not (node and isinstance(node.spec, TableOutput))
         is_gone |= deployment.rebuilt > generation and _is_rebuilt(topology, label, node)
         if node is not None and isinstance(node.spec, CapturedTable) and not is_gone:
@@ -112,7 +111,6 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
         kept = {*map(name_in, labels.values())}
         progress = _begun(progress, topology, topic, deployment, kept)
         progress.is_repeat = position > 0
-        # Queries read old results from `former` state, which was given up, or from `intact` steps.
         progress.former = {name: number for name, number in old.items() if name not in kept}
         progress.intact = sorted(old.keys() & kept)
     elif not has_tables:
@@ -180,7 +178,6 @@ def _is_rebuilt(topology: Topology, label: str, node: Node | None) -> bool:
     if node is None or not is_live(node.spec):
         return is_live_shape(label.partition(": ")[2])
     if isinstance(node.spec, TableOutput):
-        # A derived step computes its state from the current rows of other tables.
         return any(is_derived(later.spec) for later in topology.fed_by(NodeOutput(node.number)))
     return is_derived(node.spec)
 
@@ -199,7 +196,6 @@ def _begun(
             if base.is_stateful and not is_derived(base.spec):
                 sides[base.name] = max(side, sides.get(base.name, 0))
     captured = [n.name for n in topology.stateful(topic) if isinstance(n.spec, CapturedTable)]
-    # The captured tables that an unfinished rebuild was still reading from their topic.
     loading = before.load.steps if before.load else []
     filled = {*kept, *deployment.fill.steps}
     progress = Progress(

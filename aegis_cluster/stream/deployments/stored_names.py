@@ -58,7 +58,6 @@ def with_stored_topics(
     steps = {topic: sorted(topology.stateful(topic), key=claim) for topic in topology.repartitions}
     for topic in sorted(steps, key=lambda topic: min(map(claim, steps[topic]), default=3)):
         node = topology.repartitions[topic]
-        # The name prefixes of repartitions into one partition, and of those by key.
         kind = SINGLE_PARTITION if node.spec.is_single else BY_KEYS
         fitting = [other for other, name in free.items() if name.startswith(kind)]
         found = [

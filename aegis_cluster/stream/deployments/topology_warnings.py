@@ -70,7 +70,6 @@ def _options(spec: Any) -> list[Any]:
 
 
 def _missing_graces(topology: Topology) -> Iterator[str]:
-    # Topics in `by_clock` use processing time instead of the records' event time.
     by_records = [topic for topic in topology.task_topics if topic not in topology.by_clock]
     numbers = {node.number for topic in by_records for node in topology.steps(topic)}
     for node in topology.nodes:

@@ -153,9 +153,7 @@ class Context:
     """For each view without a result, the later steps that wait for one."""
     may_write_pages: bool = False
     """Whether views store their inputs in batches ("pages"), which release 0.5 cannot read."""
-    # The directory and the memory limit for the DuckDB databases of SQL views.
     workspace: Workspace | None = None
-    # The progress of a rebuild, and whether the task is at a transaction boundary.
     rebuild: Rebuild = field(init=False)
     consistency: ConsistencyTracker = field(init=False)
 

@@ -196,7 +196,6 @@ class RunningAggregateStep(Step):
         may fail."""
         aggregate = self._aggregate
         batch_aggregator = self._batch_aggregator
-        # A term is the number that the aggregate takes from a record; None if that may fail.
         if batch_aggregator is None or None in batch_aggregator.terms(batch.values):
             return None
         results = []
@@ -275,7 +274,6 @@ class _PairingStep(GatheringStep):
 
         mark: this step's watermark.
         """
-        # A side is the index of the input from which a record came.
         batch, sides = self.take()
         for index, side in enumerate(sides):
             origin = batch.origins[index]

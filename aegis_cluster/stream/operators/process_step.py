@@ -117,7 +117,10 @@ class ProcessStep(Step):
         if new and spec.on_timer is None:
             raise Misuse(_NO_FUNCTION)
         if new and is_timer and min(new)[0] <= time:
-            raise Misuse("A timer may only set later timers, or it could fire for ever.")
+            raise Misuse(
+                "Cannot set a timer that is due no later than the one that is firing, since it"
+                " could fire for ever. Give a later time."
+            )
         self._put(key, state.value, dues)
         for name, due in before.items():
             if dues.get(name) != due:

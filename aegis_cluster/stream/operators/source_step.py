@@ -1,7 +1,4 @@
-"""Decodes the records of a source, and gives them their event times and watermarks.
-
-A batch has these watermarks as `marks`, and the records' offsets as `origins`.
-"""
+"""Decodes the records of a source, and gives them their event times and watermarks."""
 
 from __future__ import annotations
 
@@ -62,7 +59,6 @@ class SourceStep(Step):
         self._schemas = schemas
         self._time_of = time_reader(node.spec.timestamp)
         self.reader: SpecialTopic | None = node.spec.reader
-        # The roots are all source nodes that read this topic.
         roots = context.topology.roots(context.source.topic)
         is_table = node.spec.timestamp is None and any(root.spec.timestamp for root in roots)
         feeds_no_timed_step = node.spec.timestamp and not moves_time(context.topology, node, roots)
@@ -80,7 +76,6 @@ class SourceStep(Step):
 
         copies: other sources get the same values.
         """
-        # Steps for SQL views take the stored records (`needs_records`), and others decoded rows.
         view_steps = [step for step, _ in self.next.get(0, ()) if step.needs_records]
         for step in view_steps:
             await step.prepare()
@@ -113,7 +108,6 @@ class SourceStep(Step):
             batch = Columns(keys, records.values, times, [], records.offsets)
             if self.has_metadata:
                 batch.headers = [decoded_headers(stored) for _, stored in _encoded(records)]
-            # A source's `model` is the declared type of its values.
             if source.model is not None:
                 batch = await self._typed(batch, records)
         if source.timestamp is PROCESSING_TIME:  # the previous worker's clock may have been ahead

@@ -2,10 +2,7 @@
 
 A step runs one operator. `process` takes a batch of one of its inputs, and passes the results to
 the next steps. `finish` ends the batch and reports the event time. Steps are finished in the order
-of the topology.
-
-In a batch, `marks` are the records' watermarks, and `origins` are their source offsets.
-"""
+of the topology."""
 
 from __future__ import annotations
 

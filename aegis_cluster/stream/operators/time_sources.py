@@ -1,11 +1,7 @@
 """Decides from which sources a task may take event time.
 
 The rule it protects: a window is closed only by the time of records that can be in it. A table that
-was loaded today must not close the windows of yesterday's orders, nor may another branch.
-
-An idle partition "follows" other topics by adopting their watermarks. `behind` returns the nodes
-downstream.
-"""
+was loaded today must not close the windows of yesterday's orders, nor may another branch."""
 
 from __future__ import annotations
 
@@ -48,7 +44,6 @@ def moves_time(topology: Topology, source: Node, roots: Iterable[Node]) -> bool:
 
 def _sources(topology: Topology, nodes: Iterable[Node]) -> set[int]:
     """Return the source nodes whose event times the results of these nodes have."""
-    # A port is a node's number and the index of one of its outputs.
     ports = {(node.number, 0) for node in nodes}
     sources = set()
     for node in reversed(topology.nodes):

@@ -305,7 +305,6 @@ class AlignedStep(WindowingStep):
                 self._apply_terms_until(NEVER)
             self._terms += len(batch) * (self._size // self._every)
             with suppress(Exception):  # a bad key or state fails again, with its record
-                # A name is an encoded key.
                 columns = batch, names_of(batch.keys), self._batch_aggregator.terms(batch.values)
                 return () if self._collect_all(*columns) else self._collect(*columns)
         return super()._single_rows(batch)

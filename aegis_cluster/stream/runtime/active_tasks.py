@@ -63,7 +63,6 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     def __init__(self, files: StateFiles, settings: ProcessorSettings) -> None:
         self.engine = files.engine
-        # The layout has the topology, its stored version (the deployment) and its partition counts.
         self.layout = files.layout
         self.files = files
         self.settings = settings
@@ -78,7 +77,6 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self._writers: dict[TopicPartition, FencedWriter] = {}
         self.catalogs = Catalogs(self.engine, self.layout.topology)
         memory_bytes = memory_of_each(self.layout.topology, settings)
-        # The directory and the memory limit for the DuckDB databases of SQL views.
         self._workspace = Workspace(files.folder.path / "views", memory_bytes, self.engine.session)
         self._workspace.tidy(self.layout.topology, self.layout.stateful_tasks)
         self.commit_cycle = CommitCycle(self.layout)
@@ -262,7 +260,6 @@ class ActiveTasks(dict[TopicPartition, Task]):
         await task.process(new, self.now_ms(), new.columns.appended_ms)
         # The fingerprint of the last batch later reveals a log that has diverged.
         task.last = Point(task.position, batch.columns.fingerprint)
-        # Absorbed records add nothing to the commit's size. `held` ones were buffered for a join.
         self.commit_cycle.absorbed += task.absorbed(len(new))
         self.commit_cycle.add(task, new)
         self.commit_cycle.records += max(

@@ -92,7 +92,6 @@ class Catalogs:
 
     @property
     def refusals(self) -> list[Refusal]:
-        # A catalog is `hidden` if it exists but cannot be read. `source.parts` are table patterns.
         unreadable = [
             Refusal(
                 f"Table {name} of feed {source.topic} seems to have partitions, heirs or a replica"
@@ -302,7 +301,6 @@ class Catalogs:
         if feed not in self._readers:
             return False
         catalog = self._catalogs.get(feed)
-        # A rebuild of the task's tables `is_suspended` while a backfill runs.
         await task.adopt(
             catalog,
             self._readings,

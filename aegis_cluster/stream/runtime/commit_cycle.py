@@ -220,8 +220,6 @@ class CommitCycle:
         is_table = self._layout.topology.carries_rows(sent.node)
         if not is_table:
             self._note_numbers(sent, kinds)
-        # Rows carry the epoch of the rebuild (recomputation) of their table, so that older ones can
-        # be dropped.
         epoch = task.rebuild.progress.epoch if is_table else 0
         limit = self._layout.message_bytes[topic]
         encoded = key_in_topic if is_table else pack_key

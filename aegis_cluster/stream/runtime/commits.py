@@ -68,7 +68,6 @@ class Committer:
         self.zones = Zones()
         release = self._engine.cluster.metadata.release
         self.zones.are_kept = versions.supports_feature(versions.LOCAL_TIMES, release)
-        # Models are an application's record classes, whose fields may be unset.
         self.zones.keeps_unset = versions.supports_feature(versions.STORED_TYPES, release)
 
     def connect(self, subscriber: Subscriber) -> Producer:
@@ -133,7 +132,6 @@ class Committer:
         for partition, store in tasks.stores.items():
             # An idle task may have changes that no transaction has had, such as its migration.
             if partition in cycle.changed or (is_due and not tasks[partition].state.changes):
-                # The changelog's offset, with a fingerprint that later reveals a diverged log.
                 offset, fingerprint = written.get(partition, (None, 0))
                 store.commit(offset, now_ms() if is_due else None, fingerprint)
         self.count += 1

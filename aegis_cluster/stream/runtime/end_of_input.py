@@ -53,7 +53,6 @@ class EndOfInput:
         self._sources = sorted(tasks.sources())
         everything = [*self._sources, *inner]
         upstream = {topic: {*topology.upstream(topic)} for topic in counts}
-        # A task's writers are the upstream tasks that send to its topic.
         self._writers = {
             task: {str(writer) for writer in everything if writer.topic in upstream[task.topic]}
             for task in everything

@@ -155,7 +155,6 @@ class FeedRows:
             probe = range(at, min(at + PROBE_RECORDS, offsets.stop))
             for columns in (await read_some(self._engine, self._source, probe))[0]:
                 with suppress(Corruption):
-                    # Decode the fetched batch.
                     values += Block(self._source, columns).take_rest().values
         ops = [value.get("op") for value in values if self._is_own(value)]
         # Debezium's operations: snapshot read, create and delete.
@@ -177,7 +176,6 @@ class FeedRows:
         """Return the note of each table that has one; none if the control topic is hidden."""
         engine = self._engine
         feed = self._source.topic
-        # The control topic has the connector's status, notes and commands.
         topic = await control_topic.topic_of(engine, feed)
         if self._control is None or self._control.topic != topic:
             self._control = control_topic.ControlTopic(topic)

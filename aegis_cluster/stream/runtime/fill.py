@@ -45,7 +45,6 @@ class BackfillTask(Task):
     ) -> None:
         self.left = left
         self.is_done = False
-        # The deployment is the stored topology. Its `fill` names the new steps and their sinks.
         fill = deployment.fill
         self._edges = paths_of(topology, fill)
         self._paused = (0, NO_TIME, 0)
@@ -127,7 +126,6 @@ class BackfillTask(Task):
                 followers[:] = [(s, i) for s, i in followers if (s.node.number, i) in self._edges]
             # The copies must not send what the kept steps have yet to send.
             if isinstance(step, SourceStep) and self._paused[1] != NO_TIME:
-                # The ceiling is the highest watermark that the source gives a record.
                 step.ceiling = self._paused[1]
         running = {edge.node for edge in self._edges}
         return {n: step for n, step in steps.items() if n in running or not step.node.inputs}

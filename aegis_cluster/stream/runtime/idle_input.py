@@ -59,7 +59,6 @@ def pending_by_topic(
     # Downstream tasks come first. A task's `roots` are its first steps.
     for task in sorted(tasks, key=lambda task: task.roots[0].node.number, reverse=True):
         parts = [here.get(task.source.topic)]
-        # A step's `delay` is how far its watermark lags the task's.
         parts += [
             Pending(*dues).delayed(step.delay) for step in task.steps if (dues := step.due_times())
         ]
@@ -67,7 +66,6 @@ def pending_by_topic(
             topic = task.context.topology.repartition_topic(step.node)
             if later := combined(known.get(topic) for known in (here, *others)):
                 parts.append(later.delayed(step.delay))
-        # A task that goes `by_clock` uses processing time, which advances by itself.
         if not task.time.by_clock and (pending := combined(parts)):
             here[task.source.topic] = pending
     return here

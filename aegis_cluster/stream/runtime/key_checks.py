@@ -46,7 +46,6 @@ class KeyChecks:
     """The checks of one worker. They share the recent keys of all its tasks."""
 
     def __init__(self, layout: TopicLayout) -> None:
-        # The layout has the topology, the partition counts, and the compacted sink topics.
         self.layout = layout
         self.owners: dict[tuple[int, Any], _Owner] = {}
         self._join_types: dict[int, JoinKeyTypes] = {}

@@ -1,7 +1,7 @@
 """Orders the results of a captured table whose key has got other columns, or other names for them.
 
-A CDC topic is partitioned by the names and values of a key. So one task then deletes a row that
-another one adds under the same key. Each output (the step that sends a table's changes) first sends
+A feed is partitioned by the names and values of a key. So one task then deletes a row that
+another one adds under the same key. Each output first sends
 only its deletions, and notes the new key.
 
 The rule it protects: no output sends a row under a new key before all have committed that note.

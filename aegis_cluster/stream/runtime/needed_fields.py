@@ -24,7 +24,6 @@ def needed_fields(topology: Topology) -> dict[str, frozenset[str]]:
     found = {}
     for topic in topology.source_topics:
         needs = joined_fields(_of_source(topology, root) for root in topology.roots(topic))
-        # Sources of CDC changes, and those of SQL views (`reads_messages`), decode by themselves.
         if topology.is_read_as_changes(topic) or all(map(reads_messages, topology.roots(topic))):
             found[topic] = UNDECODED
         elif needs is not None:

@@ -62,7 +62,6 @@ class WorkerWarnings:
 
     def add(self, cycle: CommitCycle) -> None:
         """Count the records of a commit."""
-        # A cycle is the work of one commit. `ahead` counts records that are dated in the future.
         self._counts += cycle.counts
         self._late += cycle.dropped
         self._ahead += cycle.ahead

@@ -1,10 +1,4 @@
-"""Does the steps of a rebuild on one task, without any I/O; see `tables.rebuild`.
-
-A rebuild computes materialized ("live") tables again, by replaying the rows of their bases, the
-source tables. A base that lacks rows is first loaded from its CDC topic. Results are sent only at a
-consistent point, a transaction boundary of the source; `settle` sends them. Meanwhile queries read
-the old results, from the `intact` and `former` steps.
-"""
+"""Does the steps of a rebuild on one task, without any I/O; see `tables.rebuild`."""
 
 from __future__ import annotations
 
@@ -46,7 +40,6 @@ async def send_rows(task: Task) -> int:
     base = task.step(progress.bases[0])
     base.flush()
     is_read = bool(base.next)  # views load its rows by themselves
-    # One entry counts as `row_weight` rows.
     count = max(1, STREAM_PAGE_ROWS // base.row_weight)
     page = await base.rows_from(progress.cursor, count) if is_read else []
     batch = Columns.empty()
@@ -55,7 +48,6 @@ async def send_rows(task: Task) -> int:
         if row is not None:
             batch.add(split_key(name)[0], row, watermark, watermark, task.position - 1)
     for step, side in base.next.get(0, ()):
-        # A derived step computes its state from the rows of other tables.
         if len(batch) and is_derived(step.node.spec):  # these do not change their rows in place
             await step.process(base.batch_for(step, batch), side)
     await task.settle()
@@ -70,7 +62,6 @@ async def send_rows(task: Task) -> int:
 async def has_fewer_rows(task: Task, count: int) -> bool:
     """Whether the captured tables together have fewer rows than this."""
     for step in task.captured:
-        # Captured tables are copies of CDC tables. `logged_rows` are stored only for SQL views.
         if (count := count - step.logged_rows) <= 0:
             return False
         prefix = task.state.prefix_of(step.node.number, RESULTS_TAG)
@@ -147,7 +138,6 @@ async def end_rebuild(task: Task) -> None:
     """Let the outputs send how their tables differ from what they have sent."""
     progress = task.rebuild.progress
     progress.is_active = False
-    # `writers` are the upstream tasks that have reported to be ready.
     progress.writers = []
     await task.settle()
     progress.is_active = not is_at_consistent_point(task)

@@ -65,7 +65,6 @@ class Rebuilds:
         self._tasks = tasks
         self._engine = tasks.engine
         self._app = Application(tasks.engine, tasks.application_id)
-        # The feeds that are read only for copies of their tables ("captured" tables).
         self._table_feeds = table_feeds(tasks.layout.topology)
         self._known: dict[Task, _SourceInfo] = {}
         self._look_at = 0.0
@@ -133,7 +132,6 @@ class Rebuilds:
 
         full_name = self._tasks.catalogs.full_name
         tables = {step.node.spec.table: partial(full_name, step.node) for step in steps}
-        # A table's parts are its partitions and inheritance children.
         parts = [part for step in steps for part in step.parts]
         return FeedRows(self._engine, self._app.id, task.source, tables, parts, may_skip=may_skip)
 
@@ -255,6 +253,5 @@ class Rebuilds:
             if not stored.is_guarded or stored.generation != tasks.layout.deployment.generation:
                 self._is_guarded = False
             elif await tasks.have_rebuilt(rebuilding):
-                # The deployment is the stored topology, and its generation is its version.
                 lifted = await self._app.store(structs.replace(stored, is_guarded=False))
                 self._is_guarded = lifted is None

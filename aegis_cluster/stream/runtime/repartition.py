@@ -127,7 +127,6 @@ class Repartitions:
         """Return the watermarks that these steps have not sent yet."""
         watermark = self._context.watermark
         stamp = self._context.stamp
-        # A step's `delay` is how far its watermark lags the task's.
         times = (max(watermark - s.delay, self.followed.get(s.node.number, NO_TIME)) for s in steps)
         marks = (
             SentWatermark(step.node, time, stamp) for step, time in zip(steps, times, strict=True)

@@ -41,7 +41,6 @@ class RepartitionInput:
     def read(self, node: Node, offsets: list[int], records: list[Any]) -> list[Columns]:
         """Return one batch for each input of the repartition's node."""
         parts = [Columns.empty() for _ in node.inputs]
-        # Whether the topic lies between two steps of materialized tables.
         has_rows = self._context.topology.carries_rows(node)
         start = 0
         for (kind, size), run in groupby(records, lambda row: (row[0], len(row))):

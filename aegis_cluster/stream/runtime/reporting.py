@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 
 def subject_of(topology: Topology) -> ConsumerIdentity:
-    # A subject identifies what a report is about.
     return ConsumerIdentity("processor", "", topology.application_id)
 
 

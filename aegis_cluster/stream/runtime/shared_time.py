@@ -111,7 +111,6 @@ class WatermarkExchange:
     def _pending_to_share(self) -> dict[str, list[int]]:
         """Return what waits for the tasks of other workers."""
         here = {task.name for task in self._tasks.values()}
-        # A topic's writers are the upstream tasks that send to it.
         return {
             topic: [*pending]
             for topic, pending in self.pending.items()
@@ -246,7 +245,6 @@ class EventTime:
 
     async def _move(self, task: Task, end: int | None, mark: int) -> None:
         if end is not None:
-            # The ceiling is the watermark of the first record that the task still holds back.
             task.repartitions.followed[end] = min(mark, task.context.consistency.ceiling)
         await self._move_on(task, mark if end is None else NO_TIME)
 

@@ -58,7 +58,6 @@ class JoinOrder:
         now_ms = tasks.now_ms()
         wanted = max([self._board.wanted, *(task.wanted_at(now_ms) for task in tasks.values())])
         stamps = {p: task.context.stamp for p, task in tasks.items() if task.is_stamping_source}
-        # Ask for the end offsets of the sources whose stamps are below the wanted one.
         await self._find_ends(self._ends.lacking(stamps, wanted), wanted)
         for partition, stamp in self._ends.reached(subscriber.consumer.buffer.positions()).items():
             tasks[partition].reach(stamp)

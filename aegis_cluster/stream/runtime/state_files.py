@@ -37,7 +37,6 @@ class StateFiles:
     """
 
     engine: StreamingEngine
-    # The topology, with the partition counts of its topics.
     layout: TopicLayout
     folder: StateFolder
     on_restore: Callable[[str, Progress], object] | None

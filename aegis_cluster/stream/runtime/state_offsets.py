@@ -120,7 +120,6 @@ def with_advice(topology: Topology, error: OffsetOutOfRange) -> AegisError:
         return error
     kept = range(at["log_start"], at["high_watermark"])
     partition = TopicPartition(at["topic"], at["partition"])
-    # Table feeds are CDC topics that are read only to keep copies of ("captured") tables.
     if partition.topic in table_feeds(topology) and at["have"] < kept.start:
         return TransactionAborted(f"Changes in {partition} have expired before they were read.")
     return loss(topology.application_id, partition, at["have"], kept)
@@ -278,7 +277,6 @@ class OwnOffsets:
             state_offset or not task.is_behind_repartition
         ):
             await self._pass_deleted(partition, state_offset, group)
-        # An offset `is_reset` if a tool has committed it, and no member of the group.
         if not group.is_reset and not task.position:
             return group.offset  # a worker of an earlier release commits to the group alone
         skipped = range(max(state_offset, kept.start), min(group.offset, kept.stop))

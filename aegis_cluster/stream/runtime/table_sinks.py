@@ -1,6 +1,6 @@
 """Writes what a worker has committed for its `TableSink`s, in one transaction for each database.
 
-After a reset, the first transaction replaces all rows of a materialized ("live") table. So that no
+After a reset, the first transaction replaces all rows of a live table. So that no
 reader misses those of other workers, it waits for the rebuilds of their tasks, and brings their
 rows along.
 
@@ -90,7 +90,6 @@ def _writing(task: Task) -> list[WriteTableStep]:
     table, which has to be in the transaction that brings the new rows."""
     if not task.rebuild.progress.is_active or not task.table_sinks:
         return task.table_sinks
-    # The nodes downstream of live tables.
     held = task.context.topology.behind_tables
     return [step for step in task.table_sinks if step.node.number not in held]
 
@@ -267,7 +266,6 @@ class TableSinks:
                 others += [step for step in task.table_sinks if step.node is node_steps[0].node]
             for steps in ([*node_steps, *others], node_steps):
                 for step in steps:
-                    # The shape is the columns and key of the sink's rows.
                     step.shape = node_steps[0].shape
                     step.may_empty = steps is not node_steps
                 with suppress(NeedsAllTasks):

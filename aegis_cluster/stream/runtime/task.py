@@ -5,8 +5,7 @@ It uses no clock, socket or random number: the same records give the same result
 end. Only a SQL view may ask its worker for the time. A task is `async` because users' functions
 may be. Its steps are the operators of the topology.
 
-On the way to a join with a table, a task also has a *stamp*: the log append time of its current
-records, by which the join sorts its input.
+On the way to a join with a table, a task also has a stamp, by which the join sorts its input.
 
 State, watermark and position are saved together, so a task that starts from them continues as if it
 had never stopped.
@@ -141,7 +140,6 @@ class Task:
         self.context = Context(topology, self.source, state, self.time, on_error)
         self.context.may_write_pages = may_page or state.get(logged.HAS_PAGES) is not None
         self.context.skips = deployment.skips if deployment else ()
-        # A rebuild computes the live tables again from their current rows.
         self.rebuild = self.context.rebuild
         self._load()
         self._labels = labels_of(topology, topic, state.numbers)
@@ -222,7 +220,6 @@ class Task:
         if records.offsets[0] == 0 and not consistency.filling:  # it may have been created again
             consistency.unmarked_point = 0
             consistency.is_settled = False
-            # Captured tables are the task's copies of the feed's tables.
             for table in self.captured:
                 await table.truncate()
         if records.columns is None:  # in the test driver, each batch is a transaction
@@ -323,7 +320,6 @@ class Task:
 
     def _limit_time(self) -> None:
         if self._waiting or self._lookups:
-            # A ceiling is the watermark of the first record that a step holds back.
             ceilings = [step.ceiling for step in self._waiting]
             ceilings += [step.ceiling for step in self._lookups]
             self.context.consistency.ceiling = min(ceilings)

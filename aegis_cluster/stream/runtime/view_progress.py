@@ -95,7 +95,6 @@ class ProgressPublisher:
         if task.shown is None or task.log is None or read is None or is_pending:
             return None
         offset, commit = task.shown
-        # A settled task has sent all results, and a rebuild computes its tables again.
         is_idle = task.context.consistency.is_settled and not task.rebuild.progress.is_active
         generation = self._tasks.layout.deployment.generation
         offset = max(offset, read) if is_idle else offset

@@ -27,7 +27,6 @@ async def verify_first_loads(tasks: ActiveTasks) -> None:
     while True:
         await asyncio.sleep(POLL_INTERVAL_S)
         for step in [step for _, task in tasks.items() for step in task.views]:
-            # A view `is_computed` if the source runs its query.
             is_translated = step.node.spec.origin and step.plan and not step.is_computed
             if not (is_translated and step.has_result) or step.error:
                 continue
@@ -44,7 +43,6 @@ async def _verify(tasks: ActiveTasks, node: Any, translation: object) -> None:
     engine = tasks.engine
     view = node.spec
     query = view.origin
-    # The topic with the views' progress also records which translations were verified.
     topic = tasks.layout.topology.shown_topic
     key = f"verified {node.name}"
     digest = blake2b(repr(translation).encode(), digest_size=8).digest()

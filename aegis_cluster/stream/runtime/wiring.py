@@ -1,8 +1,4 @@
-"""Creates a task's steps from the nodes of its topology, and connects each step to the next.
-
-A step's `delay` is how far its watermark lags the task's, and its `shifts` are how far each input
-is ahead of it. The `logged` steps keep rows for SQL views, in pages if the release allows it.
-"""
+"""Creates a task's steps from the nodes of its topology, and connects each step to the next."""
 
 from __future__ import annotations
 
@@ -93,7 +89,6 @@ class StepBuilder:
         topology = context.topology
         steps: dict[int, Step] = {}
         for node in topology.steps(context.source.topic):
-            # A port is the output of an earlier node that feeds an input.
             inputs = [(i, port) for i, port in enumerate(node.inputs) if port.node in steps]
             if not inputs:
                 root = Step if node.inputs else partial(SourceStep, schemas=self._schemas)

@@ -128,7 +128,6 @@ class StreamWorker(BackgroundActivity):
         freshness = settings.view_freshness if layout.topology.views else None
         self._pacing = ViewPacing(0 if freshness is None else arguments.seconds(freshness))
         self._end: EndOfInput | None = None
-        # For the monitoring: the processor's identity, and what it reads and writes.
         self._subject = subject_of(layout.topology)
         self._links = report_of(layout.topology, settings)
         self._paused = self._is_filling = False

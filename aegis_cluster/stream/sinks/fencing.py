@@ -113,7 +113,6 @@ class _Fenced(BatchWriter):
 
     def _locked_rows(self) -> dict[str, tuple[str | None, int]]:
         keys = [self._task, self._count]
-        # The connector wraps the sink's database connection.
         if self.connector.is_postgres:  # one round trip, and no dead row
             return _rows(self.connector, keys, " ORDER BY task FOR UPDATE")
         self.connector.execute(f"UPDATE {FENCES} SET token = token WHERE task = '{self._task}'")

@@ -26,7 +26,6 @@ def shared_key_warnings(topology: Topology, compacted: Collection[str]) -> Itera
     for node in topology.nodes:
         if not (sink := keyed_sink(node, compacted)):
             continue
-        # A table sink `with_record` has a row for each window.
         keeps_windows = isinstance(node.spec, spec.WriteTable) and node.spec.with_record
         writers = dict(_writers(topology, node.inputs[0]))
         names = [step.name for step in writers.values() if _has_several(step, keeps_windows)]
@@ -53,7 +52,6 @@ def _is_total(node: Node) -> bool:
 
 def _writers(topology: Topology, port: NodeOutput) -> Iterator[tuple[int, Node]]:
     """Yield the steps that have made the records at a port, since these got their keys."""
-    # A port is one output of a node, and a `TableLookup` joins a stream with a table.
     node = topology.nodes[port.node]
     if isinstance(node.spec, spec.Repartition | spec.TableLookup):
         yield from _writers(topology, node.inputs[port.output])

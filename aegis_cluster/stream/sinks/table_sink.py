@@ -123,7 +123,6 @@ def row_of(
 
     Raises what is wrong with it.
     """
-    # A model is an application's record class, such as a dataclass.
     value = fields_of(value) if is_model(type(value)) else value
     row = value if isinstance(value, dict | None) else {sink.value: value}
     if window:

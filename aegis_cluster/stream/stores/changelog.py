@@ -125,7 +125,6 @@ async def upgrade_state_file(
     That has the offset and the times of the last record, which another history does not repeat."""
     if store.fingerprint:
         return
-    # The state keys of the task's checkpoint, and of its last record's append time.
     bookkeeping = {
         record_key(key): value
         for key in (CHECKPOINT_KEY, APPEND_TIME_KEY)

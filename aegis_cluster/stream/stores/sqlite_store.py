@@ -6,10 +6,7 @@ writing many rows together costs a fraction of writing single ones. For the same
 may stay some commits behind.
 
 The file is only a copy of the changelog. So nothing is synced, and a file from before the machine's
-last start is deleted, because a power loss may have damaged it.
-
-Under root, `owners.give` hands each new file to the owner of its directory.
-"""
+last start is deleted, because a power loss may have damaged it."""
 
 from __future__ import annotations
 

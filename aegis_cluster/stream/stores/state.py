@@ -6,10 +6,10 @@ decoded values, which `flush` writes back.
 A key consists of the number of the step (2 bytes), a tag (1 byte) and parts that the step chooses.
 Numbers are big-endian and users' keys carry their length, so that keys sort as expected.
 
-A step keeps its number when its index in the topology changes: the task saves the name and shape
-(the settings that its state depends on) of the step under each number. A step without a name from
-the user is identified by its index only. Such steps are found again only if no other step without a
-name is new. So no step ever continues with the state of another, and no state is silently lost.
+A step keeps its number when its index in the topology changes: the task saves the name and shape of
+the step under each number. A step without a name from the user is identified by its index only.
+Such steps are found again only if no other step without a name is new. So no step ever continues
+with the state of another, and no state is silently lost.
 """
 
 from __future__ import annotations

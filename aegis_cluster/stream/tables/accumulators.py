@@ -185,7 +185,6 @@ def accumulator_for(aggregator: Any, store: TaskState, prefix: bytes) -> Accumul
     kind = type(aggregator)
     if kind not in (Avg, Count, Max, Min, Sum):
         return None
-    # The function that reads the aggregated value from a row.
     read = aggregator._term_of  # noqa: SLF001
     if kind in (Min, Max):
         return _Extreme(read, ascending if kind is Min else descending, store, prefix)

@@ -1,7 +1,6 @@
 """Defines what all steps of live tables share: transforms, paging, and rows that fail.
 
-A live table is maintained incrementally from a database's changes. Between two consistent points
-(transaction boundaries of that database), functions may see what the database never had, such as an
+Between two consistent points, functions may see what the database never had, such as an
 order without its user. So a row that fails is left out and kept. Its failure counts only if it
 fails again at the next consistent point.
 

@@ -133,7 +133,6 @@ class CapturedStep(QueriedStep):
     async def process(self, batch: Columns, index: int) -> None:
         self._time = batch.times[-1]
         is_indirect = self._is_indirect
-        # A batch's `origins` are the offsets of its records.
         for record_key, change, origin in zip(batch.keys, batch.values, batch.origins, strict=True):
             try:
                 table = change["table"]

@@ -35,7 +35,6 @@ class ConsistencyTracker:
         specs = [node.spec for node in topology.stateful(topic)]
         self._state = state
         self._rebuild = rebuild
-        # The tables of which the task keeps a copy.
         self.captured = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
         self.tables = [*self.captured]
         """Patterns of the tables that have to be complete; none if nothing waits for a feed."""

@@ -1,7 +1,4 @@
-"""Reads the foreign keys and groups of rows, from the arguments of `join` and `group_by`.
-
-Such a foreign key or group key is the row's route, since it decides which task gets the row.
-"""
+"""Reads the foreign keys and groups of rows, from the arguments of `join` and `group_by`."""
 
 from __future__ import annotations
 

@@ -87,7 +87,6 @@ class OutputStep(LiveStep):
         self._is_checked = True
         progress = self.context.rebuild.progress
         is_old = self._state.replace(self._prefix(b"l"), lineage) not in (None, lineage)
-        # The epoch identifies a rebuild, which computes the table again.
         epoch = pack(progress.epoch) if progress.epoch else None
         is_new_epoch = self._state.replace(self._prefix(b"e"), epoch) != epoch
         if is_old or (is_new_epoch and progress.is_active):  # release 0.4 adds outputs without one

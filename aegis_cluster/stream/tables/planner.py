@@ -194,7 +194,6 @@ def with_snapshot_steps(topology: Topology, stored: Collection[str], *, may_add:
                     inputs[side] = copy.add(name, specs.AwaitTable(is_live=is_live), port)
         port = copy.keep(node, inputs)
         if _is_stream_of_changes(node):
-            # A reader's `parts` are its patterns of table names.
             name = f"{node.spec.reader.topic}/{','.join(node.spec.reader.parts)}/keys"
             name = name.replace(":", "_")
             name += "+" * sum(other.name.startswith(name) for other in copy.nodes)

@@ -5,9 +5,8 @@ them: those of captured tables, and of tables of topics. A captured table that l
 *loaded* from its feed first. Outputs, the steps that send a table's changes,
 remember what they have sent, and hold everything back.
 
-A source's task is *ready* once it has caught up, and any other once all its writers (upstream
-tasks) are. It notifies the later tasks so. Then the outputs send how the new result differs from
-the old one.
+A source's task is *ready* once it has caught up, and any other once all its writers are. It
+notifies the later tasks so. Then the outputs send how the new result differs from the old one.
 
 Queries get the old result meanwhile, from the steps that still have it.
 

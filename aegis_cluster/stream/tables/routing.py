@@ -37,7 +37,6 @@ class RouteStep(LiveStep):
             return
         new = None if row is None else key_bytes(route)
         if (old := self._state.replace(self._routes + key_bytes(key), new)) != new:
-            # A partner's name is the encoded foreign key.
             self._moves.append((key, None if row is None else partner_name(route)))
             if old is not None:
                 self._add(split_key(old)[0], [key, None])

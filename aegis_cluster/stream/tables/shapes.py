@@ -1,10 +1,7 @@
 """Infers and checks the columns and keys ("shapes") of the tables in a topology.
 
 What a function makes of a row is not known. Behind one, a field that has the name of a column is
-only *likely* to be that column. So certain mistakes are refused, and likely ones get warnings.
-
-`logged` finds the SQL views that read a table.
-"""
+only *likely* to be that column. So certain mistakes are refused, and likely ones get warnings."""
 
 from __future__ import annotations
 

@@ -40,7 +40,6 @@ def point_to_table(query: SyntaxTree) -> None:
     for node in uses_in(query):
         values = (syntax.text_of(argument["expression"]) for argument in node.get("arguments", ()))
         (other,) = syntax.query_of(f"SELECT {_form(node).format(*values)}")["select_list"]
-        # Replace the node in place.
         syntax.become(node, syntax.named(other, node["alias"]))
 
 

@@ -74,7 +74,6 @@ class _Mention(NamedTuple):
 
 
 def _mentions(query: str, connector: str) -> Iterator[_Mention]:
-    # A lexeme is a token of SQL, and `connector` is the kind of database whose syntax applies.
     nothing = Lexeme("sign", "", 0)
     lexemes = [nothing, *lexemes_in(query, connector), nothing, nothing]
     for before, first, after, second in zip(*(lexemes[at:] for at in range(4)), strict=False):

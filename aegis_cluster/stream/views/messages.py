@@ -108,12 +108,10 @@ class TopicInput:
         self._view = view
         self._is_feed = info.settings.kind == FEED_KIND
         self._event_columns = events.COLUMNS if info.settings.holds_events else ()
-        # The client of the schema registry.
         self._registry = registry
         types = types_by_topic(dict(view.types), view.topics)[info.name]
         records = Records(_TopicMetadata(info, registry), info.name)
         self._table = TopicTable(records, WantedColumns(view.names, view.has_star, types))
-        # Counts the values that could not be converted, and have become null.
         self._losses = NulledValues()
         self._has_warned = False
         self.settle()

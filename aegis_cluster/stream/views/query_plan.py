@@ -181,7 +181,6 @@ class QueryPlan:
             # Keys are compared by value.
             if is_translated and kinds[number] == "JSON" and name not in self.view.key:
                 self.results[number] = self.results[number]._replace(parse=verbatim.document)
-        # The header is the record that lists the columns in the view's topic.
         self.header = header_of([*zip(names, kinds, strict=True)])
         self._texts = f"to_json([{', '.join(f'{column}::VARCHAR' for column in columns)}])::VARCHAR"
 

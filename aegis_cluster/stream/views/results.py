@@ -147,7 +147,6 @@ class ResultStep(QueriedStep):
         if self._count is not None:
             self._count += (data is not None) - (old is not None)
         if is_changed:
-            # Queue the change for the next steps.
             self._add(key, None if result is None else result.row)
         if is_changed or is_unpublished:
             self._records.append((record_key(name), None if result is None else result.texts))

@@ -261,7 +261,6 @@ class SelectAnalysis:
         item = RelationUse(source.relation, source.columns, alias, number, _label_of(table))
         self._items.append(item)
         self._links[item] = {}
-        # Replace the node in place.
         syntax.become(table, syntax.table(item.table_name, item.alias))
         return item
 

@@ -184,7 +184,6 @@ class Select:
         width = len(query["select_list"])
         reader = SelectAnalysis(query, self._compiler)
         reader.read_conditions()
-        # A table is preserved if no outer join can leave it out.
         ids = [syntax.column(item.id_name) for item in reader.preserved]
         text = syntax.sql_of({**query, "select_list": [*query["select_list"], *ids]})
         if not reader.scope.items and not reader.others():

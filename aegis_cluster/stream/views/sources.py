@@ -94,7 +94,6 @@ class SharedTable(Relation):
         self.staged_rows = 0
         self._added = 0
         self._removed = 0
-        # The log has the input's changes, in the task's state.
         self.saved = LogPosition()
         self.end = 0
         self.version = 0

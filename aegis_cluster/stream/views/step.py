@@ -108,7 +108,6 @@ class ViewStep(ResultStep):
         self._failure: _Failure | None = None
         self._retry_at_ms = 0
         self._refresh_at_ms = 0
-        # The steps downstream.
         self._later = {later.number for later in context.topology.behind([node])}
         if self._view.feeds and context.catalogs is None:
             # Hold all results back.
@@ -190,7 +189,6 @@ class ViewStep(ResultStep):
             return  # a topic without messages leaves its columns unknown
         if now_ms is not None:
             plan.set_time(now_ms)
-        # A plan `can_follow` if it can be updated incrementally.
         if now_ms is not None or not plan.can_follow:
             self._views.note_change()
         await self._views.in_thread(plan.refresh)

@@ -93,7 +93,6 @@ class ViewSet:
             self._stand_ins.get(port.node) or earlier[port.node] for port in node.inputs
         ]
         if isinstance(node.spec, View):
-            # A view has an `origin` if its query is in its source database's dialect.
             kind = SourceViewStep if node.spec.origin else ViewStep
             self.steps.append(kind(node, context, self, inputs))
             return self.steps[-1]
@@ -221,8 +220,6 @@ class ViewSet:
             for step in self.steps:
                 if step.plan is None or behind.keys().isdisjoint(step.inputs):
                     continue
-                # A plan keeps one view's result, and `can_follow` if it can be updated
-                # incrementally.
                 if step.plan.can_follow or (is_last and step.is_worth_replaying):
                     await self.in_thread(_follow_if_possible, step.plan)
 
@@ -294,7 +291,6 @@ class ViewSet:
             path = self.workspace.file_of(self._context.source, is_copy=is_copy)
             self._database = await self.in_thread(ViewDatabase, path, self.workspace.memory_bytes)
         database = self._database
-        # Examples are the messages from which a topic's columns were inferred.
         readings = {step: await step.reading(database.examples) for step in self.steps}
         wanted: dict[LoggedStep, list[Any]] = {given: [] for given in self._inputs}
         for step, reading in readings.items():

@@ -92,7 +92,6 @@ class AnswerRows:
         self._columns = answer.columns
         self._names = [column.name for column in answer.columns]
         self._kinds = kinds_of(answer)
-        # The header is the record that lists the columns in the view's topic.
         self.header = header_of([*zip(self._names, self._kinds, strict=True)])
         self.counts = Counter(answer.rows)
 

@@ -97,7 +97,6 @@ class SourceSession(ABC):
     a query, and `SourceUnavailable` if it does not answer.
     """
 
-    # The kind of database.
     connector: ClassVar[str]
     title: str
     """The name of the database's program."""

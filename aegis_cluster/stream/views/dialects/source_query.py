@@ -45,7 +45,8 @@ def session_class(address: str) -> type[SourceSession]:
         return MySQLSession
     if (known := Address.of(address)) is None:
         raise ConfigError(
-            "A view's source is sqlite:PATH, postgresql://… or mysql://….", key="source"
+            "Cannot read the view's source=. Give sqlite:PATH, postgresql://… or mysql://….",
+            key="source",
         )
     if known.is_postgres:
         from aegis_cluster.stream.views.dialects.postgres.session import PostgresSession
@@ -237,7 +238,6 @@ def _translated(
         name = view.queries[-1][0]
         spec = view_of(name, translation.query, {}, key=view.key, refresh_ms=view.refresh_ms)
         spec = replace(spec, sources=view.sources, parsers=tuple(translation.parsers.items()))
-        # Let DuckDB bind the query without rows.
         results, way = bind_view(spec, tuple(each.columns for each in inputs))
     except (ConfigError, ViewError) as error:
         raise Unsupported(f"what DuckDB says of its translation ({error})") from error

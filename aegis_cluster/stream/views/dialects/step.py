@@ -88,7 +88,6 @@ class SourceViewStep(ViewStep):
 
     @property
     def current_ms(self) -> int | None:
-        # A query is `unfollowed` if it reads something that CDC does not capture.
         if self._recomputation is None or not self._query.outline.unfollowed:
             return None
         return self._recomputation.current_ms
@@ -193,7 +192,6 @@ class SourceViewStep(ViewStep):
     async def _store_rows(self, rows: AnswerRows) -> None:
         earlier = self._answer
         self._answer = None
-        # The header lists the columns, and pages are batches of rows.
         if earlier is None or earlier.header != rows.header:
             await self._replace_rows(rows.pages, rows.header)
         else:

@@ -69,8 +69,6 @@ class CheckedView(NamedTuple):
 
     @classmethod
     def of(cls, name: str, query: str, outline: ViewOutline, refresh_ms: int | None) -> CheckedView:
-        # A query is `varying` if time alone changes its result, and `unfollowed` if it reads
-        # something that is not captured.
         is_steady = not (outline.varying or outline.unfollowed)
         return cls(name, query, outline.tables, refresh_ms if outline.varying else None, is_steady)
 

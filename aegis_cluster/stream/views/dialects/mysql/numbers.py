@@ -34,7 +34,6 @@ def double(term: Term) -> str:
 def _whole(sql: str, *operands: Term) -> Term:
     if all(term.type == "int" for term in operands):
         return Term(sql, "int")
-    # The macro `aegis_guard` fails unless its condition holds; the server then computes the view.
     return Term(f"aegis_guard({sql}, {sql} >= 0, 'a negative unsigned number')", "unsigned")
 
 

@@ -274,7 +274,6 @@ class MySQLRules(DialectRules):
             return Term("", min(types)), [term.sql for term in terms]
         if types == {*INTEGERS}:
             return Term("", "unsigned"), [f"CAST({term.sql} AS BIGINT)" for term in terms]
-        # A quotient is a decimal of which the server knows more digits than it shows.
         if types and types <= {*EXACT, "quotient"}:
             scale = max(term.scale for term in present)
             if any(term.type == "quotient" and term.scale < scale for term in present):
@@ -322,7 +321,6 @@ class MySQLRules(DialectRules):
         if term.members:
             return f"list_position({list_literal(['', *term.members])}, {term.sql})"
         if term.type == "text":  # the server sorts by `max_sort_length` bytes
-            # The macro `aegis_guard` fails unless its condition holds.
             short = f"aegis_guard({term.sql}, length({term.sql}) <= 64, 'a long text in an order')"
             return self._keys(term.collation).order(short)
         return expect(term, *NUMBERS, *MOMENTS, of="the order").sql

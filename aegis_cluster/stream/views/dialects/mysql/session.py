@@ -240,7 +240,6 @@ class MySQLSession(SourceSession):
         columns = self._described(query).columns
         translation = ParsedTranslation(self._rules, inputs, self._address.database)
         select = translation.select(whole)
-        # A term is a translated expression with its source type.
         if len(select.terms) != len(columns):
             raise Unsupported("an invisible column")
         return Translation(select.sql([*map(_result, select.terms, columns)]), translation.kinds)

@@ -578,7 +578,6 @@ def _only_spelling(key: Term) -> Term:
     """Return a group's key. The query fails if equal keys differ in spelling, because the source
     database could show any of them."""
     is_alone = f"count(DISTINCT {key.sql}) < 2"
-    # The macro `aegis_guard` fails unless its condition holds.
     return key.with_sql(
         f"aegis_guard(min(DISTINCT {key.sql}), {is_alone}, 'a group in two spellings')"
     )

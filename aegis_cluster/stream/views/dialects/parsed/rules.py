@@ -52,7 +52,6 @@ class DialectRules(ABC):
     rank_type: that of `rank()` and `row_number()`.
     """
 
-    # The kind of database.
     connector: ClassVar[str]
     rank_type = "int"
     operators: Mapping[str, Callable[..., Term]]

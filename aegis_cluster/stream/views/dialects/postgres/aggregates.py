@@ -43,7 +43,6 @@ def _sum(use: AggregateCall) -> Term:
     value = use.value
     total = use.over("sum", distinct_key(value) if use.is_distinct else value.sql)
     if value.type == "float8":
-        # The macro `aegis_finite` fails at an infinity or NaN.
         return Term(f"aegis_finite({total})", "float8")
     if use.call.result == "int8":
         return Term(f"CAST({total} AS BIGINT)", "int8")

@@ -111,7 +111,6 @@ def applied(rule: Rule, call: RuleCall) -> Term:
 
 def numeric_of(text: str, scale: int) -> Term:
     """Return the number for SQL that gives PostgreSQL's text."""
-    # The macro `aegis_within` fails beyond this scale, and `aegis_places` counts decimal places.
     sql = as_decimal(f"aegis_within({text}, {scale})", scale)
     return Term(sql, "numeric", scale, f"aegis_places({text})", text)
 
@@ -141,7 +140,6 @@ def unify_types(terms: Sequence[Term]) -> tuple[Term, list[str]]:
     """Return a model for a value that is one of these, and their SQL in one type of DuckDB. The
     model has some `places` if they vary."""
     present = [term for term in terms if not term.is_null] or terms
-    # A model is a term without SQL, of which only the type counts.
     model = present[0].with_sql("")
     if model.type != "numeric":
         length = model.length if len({term.length for term in present}) == 1 else 0
@@ -193,7 +191,6 @@ def equality_key(term: Term) -> str:
     """Return SQL for a value that is equal where the term is."""
     if term.type.startswith(("_", "json")) or term.type in (*PASSED_AS_TEXT, "record"):
         raise Unsupported(f"comparing values of the type {term.type}")
-    # The macro `pg_span` gives an interval's length in microseconds.
     return f"pg_span({term.sql})" if term.type == "interval" else term.sql
 
 

@@ -265,7 +265,6 @@ class PgExpressions(ABC):
             return self._cast(text, node["resulttype"])
         if kind.name == "anyenum":
             is_member = f"{text.sql} IN {list_literal(kind.members)}"
-            # The macro `aegis_guard` fails unless its condition holds.
             sql = f"aegis_guard({text.sql}, {is_member}, 'an unknown member')"
             return Term(sql, kind.name, members=kind.members)
         if (rule := RULES.get(f"text::{kind.name}")) is None:

@@ -66,5 +66,4 @@ class PgInputs:
         if size and 0 <= int(size[2]) <= int(size[1]) <= DIGITS_MAX:
             return Term(sql, kind.name, int(size[2]))
         kinds[name] = "VARCHAR"
-        # The macro `aegis_number` fails at a text that is no plain decimal number.
         return numeric_of(f"aegis_number({sql})", max(DEFAULT_SCALE, int(size[2]) if size else 0))

@@ -89,7 +89,6 @@ class PgLocales:
                 f"the order of texts in the collation {self._collation(collation)[2]}"
             )
         first, second = (", ".join(map(text_literal, level)) for level in levels)
-        # The macro `aegis_ascii` fails at a text beyond printable ASCII.
         return lambda sql: (
             f"(translate(aegis_ascii({sql}), {first}) || ' ' || translate({sql}, {second}))"
         )

@@ -131,7 +131,6 @@ def _field(call: RuleCall) -> Term:
     if unit == "second":
         micros = f"microsecond({value})"
     elif is_span:  # a year has 365.25 days
-        # The macro `pg_span` gives an interval's length in microseconds.
         micros = f"(pg_span({value}) + year({value}) * {21 * _DAY_S // 4 * 10**6})"
     else:
         micros = f"epoch_us({local(moment, '')})"
@@ -160,7 +159,6 @@ def _formatted(call: RuleCall) -> Term:
     return call.term(f"({' || '.join(parts)})")
 
 
-# The macro `aegis_guard` fails unless its condition holds.
 _WHOLE: Final = "CAST(aegis_guard({0}, {0} = trunc({0}), 'a part of an interval') AS INTEGER)"
 _AS_TIMESTAMP: Final = "CAST(aegis_ordinary({0}) AS TIMESTAMP)"
 RULES: Final[dict[str, Rule]] = {

@@ -51,7 +51,6 @@ def _added(operator: str, call: RuleCall) -> Term:
     left, right = call.arguments
     scale = max(left.scale, right.scale)
     second = as_decimal(right.sql, scale)
-    # The `aegis_` macros pass a value on, or fail if the translation may be wrong for it.
     second = f"aegis_nonzero({second})" if operator == "%" else second
     places = f"greatest({places_of(left)}, {places_of(right)})" * bool(left.places or right.places)
     return Term(f"({as_decimal(left.sql, scale)} {operator} {second})", "numeric", scale, places)

@@ -1,8 +1,4 @@
-"""Finds what a query of PostgreSQL depends on, also through views, and the key of its rows.
-
-A query is `unfollowed` if it reads something that is not captured, and `varying` if time alone
-changes its result.
-"""
+"""Finds what a query of PostgreSQL depends on, also through views, and the key of its rows."""
 
 from __future__ import annotations
 

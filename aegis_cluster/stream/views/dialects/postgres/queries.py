@@ -183,7 +183,6 @@ class PgQuery(PgExpressions):
 
     def _table(self, number: int, entry: PgNode) -> str:
         relation = self._objects.relation(entry["relid"])
-        # Parts are partitions or inheritance children.
         if entry["tablesample"] or (relation.has_parts and not entry["inh"]):
             raise Unsupported("TABLESAMPLE or ONLY")
         alias = self._inputs.new_alias()

@@ -36,7 +36,6 @@ _ALONE: Final = (
     "bytea",
     "anyenum",
 )
-# Moments are dates and timestamps.
 COMPARED: Final = [
     *product(INTEGERS, repeat=2),
     *product(FLOATS, repeat=2),
@@ -52,7 +51,6 @@ def sides_of(call: RuleCall, *, is_ordered: bool = False) -> list[str]:
     sides = call.arguments
     types = {side.type for side in sides}
     if types == {"numeric"} and len({side.scale for side in sides}) > 1:
-        # Cast both to the larger scale.
         return unify_types(sides)[1]
     if types == {"date", "timestamp"}:
         return [f"CAST({side.sql} AS TIMESTAMP)" for side in sides]

@@ -1,8 +1,4 @@
-"""Has the rules for PostgreSQL's texts and JSON.
-
-A rule translates a function or operator to a `Term`: an expression in DuckDB's SQL with its source
-type. The macro `aegis_ordinary` fails outside the years 1000 to 9999.
-"""
+"""Has the rules for PostgreSQL's texts and JSON."""
 
 from __future__ import annotations
 
@@ -126,7 +122,6 @@ def _json_part(call: RuleCall) -> Term:
     return Term(f"pg_json_text({sql})", "text") if call.result == "text" else Term(sql, JSON_PART)
 
 
-# The macro `aegis_guard` fails unless its condition holds.
 _FROM_ONE: Final = "aegis_guard({1}, {1} > 0, 'a position before the start')"
 _LENGTH: Final = "aegis_guard({2}, {2} >= 0, 'a negative length')"
 _FILL: Final = "aegis_guard({2}, {2} <> '', 'an empty text')"

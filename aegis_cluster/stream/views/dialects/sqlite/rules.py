@@ -253,6 +253,5 @@ class SQLiteRules(DialectRules):
         return term
 
     def _extreme(self, name: str, value: Term, over: Over) -> Term:
-        # A model is a term without SQL, of which only the type counts.
         model, _ = self.unify_types([value])
         return model.with_sql(over(name, self.order_key(value)))
