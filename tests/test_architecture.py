@@ -171,6 +171,8 @@ CORES = (
     "stream/deployments/plan.py",
     "stream/deployments/stored_names.py",
     "stream/stores/state.py",
+    "stream/stores/due_times.py",
+    "stream/stores/step_numbers.py",
     "stream/operators/*.py",
     "stream/tables/base.py",
     "stream/tables/captured.py",

@@ -4,9 +4,9 @@ A source reads its database's catalog as it is now, while its stream may be behi
 a new catalog is noted twice: at once, and at the next checkpoint (when the feed has caught up with
 the database) with the offset from which the feed's rows are known to fit it.
 
-The catalog is stored in the connectors' control topic. The note is
-metadata of each partition of the feed. Its `indirect` tables are those that cannot be read without
-the catalog, such as partitioned ones.
+The catalog is stored in the connectors' control topic. The note is metadata of each partition of
+the feed. Its `indirect` tables are those that cannot be read without the catalog, such as
+partitioned ones.
 """
 
 from __future__ import annotations

@@ -2,9 +2,8 @@
 
 The connector fences the feed against older connectors, reads the last position of each partition,
 and starts the source before all of them. Changes that a partition already has are skipped. Each
-frame carries the position of its last change, so records and
-position are stored together or not at all. A batch is confirmed to the source once all partitions
-have it.
+frame carries the position of its last change, so records and position are stored together or not at
+all. A batch is confirmed to the source once all partitions have it.
 
 Changes in memory are bounded: one batch is being sent while the next ones are read. A connector
 that lost its lease stops. If it has not noticed the loss, the feed refuses its changes.

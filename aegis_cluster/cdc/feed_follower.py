@@ -1,7 +1,4 @@
-"""Reads a change feed in a background task, which restarts after temporary failures.
-
-`_subject` identifies the follower in the monitoring.
-"""
+"""Reads a change feed in a background task, which restarts after temporary failures."""
 
 from __future__ import annotations
 
@@ -27,15 +24,14 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 log = logging.getLogger(__name__)
-POLL_INTERVAL_S: Final = 0.5
-"""The timeout of one poll for records, in seconds."""
+POLL_TIMEOUT_S: Final = 0.5
 RESTARTS: Final = Backoff(1.0, 1.0)
 
 
 class FeedFollower(ScopedTask):
     """Follows a feed while its `async with` block runs. Subclasses implement `_follow`."""
 
-    _passing: tuple[type[AegisError], ...] = ()
+    _retried_errors: tuple[type[AegisError], ...] = ()
     """Temporary errors, in addition to those of an outage."""
     _subject: ConsumerIdentity
 
@@ -103,7 +99,7 @@ class FeedFollower(ScopedTask):
                 async with self._advising():
                     await self._follow()
             except AegisError as error:
-                if not is_transient(error) and not isinstance(error, self._passing):
+                if not is_transient(error) and not isinstance(error, self._retried_errors):
                     raise
                 log.info("%s of feed %s begins again: %s", type(self).__name__, self._feed, error)
                 self._problem = f"{self._failure.name} waits: {error}"

@@ -1,7 +1,6 @@
 """Sends a source's batches of changes to the partitions of its feed.
 
-Each frame carries the position of its last change. A
-partition gets no change that it already has.
+Each frame carries the position of its last change. A partition gets no change that it already has.
 
 A share is one partition's part of a batch.
 """

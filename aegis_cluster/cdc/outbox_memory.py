@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert
-from aegis_cluster.cdc.feed_follower import POLL_INTERVAL_S
+from aegis_cluster.cdc.feed_follower import POLL_TIMEOUT_S
 from aegis_cluster.cdc.publisher import POLL_RECORDS
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.checkpoint import Checkpoint
@@ -112,7 +112,7 @@ class EarlierRows:
 
     async def _read_to(self, partition: int, offset: int) -> None:
         while self._next.get(partition, 0) <= offset:
-            for message in await self._subscriber.poll(POLL_RECORDS, timeout=POLL_INTERVAL_S):
+            for message in await self._subscriber.poll(POLL_RECORDS, timeout=POLL_TIMEOUT_S):
                 if message.offset == 0 and message.payload:
                     self._begun_ms[message.partition] = message.payload["ts_ms"]
                 self._has_gaps |= message.offset > self._next.get(message.partition, 0)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.names import bounded_name
-from aegis_cluster.cdc.feed_follower import POLL_INTERVAL_S, FeedFollower
+from aegis_cluster.cdc.feed_follower import POLL_TIMEOUT_S, FeedFollower
 from aegis_cluster.cdc.source_order import SourceOrder
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.coordinators import describe_group
@@ -79,7 +79,7 @@ class FeedPublisher(FeedFollower):
 
     # Further transient errors, after which the publisher restarts: another one has taken over, or a
     # transaction took too long. Records are read again unless the transaction was committed.
-    _passing = (MemberFenced, MemberInUse, ProducerFenced, TransactionAborted)
+    _retried_errors = (MemberFenced, MemberInUse, ProducerFenced, TransactionAborted)
     _changes_keys = False
 
     def __init__(self, engine: StreamingEngine, feed: str, planner: PublisherPlanner) -> None:
@@ -156,7 +156,7 @@ class FeedPublisher(FeedFollower):
             while merged > 1 and await self._has_members():
                 self._stands_by = True
                 self._progressed()
-                await asyncio.sleep(2 * POLL_INTERVAL_S)
+                await asyncio.sleep(2 * POLL_TIMEOUT_S)
             self._stands_by = False
             subscriber = self._engine.subscribe(self._feed, reading)
             subscriber.consumer.member_prefix = self._planner.label.prefix
@@ -171,7 +171,7 @@ class FeedPublisher(FeedFollower):
 
         merged: the number of partitions to read in the source's order, or 0.
         """
-        poll: Poll = partial(subscriber.poll, POLL_RECORDS, timeout=POLL_INTERVAL_S)
+        poll: Poll = partial(subscriber.poll, POLL_RECORDS, timeout=POLL_TIMEOUT_S)
         if merged > 1:
             poll = await self._in_source_order(subscriber, merged)
         prepared: Sequence[Any] | None = ()
@@ -223,7 +223,7 @@ class FeedPublisher(FeedFollower):
         while len(mine := subscriber.positions) < partitions:
             if (mine and 0 not in mine) or self._engine.cluster.now() >= until:
                 raise other
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(POLL_TIMEOUT_S)
         feed = SourceOrder(self._engine, self._feed, subscriber)
         revoked: list[TopicPartition] = []
         subscriber.on_revoked = revoked.extend

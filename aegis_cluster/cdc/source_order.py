@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.cdc.feed_follower import POLL_INTERVAL_S
+from aegis_cluster.cdc.feed_follower import POLL_TIMEOUT_S
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.client.topics import TOPIC_KIND
 from aegis_cluster.errors import NotReady
@@ -89,7 +89,7 @@ class SourceOrder:
                 continue
             if taken and not self._behind():
                 break
-            fetched = await self._subscriber.poll(limit, timeout=POLL_INTERVAL_S)
+            fetched = await self._subscriber.poll(limit, timeout=POLL_TIMEOUT_S)
             self._on_fetch(fetched)
             if any(message.partition >= len(self._queues) for message in fetched):
                 raise NotReady(f"Feed {self._info.name} has got further partitions.")

@@ -67,7 +67,7 @@ class ConnectionWatchdog:
             if since is None or monotonic() - since < QUIET_S * self._timeout_factor:
                 continue
             with suppress(Exception):
-                if self.pid and call_with_timeout(ANSWER_S, self._ask):
+                if self.pid and call_with_timeout(ANSWER_S, self._is_statement_running):
                     ended.wait(QUIET_S)
                     continue
             with self._lock, suppress(Exception):
@@ -75,7 +75,7 @@ class ConnectionWatchdog:
                     self._disconnected_pid = self.pid
                     _shut_down(connection.fileno())
 
-    def _ask(self) -> bool:
+    def _is_statement_running(self) -> bool:
         with closing(self._connect()) as connection:
             return _is_working(connection, self.pid, within_s=QUIET_S)
 

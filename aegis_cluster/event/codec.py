@@ -3,8 +3,7 @@
 The key is the name of the stream. The value is the data, encoded as a payload, and encrypted if the
 event has a subject (a person whose key can be destroyed). The headers are `event-type`, `event-id`
 (16 bytes), and optionally `event-metadata` (JSON) and `event-subject`. The leader assigns the
-version, so it is not in the batch but in the annotation of the frame
-that holds the batch.
+version, so it is not in the batch but in the annotation of the frame that holds the batch.
 """
 
 from __future__ import annotations

@@ -49,7 +49,6 @@ from aegis_cluster.event.consumer import EventConsumer
 from aegis_cluster.event.fingerprint import (
     ADOPTIONS_STREAM,
 )
-from aegis_cluster.event.fixed_events import frozen_by_stream, frozen_events, frozen_outgoing
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, optional_non_negative
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion
 from aegis_cluster.event.names import Filter, check_stream
@@ -59,6 +58,9 @@ from aegis_cluster.event.store_arguments import (
     checked_age_ms,
     checked_events,
     checked_version,
+    frozen_by_stream,
+    frozen_events,
+    frozen_outgoing,
 )
 from aegis_cluster.event.subscription import EventSubscription, Position
 from aegis_cluster.event.upcaster_notes import UPCASTERS_STREAM, upcast_types, upcasters_note

@@ -1,19 +1,24 @@
-"""Checks the arguments of an event store's calls: versions, ages and events."""
+"""Checks the arguments of an event store's calls, and copies those that a caller could edit."""
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import duration_ms
+from aegis_cluster.basics.text.suggestions import is_series
+from aegis_cluster.client.fixed_messages import frozen_message
 from aegis_cluster.errors import (
     MessageTooLarge,
     Misuse,
 )
-from aegis_cluster.event.model import Event, ExpectedVersion
+from aegis_cluster.event.model import Event, ExpectedVersion, OwnedEvents, copy_event
+from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.limits import EVENTS_PER_APPEND_MAX
+from aegis_cluster.wire.copies import copy_value
 
 VERSION_MAX: Final = 2**63 - 1
 EXPECTED_WORDS: Final = frozenset(map(int, ExpectedVersion))
@@ -65,3 +70,30 @@ def checked_events(stream: str, events: Any) -> list[Event]:
 def check_mapping(name: str, value: object) -> None:
     if type(value) is not dict and not isinstance(value, Mapping):
         raise Misuse(f"{name} is a mapping by the names of streams, not {type(value).__name__}.")
+
+
+def frozen_events(events: Any) -> Any:
+    """Copy an event or a collection of events now, and those of an iterator as they are yielded."""
+    if isinstance(events, Event):
+        return OwnedEvents([copy_event(events)])
+    if type(events) is OwnedEvents or not (type(events) is list or is_series(events)):
+        return events
+    copies = map(copy_event, events)
+    return OwnedEvents(copies) if isinstance(events, Collection) else copies
+
+
+def frozen_by_stream(events: Any) -> Any:
+    if not isinstance(events, dict | Mapping):
+        return events
+    return {stream: frozen_events(given) for stream, given in events.items()}
+
+
+def frozen_outgoing(messages: Any) -> Any:
+    """Copy the messages of the argument `publish`."""
+    if isinstance(messages, Outgoing):
+        message = frozen_message(messages.message)
+        return replace(messages, message=message, headers=copy_value(messages.headers))
+    if (type(messages) is tuple and not messages) or not is_series(messages):
+        return messages
+    copies = map(frozen_outgoing, messages)
+    return list(copies) if isinstance(messages, Collection) else copies

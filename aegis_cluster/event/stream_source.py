@@ -35,7 +35,7 @@ class EventDecoder:
         self._store: EventLog | None = given
         self.topic = TOPIC if self._store is None else self._store.topic
         self.upcasters: Mapping[str, Upcaster] = self._store.upcasters if self._store else {}
-        self._needs_store: frozenset[str] = frozenset()
+        self._bypassed_types: frozenset[str] = frozenset()
         """The types that the application upcasts, and this decoder cannot."""
         self._has_warned = False
 
@@ -49,10 +49,12 @@ class EventDecoder:
         if self._store is None:
             self.upcasters = engine.session.upcasters.get(self.topic, {})
             try:
-                noted = await upcast_types(EventLog(engine, self.topic), engine.deadline(None))
+                upcast_by_application = await upcast_types(
+                    EventLog(engine, self.topic), engine.deadline(None)
+                )
             except Forbidden:  # the start names the rights that it needs
                 return
-            self._needs_store = frozenset() if self.upcasters else noted
+            self._bypassed_types = frozenset() if self.upcasters else upcast_by_application
 
     def decode(
         self, partition: int, batch: RecordColumns, wanted: Callable[[str], bool]
@@ -73,7 +75,7 @@ class EventDecoder:
         return events
 
     def _upcast(self, event: Event) -> Event:
-        if event.event_type in self._needs_store:
+        if event.event_type in self._bypassed_types:
             raise Misuse(
                 f"The application has an upcaster for events of the type {event.event_type!r},"
                 " which this processor would bypass. Give it the application's store: events(…,"

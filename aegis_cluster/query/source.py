@@ -1,7 +1,7 @@
 """Gives the batches of topics to threads that may block, from the event loop of a client.
 
-For a feed, they also get its catalog of table definitions, and the connector's notes
-on the offsets of snapshots and transaction boundaries.
+For a feed, they also get its catalog of table definitions, and the connector's notes on the offsets
+of snapshots and transaction boundaries.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""The parts of DuckDB that queries and views share: its settings, its syntax trees and its
-errors."""
+"""DuckDB's settings, syntax trees and errors, for queries and views."""
 
 from __future__ import annotations
 
@@ -29,32 +28,32 @@ def sql_of(connection: Any, query: SyntaxTree) -> str:
 
 
 def nodes_in(tree: Any) -> Iterator[SyntaxTree]:
-    ahead = [tree]
-    while ahead:
-        node = ahead.pop()
+    stack = [tree]
+    while stack:
+        node = stack.pop()
         if isinstance(node, dict):
             yield node
-            ahead += node.values()
+            stack += node.values()
         elif isinstance(node, list):
-            ahead += node
+            stack += node
 
 
 def tables_in(tree: Any) -> Iterator[SyntaxTree]:
     """Yield the nodes that name a table, unless a WITH before them has defined it."""
-    ahead: list[tuple[Any, frozenset[str]]] = [(tree, frozenset())]
-    while ahead:
-        node, visible = ahead.pop()
+    stack: list[tuple[Any, frozenset[str]]] = [(tree, frozenset())]
+    while stack:
+        node, visible = stack.pop()
         if isinstance(node, list):
-            ahead += [(item, visible) for item in node]
+            stack += [(item, visible) for item in node]
         elif isinstance(node, dict):
             for defined in node.get("cte_map", {}).get("map", ()):
-                ahead.append((defined["value"], visible))
+                stack.append((defined["value"], visible))
                 visible |= {defined["key"].lower()}
             for name, item in node.items():
                 if name == "right" and node.get("type") == "RECURSIVE_CTE_NODE":
-                    ahead.append((item, visible | {node["cte_name"].lower()}))
+                    stack.append((item, visible | {node["cte_name"].lower()}))
                 elif name != "cte_map":
-                    ahead.append((item, visible))
+                    stack.append((item, visible))
             is_table = node.get("type") == "BASE_TABLE"
             if is_table and (node["schema_name"] or node["table_name"].lower() not in visible):
                 yield node
@@ -78,5 +77,5 @@ def point_at(query: SyntaxTree, table: SyntaxTree, path: Sequence[str]) -> None:
 
 
 def error_message_of(error: Exception) -> str:
-    """Return DuckDB's words, without its copy of the query."""
+    """Return DuckDB's message, without its copy of the query."""
     return " ".join(str(error).split("\n\nLINE")[0].split())

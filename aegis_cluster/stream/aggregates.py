@@ -2,8 +2,7 @@
 
 So a window stores one small value and not its records. The rule it protects: the result does not
 depend on the order in which records arrived. Therefore sums and averages of floats are exact until
-they are read (Shewchuk 1997, as in `math.fsum`). As in SQL, the built-in
-aggregates skip nulls.
+they are read (Shewchuk 1997, as in `math.fsum`). As in SQL, the built-in aggregates skip nulls.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Creates sources for a database's feed of changes, and for streams of an event store.
 
-users = processor.source(changes("shop", "users"))
-accounts = processor.source(events("account-*"))
+users = processor.source(changes("shop", "users")) accounts = processor.source(events("account-*"))
 """
 
 from __future__ import annotations

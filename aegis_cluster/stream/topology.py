@@ -1,7 +1,7 @@
 """Describes the operators of a processor as a plain value, without anything that runs.
 
-The idea: operators (steps) are nodes, and each names its inputs. *Repartition topics* divide
-a topology: all operators from one topic up to the next repartition topic run in one *task* for each
+The idea: operators (steps) are nodes, and each names its inputs. *Repartition topics* divide a
+topology: all operators from one topic up to the next repartition topic run in one *task* for each
 partition of that topic. A task reads one partition and nothing else, so it sees records in the
 order of a log, and a replay gives the same results.
 

@@ -10,7 +10,8 @@ import pytest
 from aegis_cluster import Message
 from aegis_cluster.client.message import from_ms
 from aegis_cluster.stream import Count, Session, StreamProcessor, Sum
-from aegis_cluster.stream.stores.state import DueTimeIndex, MemoryStore, TaskState
+from aegis_cluster.stream.stores.due_times import DueTimeIndex
+from aegis_cluster.stream.stores.state import MemoryStore, TaskState
 from aegis_cluster.testing import TopologyTestDriver
 from tests.stream.deploying import opened_shop
 from tests.stream.test_sinks import started

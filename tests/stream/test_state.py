@@ -27,10 +27,11 @@ from aegis_cluster.stream import (
 )
 from aegis_cluster.stream.running import _default_dir
 from aegis_cluster.stream.settings import ProcessorSettings
-from aegis_cluster.stream.stores import sqlite_store, state
+from aegis_cluster.stream.stores import due_times, sqlite_store
 from aegis_cluster.stream.stores.changelog import copied_here
+from aegis_cluster.stream.stores.due_times import DueTimeIndex
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
-from aegis_cluster.stream.stores.state import DueTimeIndex, MemoryStore, TaskState
+from aegis_cluster.stream.stores.state import MemoryStore, TaskState
 from aegis_cluster.testing import TopologyTestDriver
 
 if TYPE_CHECKING:
@@ -389,8 +390,8 @@ def test_a_state_file_that_is_not_a_database_is_recreated(tmp_path: Path) -> Non
 def test_an_agenda_equals_a_sorted_mapping_after_reloads(
     seed: int, times: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "STREAM_TIMES_MAX", times)
-    monkeypatch.setattr(state, "_TIMES_READ", times)
+    monkeypatch.setattr(due_times, "STREAM_TIMES_MAX", times)
+    monkeypatch.setattr(due_times, "_TIMES_READ", times)
     rng = random.Random(seed)
     store, plain = MemoryStore(), dict[tuple[int, bytes], int]()
     kept = TaskState(store)

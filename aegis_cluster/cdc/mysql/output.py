@@ -1,8 +1,7 @@
 """Queues the batches of a feed, and gives positions to marks and to rows that are not from the log.
 
-A mark is written
-only between transactions, and after all changes that it covers. Changes after it carry a copy of it
-with a *tail*, which says up to which transaction their partition has them.
+A mark is written only between transactions, and after all changes that it covers. Changes after it
+carry a copy of it with a *tail*, which says up to which transaction their partition has them.
 """
 
 from __future__ import annotations

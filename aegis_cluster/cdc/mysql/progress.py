@@ -9,8 +9,8 @@ Rows that a snapshot reads between two transactions have the place where the nex
 second number below 2**32. `base` keeps positions rising when the files' numbers begin again, on
 another server or after `RESET MASTER`.
 
-The newest mark stores the place from which the log is read again after a crash. The feed
-has all changes before the mark. Each partition's position determines which later changes it has.
+The newest mark stores the place from which the log is read again after a crash. The feed has all
+changes before the mark. Each partition's position determines which later changes it has.
 
 Releases 0.1.0 and 0.2.0 read marks with a fixed number of values. So `Notes` are stored among the
 tables that wait for snapshots, as a name that no table can have, which they pass over.

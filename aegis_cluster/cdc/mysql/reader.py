@@ -46,8 +46,7 @@ from aegis_cluster.cdc.mysql.log_search import (
     gtids_at_end,
 )
 from aegis_cluster.cdc.mysql.output import Output
-from aegis_cluster.cdc.mysql.progress import STEP, CaptureProgress, LogPosition
-from aegis_cluster.cdc.mysql.resumption import resume_tables
+from aegis_cluster.cdc.mysql.progress import ALL_TABLES, STEP, CaptureProgress, LogPosition
 from aegis_cluster.cdc.mysql.retention import (
     MySQLLag,
     bytes_behind,
@@ -69,6 +68,7 @@ from aegis_cluster.cdc.mysql.snapshots import QUEUED_MAX, LogEnd, SnapshotReques
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.cdc.mysql.tables import ColumnTypeMismatch, TableReader
 from aegis_cluster.cdc.mysql.takeover import Overlap
+from aegis_cluster.cdc.mysql.upgrade import wrong_tables
 from aegis_cluster.cdc.names import hint
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
@@ -78,6 +78,7 @@ from aegis_cluster.cdc.source import (
     not_captured,
     replace_warnings,
 )
+from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host import system
 
@@ -87,7 +88,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import PartitionResumeState, SourceBatch
-    from aegis_cluster.cdc.table_choice import TableChoice
 
 MARK_S: Final = 5.0
 """The interval between marks. After a crash, at most this much of the log is read again."""
@@ -219,7 +219,26 @@ class MySQLReader:
         except LostLog as lost:
             self._start_over(str(lost), progress)
         else:
-            resume_tables(self._scope, self._schema, self._address.database, progress)
+            self._resume_tables(progress)
+
+    def _resume_tables(self, progress: CaptureProgress) -> None:
+        """Find the tables that have to be read again because of what an earlier connector did."""
+        scope = self._scope
+        schema = self._schema
+        notes = progress.notes
+        before = scope.with_choice(notes.databases, TableChoice.from_stored(progress.wanted))
+        if (before.databases, progress.wanted) != (scope.databases, scope.choice.stored()):
+            notes.catalogue = 0
+        schema.begin(notes)
+        rebuilt = schema.pending.rebuilt
+        captured = schema.captured
+        rebuilt += captured if ALL_TABLES in notes.stale else scope.wanted(notes.stale)
+        rebuilt += sorted(captured.keys() - before.wanted(captured))
+        # Release 0.1 or 0.2 has stored this progress, and has captured some tables wrongly.
+        if progress.is_old:
+            for name, why in wrong_tables(self._address.database, schema).items():
+                log.warning("The table %s is read again once: %s.", name, why)
+                rebuilt.append(name)
 
     def _begin_now(self, number: int) -> None:
         """Begin with a snapshot of all tables, and with the end of the log.

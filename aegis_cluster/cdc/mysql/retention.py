@@ -15,9 +15,9 @@ from aegis_cluster.cdc.mysql.services import OWN, RDS, RDS_RETENTION, Service
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.progress import LogPosition
 
-WARN_AT: Final = 0.5
+WARNING_FRACTION: Final = 0.5
 """The part of the log's retention time at which the connector warns."""
-SHORT_S: Final = 3_600
+SHORT_RETENTION_S: Final = 3_600
 """A shorter retention time is a warning by itself."""
 _DAY_S: Final = 86_400
 
@@ -56,21 +56,25 @@ def kept_seconds(connection: Any, service: Service = OWN) -> float | None:
 def retention_check(connection: Any, service: Service) -> CaptureCheck:
     """Check that the log is kept for longer than a stop of the connector."""
     kept = kept_seconds(connection, service)
-    if kept is None or kept >= SHORT_S:
-        how = "without limit" if kept is None else f"for {_text(kept)}"
+    if kept is None or kept >= SHORT_RETENTION_S:
+        how = "without limit" if kept is None else f"for {_duration_text(kept)}"
         return CaptureCheck("server", "ok", "retention", f"The server keeps its log {how}.")
-    what = f"The server keeps its log for {_text(kept)}, so a longer stop loses changes."
-    do = service.setting.format(name="binlog_expire_logs_seconds", value=7 * _DAY_S)
+    problem = (
+        f"The server keeps its log for {_duration_text(kept)}, so a longer stop loses changes."
+    )
+    remedy = service.setting.format(name="binlog_expire_logs_seconds", value=7 * _DAY_S)
     if service is RDS:
-        do = "CALL mysql.rds_set_configuration('binlog retention hours', 168)"
+        remedy = "CALL mysql.rds_set_configuration('binlog retention hours', 168)"
         if error_of(connection, RDS_RETENTION):
-            what = (
+            problem = (
                 "Amazon RDS keeps no binary log by default, and this user may not see the setting."
             )
-            do += f"; GRANT SELECT ON mysql.rds_configuration TO {account_of(connection)}"
+            remedy += f"; GRANT SELECT ON mysql.rds_configuration TO {account_of(connection)}"
         elif not kept:
-            what = "Amazon RDS deletes the binary log at once, so even a short stop loses changes."
-    return CaptureCheck("server", "warning", "retention", what, do)
+            problem = (
+                "Amazon RDS deletes the binary log at once, so even a short stop loses changes."
+            )
+    return CaptureCheck("server", "warning", "retention", problem, remedy)
 
 
 def bytes_behind(sizes: Mapping[int, int], at: LogPosition) -> int:
@@ -83,16 +87,16 @@ def bytes_behind(sizes: Mapping[int, int], at: LogPosition) -> int:
 
 def retention_warning(lag: MySQLLag) -> str | None:
     """Return a warning if the feed is far behind, otherwise None."""
-    if not lag.kept_seconds or lag.seconds < WARN_AT * lag.kept_seconds:
+    if not lag.kept_seconds or lag.seconds < WARNING_FRACTION * lag.kept_seconds:
         return None
     return (
-        f"The feed has nothing of the last {_text(lag.seconds)} of the server's log; what is older"
-        f" than {_text(lag.kept_seconds)} the server deletes (binlog_expire_logs_seconds; on"
-        " Amazon RDS, `binlog retention hours`)."
+        f"The feed has nothing of the last {_duration_text(lag.seconds)} of the server's log; what"
+        f" is older than {_duration_text(lag.kept_seconds)} the server deletes"
+        " (binlog_expire_logs_seconds; on Amazon RDS, `binlog retention hours`)."
     )
 
 
-def _text(seconds: float) -> str:
+def _duration_text(seconds: float) -> str:
     for name, size in (("days", _DAY_S), ("hours", 3600), ("minutes", 60)):
         if seconds >= 2 * size:
             return f"{seconds / size:.1f} {name}"

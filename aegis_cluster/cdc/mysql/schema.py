@@ -1,8 +1,8 @@
 """Follows the server's catalog along its log, and finds the tables that have to be read again.
 
-The catalog is always that of now, and the stream may be far behind. So each statement is judged
-by its text, and by the catalog as it was *settled*: as it was read at the stream's own place.
-Each time the stream gets there, the two catalogs are compared. A difference that no statement has
+The catalog is always that of now, and the stream may be far behind. So each statement is judged by
+its text, and by the catalog as it was *settled*: as it was read at the stream's own place. Each
+time the stream gets there, the two catalogs are compared. A difference that no statement has
 explained has its table read again.
 
 A look is one reading of the catalog. A link is a cascading foreign key or a MERGE table, by which a

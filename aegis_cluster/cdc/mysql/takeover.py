@@ -1,8 +1,7 @@
 """Continues a feed with the log of another server, which has the same transactions at other places.
 
-The log is read by GTIDs, from the change feed's newest mark on. The
-partitions already have some of the transactions after that, and the `Tail` in each one's own mark
-lists their GTIDs.
+The log is read by GTIDs, from the change feed's newest mark on. The partitions already have some of
+the transactions after that, and the `Tail` in each one's own mark lists their GTIDs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Finds changes of a table's rows that PostgreSQL does not send, by their traces in its catalog.
 
-A setting that was changed and changed back looks as before. But its row in the catalog has
-another id, or was written by another transaction (`xmin`). A table's `CatalogFingerprint` has these
+A setting that was changed and changed back looks as before. But its row in the catalog has another
+id, or was written by another transaction (`xmin`). A table's `CatalogFingerprint` has these
 numbers, so it also shows what has happened between two comparisons, or while no connector ran.
 "Stamp" is short for such a fingerprint.
 """

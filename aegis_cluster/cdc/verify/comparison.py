@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.cdc.feed_follower import POLL_INTERVAL_S
+from aegis_cluster.cdc.feed_follower import POLL_TIMEOUT_S
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.cdc.verify import spill
 from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint, feed_ends
@@ -182,7 +182,7 @@ class Comparison:
                 await subscriber.seek(partition, Offset.at(offset))
             while done < total:
                 records: list[Any] = []
-                messages = await subscriber.poll(POLL_RECORDS, timeout=POLL_INTERVAL_S)
+                messages = await subscriber.poll(POLL_RECORDS, timeout=POLL_TIMEOUT_S)
                 if not messages:
                     await self.feed_ends()  # unlike a poll, this fails if the cluster stays away
                 for message in messages:

@@ -1,7 +1,7 @@
 """The dead letters of a projection.
 
-The projection's database stores which events have failed as a metadata row (*note*), in
-the transaction that skips them. The runner that has committed it then publishes them and clears the
+The projection's database stores which events have failed as a metadata row (*note*), in the
+transaction that skips them. The runner that has committed it then publishes them and clears the
 note, so only a crash in between repeats one.
 """
 

@@ -1,9 +1,8 @@
 """Compares a processor's topology with its stored deployment, and stores the new one.
 
-The plan says for each step whether its state is kept, filled or
-dropped. Names of tables are checked
-against the catalogs of the feeds, which also give each SQL view's "way": a
-description of how it is updated.
+The plan says for each step whether its state is kept, filled or dropped. Names of tables are
+checked against the catalogs of the feeds, which also give each SQL view's "way": a description of
+how it is updated.
 """
 
 from __future__ import annotations

@@ -3,9 +3,8 @@
 The rule it protects: from the first change to the last, the stored deployment says that the work is
 unfinished, and no worker starts. So a call that was interrupted can simply be repeated.
 
-The output steps of live tables have to remember which rows their sinks
-have, to delete those that are gone. So a reset leaves their changelogs, and each task deletes the
-rest of its state there.
+The output steps of live tables have to remember which rows their sinks have, to delete those that
+are gone. So a reset leaves their changelogs, and each task deletes the rest of its state there.
 """
 
 from __future__ import annotations

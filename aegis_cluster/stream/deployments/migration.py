@@ -21,12 +21,12 @@ from aegis_cluster.stream.stores.state import (
     CLOSED_UNTIL_TAG,
     NO_TIME,
     TIME_BYTES,
-    name_in,
     prefix_end,
     prefix_of,
     sortable_bytes,
     time_of,
 )
+from aegis_cluster.stream.stores.step_numbers import name_in
 from aegis_cluster.stream.tables import logged
 from aegis_cluster.stream.tables.base import entries
 from aegis_cluster.stream.tables.consistency import was_at_consistent_point

@@ -18,10 +18,10 @@ from aegis_cluster.stream.operators.steps import GatheringStep, Step
 from aegis_cluster.stream.operators.stored_values import Values
 from aegis_cluster.stream.operators.terms import batch_aggregator_of
 from aegis_cluster.stream.operators.waiting_lookups import WaitingLookups, WaitingRecord
+from aegis_cluster.stream.stores.due_times import DueTimeIndex
 from aegis_cluster.stream.stores.state import (
     NEVER,
     TIME_BYTES,
-    DueTimeIndex,
     StateCache,
     key_bytes,
     key_order,

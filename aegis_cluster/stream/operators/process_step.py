@@ -17,14 +17,8 @@ from aegis_cluster.stream.keyed_state import State, Timer
 from aegis_cluster.stream.operators.join_steps import _between
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.record import Record
-from aegis_cluster.stream.stores.state import (
-    NEVER,
-    NO_TIME,
-    DueTimeIndex,
-    StateCache,
-    key_bytes,
-    split_key,
-)
+from aegis_cluster.stream.stores.due_times import DueTimeIndex
+from aegis_cluster.stream.stores.state import NEVER, NO_TIME, StateCache, key_bytes, split_key
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context

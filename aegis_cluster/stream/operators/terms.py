@@ -33,7 +33,7 @@ from aegis_cluster.wire.json_batches import DictKeys, joined_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.stores.state import DueTimeIndex
+    from aegis_cluster.stream.stores.due_times import DueTimeIndex
 
 _NUMBERS: Final = frozenset({int, float})
 _SUM_MAX: Final = 1e100

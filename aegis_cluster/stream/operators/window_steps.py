@@ -28,12 +28,11 @@ from aegis_cluster.stream.operators.guarded_aggregates import with_copied_values
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.operators.stored_values import Values, origin_in
 from aegis_cluster.stream.operators.terms import Collected, batch_aggregator_of
+from aegis_cluster.stream.stores.due_times import Due, DueTimeIndex
 from aegis_cluster.stream.stores.state import (
     NEVER,
     NO_TIME,
     TIME_BYTES,
-    Due,
-    DueTimeIndex,
     StateCache,
     key_bytes,
     names_of,

@@ -1,8 +1,7 @@
 """Orders the results of a captured table whose key has got other columns, or other names for them.
 
-A feed is partitioned by the names and values of a key. So one task then deletes a row that
-another one adds under the same key. Each output first sends
-only its deletions, and notes the new key.
+A feed is partitioned by the names and values of a key. So one task then deletes a row that another
+one adds under the same key. Each output first sends only its deletions, and notes the new key.
 
 The rule it protects: no output sends a row under a new key before all have committed that note.
 """
@@ -15,7 +14,8 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.stores.state import CHECKPOINT_KEY, name_in, prefix_of
+from aegis_cluster.stream.stores.state import CHECKPOINT_KEY, prefix_of
+from aegis_cluster.stream.stores.step_numbers import name_in
 from aegis_cluster.stream.tables.output import KEYS, Keys
 from aegis_cluster.wire.values import unpack
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
     from aegis_cluster.stream.tables.output import OutputStep
 
-ASK_EVERY_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 
 
 class KeyMoves:
@@ -33,19 +33,17 @@ class KeyMoves:
     def __init__(self, tasks: ActiveTasks) -> None:
         self._tasks = tasks
         self._app = Application(tasks.engine, tasks.application_id)
-        self._ask_at = 0.0
+        self._poll_at = 0.0
 
     async def maintain(self, subscriber: Subscriber) -> None:
         now = self._tasks.engine.cluster.now()
-        if now < self._ask_at or subscriber.consumer.transactional.must_rewind:
+        if now < self._poll_at or subscriber.consumer.transactional.must_rewind:
             return
-        self._ask_at = now + ASK_EVERY_S
+        self._poll_at = now + POLL_INTERVAL_S
         for task in self._tasks.values():
             for output in task.outputs:
                 if output.keys.is_waiting and await self._have_all_deleted(output):
                     output.release()
-                    # Send the rows that have waited, and add them to the next commit (the
-                    # `commit_cycle`).
                     await task.settle()
                     self._tasks.commit_cycle.add(task)
 
@@ -53,13 +51,15 @@ class KeyMoves:
         source = output.context.source
         with suppress(AegisError):  # the next round retries
             for number in range(self._tasks.layout.partitions[source.topic]):
-                keys = await self._committed(TopicPartition(source.topic, number), output.node.name)
+                keys = await self._committed_keys(
+                    TopicPartition(source.topic, number), output.node.name
+                )
                 if keys.shown not in (None, output.keys.shown):
                     return False
             return True
         return False
 
-    async def _committed(self, task: TopicPartition, step: str) -> Keys:
+    async def _committed_keys(self, task: TopicPartition, step: str) -> Keys:
         # The checkpoint's fourth field has each step's label, by the prefix of its state.
         saved = await self._app.last_value(task, CHECKPOINT_KEY)
         if saved:

@@ -18,14 +18,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.read.stored_order import TimestampMerge
-from aegis_cluster.stream.stores.state import (
-    NEVER,
-    TIME_BYTES,
-    DueTimeIndex,
-    prefix_of,
-    sortable_bytes,
-    time_of,
-)
+from aegis_cluster.stream.stores.due_times import DueTimeIndex
+from aegis_cluster.stream.stores.state import NEVER, TIME_BYTES, prefix_of, sortable_bytes, time_of
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:

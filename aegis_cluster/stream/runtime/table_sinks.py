@@ -1,8 +1,7 @@
 """Writes what a worker has committed for its `TableSink`s, in one transaction for each database.
 
-After a reset, the first transaction replaces all rows of a live table. So that no
-reader misses those of other workers, it waits for the rebuilds of their tasks, and brings their
-rows along.
+After a reset, the first transaction replaces all rows of a live table. So that no reader misses
+those of other workers, it waits for the rebuilds of their tasks, and brings their rows along.
 
 The table of a view that rejects a row keeps its earlier rows, and is tried again by itself. Later
 results replace the waiting ones meanwhile, so a correction at the source ends the wait.

@@ -41,14 +41,8 @@ from aegis_cluster.stream.runtime.repartition_input import RepartitionInput, hol
 from aegis_cluster.stream.runtime.stored_order import HeldRuns, is_stamped
 from aegis_cluster.stream.runtime.wiring import StepBuilder
 from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
-from aegis_cluster.stream.stores.state import (
-    APPEND_TIME_KEY,
-    CHECKPOINT_KEY,
-    NO_TIME,
-    TaskState,
-    labels_of,
-    numbers_of,
-)
+from aegis_cluster.stream.stores.state import APPEND_TIME_KEY, CHECKPOINT_KEY, NO_TIME, TaskState
+from aegis_cluster.stream.stores.step_numbers import labels_of, numbers_of
 from aegis_cluster.stream.tables import logged, snapshots, specs
 from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.tables.captured import CapturedStep

@@ -2,8 +2,8 @@
 
 Everything between two commits is one transaction of SQLite, so a crash, or `rollback`, leaves the
 state of the last commit. Writes wait in memory until a scan or until there are many, because
-writing many rows together costs a fraction of writing single ones. For the same reason, a file
-may stay some commits behind.
+writing many rows together costs a fraction of writing single ones. For the same reason, a file may
+stay some commits behind.
 
 The file is only a copy of the changelog. So nothing is synced, and a file from before the machine's
 last start is deleted, because a power loss may have damaged it."""

@@ -1,8 +1,8 @@
 """Defines what all steps of live tables share: transforms, paging, and rows that fail.
 
-Between two consistent points, functions may see what the database never had, such as an
-order without its user. So a row that fails is left out and kept. Its failure counts only if it
-fails again at the next consistent point.
+Between two consistent points, functions may see what the database never had, such as an order
+without its user. So a row that fails is left out and kept. Its failure counts only if it fails
+again at the next consistent point.
 
 During a rebuild, queries read the old results from `intact` steps, or from their `former` state.
 """

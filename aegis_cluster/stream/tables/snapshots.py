@@ -1,7 +1,7 @@
 """Protects streams of changes from snapshots, which read tables in any order.
 
-The changes come from a feed. A lookup in a materialized table (`is_live`) also waits
-for the end of each source transaction, which `consistency.is_at_point` reports.
+The changes come from a feed. A lookup in a materialized table (`is_live`) also waits for the end of
+each source transaction, which `consistency.is_at_point` reports.
 """
 
 from __future__ import annotations

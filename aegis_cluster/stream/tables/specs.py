@@ -1,8 +1,8 @@
 """Describes the steps of live tables as plain values, for the nodes of a topology.
 
-A live table is maintained incrementally, usually from a feed. Its
-consistent points are the transaction boundaries outside snapshots. A step's `shape` describes the
-settings on which its state depends.
+A live table is maintained incrementally, usually from a feed. Its consistent points are the
+transaction boundaries outside snapshots. A step's `shape` describes the settings on which its state
+depends.
 """
 
 from __future__ import annotations

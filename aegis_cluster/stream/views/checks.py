@@ -1,7 +1,6 @@
 """Checks the views over topics at a start, by the messages that these topics have.
 
-A topic's columns are inferred ("learned") from its messages, and `settle` fixes them. Those of
-captured tables come from the catalogs.
+A topic's columns are inferred from its messages. Those of captured tables come from the catalogs.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ async def way_of(
     topics = {topic: await TopicInput.of(engine.session, view, topic) for topic in view.topics}
     for most in (SAMPLED_OFFSETS, None):
         for topic in topics.values():
-            await _learn(engine, topic, most)
+            await _infer_columns(engine, topic, most)
         inputs = [
             TableInput.of(source, catalogs) if source.table else topics[source.topic]
             for source in view.sources
@@ -53,7 +52,7 @@ async def way_of(
     raise ConfigError(f"View {name} is wrong. {problem}. {ADVICE}.", key="sql")
 
 
-async def _learn(engine: StreamingEngine, topic: TopicInput, most: int | None) -> None:
+async def _infer_columns(engine: StreamingEngine, topic: TopicInput, most: int | None) -> None:
     info = await engine.cluster.topic(topic.topic, engine.deadline(None))
     for number in range(len(info.partitions)):
         partition = TopicPartition(topic.topic, number)

@@ -1,8 +1,7 @@
 """Has the rules for PostgreSQL's integers, floats and numerics.
 
 A rule translates a function or operator to a `Term`: an expression in DuckDB's SQL with its source
-type. Its `text`, if
-set, is SQL for the number as PostgreSQL prints it.
+type. Its `text`, if set, is SQL for the number as PostgreSQL prints it.
 """
 
 from __future__ import annotations
