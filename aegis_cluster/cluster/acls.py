@@ -57,7 +57,10 @@ def change_rules(
         return None
     _require_release(table)
     if len(rules) + len(new) - len(gone) > RULES_MAX:
-        raise Refused(f"A cluster can have {RULES_MAX} ACLs. Replace some by one for a prefix.")
+        raise Refused(
+            f"Cannot add the ACLs: a cluster is limited to {RULES_MAX} ACLs. Replace some"
+            " by one for a prefix."
+        )
     is_about_cluster = any(rule.kind is Kind.CLUSTER for rule in (*new, *gone))
     if is_about_cluster and key_users is not None and table.acls.mode is Mode.ENFORCE:
         after = RuleSet(rule for rule in rules if rule.kind is Kind.CLUSTER)
@@ -79,7 +82,8 @@ def change_grants(
         raise Refused("A grant is too long, or names an unknown operation or resource.")
     if len(table.grants) + len(new) - len(gone) > RULES_MAX:
         raise Refused(
-            f"A cluster can record {RULES_MAX} presets. Replace some by one for a prefix."
+            f"Cannot add the preset: a cluster is limited to {RULES_MAX} presets. Replace"
+            " some by one for a prefix."
         )
     return ChangeGrants(new, gone) if new or gone else None
 

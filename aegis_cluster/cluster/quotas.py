@@ -24,12 +24,14 @@ def change_quotas(table: MetadataTable, changes: Sequence[QuotaChange]) -> SetQu
     after: dict[Entity, Quota] = {}
     for entity, direction, rate in changes:
         if entity == Entity(None, None) or entity.user == "":
-            raise Refused("A quota needs a user, a client id, or both.")
+            raise Refused("Cannot set a quota for nobody. Name a user, a client id, or both.")
         quota = after.get(entity) or table.quotas.get(entity) or Quota(entity)
         is_write = direction is Direction.WRITE
         after[entity] = quota._replace(write=rate) if is_write else quota._replace(read=rate)
     changed = [q for q in after.values() if q != table.quotas.get(q.entity, Quota(q.entity))]
     added = sum(quota.entity not in table.quotas for quota in changed)
     if len(table.quotas) + added > QUOTAS_MAX:
-        raise Refused(f"A cluster can have {QUOTAS_MAX} quotas. Remove one first.")
+        raise Refused(
+            f"Cannot add the quota: a cluster is limited to {QUOTAS_MAX} quotas. Remove one first."
+        )
     return SetQuotas(tuple(changed)) if changed else None

@@ -30,7 +30,10 @@ def set_user(table: MetadataTable, user: User, *, replace: bool) -> SetUser | No
             user=user.name,
         )
     if known is None and len(table.users) >= USERS_MAX:
-        raise Refused(f"A cluster can have {USERS_MAX} users. Remove one first.", user=user.name)
+        raise Refused(
+            f"Cannot add the user: a cluster is limited to {USERS_MAX} users. Remove one first.",
+            user=user.name,
+        )
     return SetUser(user)
 
 
@@ -47,7 +50,10 @@ def revoke_keys(table: MetadataTable, user: str, keys: Sequence[str]) -> RevokeK
         raise versions.not_finalized("Revoked keys", table.release)
     new = tuple(sorted({*keys} - table.revoked_keys.keys()))
     if len(table.revoked_keys) + len(new) > REVOKED_KEYS_MAX:
-        raise Refused(f"A cluster can revoke {REVOKED_KEYS_MAX} keys. Delete their files instead.")
+        raise Refused(
+            f"Cannot revoke the keys: a cluster is limited to {REVOKED_KEYS_MAX} revoked"
+            " keys. Delete their files instead."
+        )
     return RevokeKeys(user, new) if new else None
 
 
@@ -60,7 +66,9 @@ def issue_key(table: MetadataTable, user: str, public: str) -> IssueKey | None:
     if public in table.issued_keys:
         return None
     if len(table.issued_keys) >= KEYS_PER_LIST_MAX:
-        raise Refused(f"A cluster can issue {KEYS_PER_LIST_MAX} credentials.")
+        raise Refused(
+            f"Cannot issue the credential: a cluster is limited to {KEYS_PER_LIST_MAX} credentials."
+        )
     return IssueKey(user, public)
 
 
@@ -79,7 +87,9 @@ def add_token(table: MetadataTable, token: Token) -> ChangeTokens | None:
         return ChangeTokens((token,), ())
     expired = sorted(old.id for old in table.tokens.values() if old.is_expired(token.created_ms))
     if not expired:
-        raise Refused(f"A cluster can have {TOKENS_MAX} tokens. Remove one first.")
+        raise Refused(
+            f"Cannot add the token: a cluster is limited to {TOKENS_MAX} tokens. Remove one first."
+        )
     return ChangeTokens((token,), tuple(expired))
 
 

@@ -133,7 +133,9 @@ def _check_claims(header: BatchHeader) -> None:
             have=header.attributes,
         )
     if header.is_transactional and header.producer_id < 0:
-        raise InvalidBatch("A batch of a transaction needs a producer id.", have=header.producer_id)
+        raise InvalidBatch(
+            "The batch belongs to a transaction, but has no producer id.", have=header.producer_id
+        )
     if header.producer_id < 0:
         plain = (header.producer_id, header.producer_epoch, header.base_sequence) == (-1, -1, -1)
     else:
@@ -247,7 +249,7 @@ class BatchBuilder:
         writer = self.writer
         count = writer.count
         if not count:
-            raise Misuse("A batch holds at least one record.")
+            raise Misuse("Cannot encode a batch without records.")
         packed = memoryview(writer.finish())
         compression, body = compressed(self._compression, packed[BATCH_HEADER_BYTES:])
         if compression != CODEC_NONE:
@@ -280,7 +282,9 @@ def check_row(count: int, timestamp_ms: int, headers: Sequence[tuple[str, bytes 
     if timestamp_ms > TIMESTAMP_MAX:
         raise Misuse(f"A message's time is {timestamp_ms} ms after 1970, which no clock shows.")
     if count >= limits.BATCH_RECORDS_MAX:
-        raise Misuse(f"A batch holds {limits.BATCH_RECORDS_MAX} messages; this one is full.")
+        raise Misuse(
+            f"Cannot add a message: the batch is full at {limits.BATCH_RECORDS_MAX} messages."
+        )
     users = sum(name not in RESERVED_HEADERS for name, _ in headers)  # not the reserved ones
     if users > limits.RECORD_HEADERS_MAX:
         raise MessageTooLarge(

@@ -137,7 +137,7 @@ def error_from_reply(code: int, fields: Sequence[Any]) -> AegisError:
     `OutcomeUnknown`, because the request may have been carried out.
     """
     if not isinstance(code, int) or isinstance(code, bool):
-        raise PeerViolation("An answer's code is a number; this one is none.", have=repr(code)[:80])
+        raise PeerViolation("The error code of a reply is not a number.", have=repr(code)[:80])
     message, details = _message_and_details(fields)
     kind = ERROR_OF_CODE.get(code)
     if kind is None:

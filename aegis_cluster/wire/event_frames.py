@@ -129,7 +129,7 @@ def decode_committed(annotation: Bytes) -> int | None:
         return None
     committed = _map_of(annotation).get(COMMITTED_KEY)
     if committed is not None and type(committed) is not int:
-        raise CorruptRecord("A marker's annotation is none of ours.")
+        raise CorruptRecord("The annotation of a marker has an unknown format.")
     return committed
 
 

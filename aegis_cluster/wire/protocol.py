@@ -346,15 +346,13 @@ def _decode_message(message: Sequence[WireBuffer], control_bytes_max: int) -> li
     fields = decode_fields(message[0], control_bytes_max)
     if len(fields) < _FIXED_FIELDS:
         raise PeerViolation(
-            f"A message begins with {_FIXED_FIELDS} fields; this one has {len(fields)}.",
+            f"The message has only {len(fields)} fields; at least {_FIXED_FIELDS} are needed.",
             have=len(fields),
         )
     api, version, correlation, fourth = fields[:_FIXED_FIELDS]
     are_numbers = type(api) is type(version) is type(correlation) is type(fourth) is int
     if not (are_numbers and 0 <= api | version | correlation | fourth <= NUMBER_MAX):
-        raise PeerViolation(
-            "The first four fields of a message are numbers from 0 on; here they are not."
-        )
+        raise PeerViolation("The first four fields of the message are not all numbers from 0 on.")
     return fields
 
 
@@ -407,7 +405,7 @@ def decode_fields(part: WireBuffer, bytes_max: int = limits.CONTROL_PART_BYTES_M
         ) from cause
     if type(fields) is not list:
         raise PeerViolation(
-            f"A msgpack part is a list; this one is {type(fields).__name__}.",
+            f"The msgpack part is {type(fields).__name__}, not a list.",
             have=type(fields).__name__,
         )
     # Counting is cheap, and only a part with many lists and maps can be nested too deep.

@@ -300,7 +300,7 @@ def test_a_sender_repeats_a_chunk_and_refuses_to_skip_one() -> None:
     server = host.alive.snapshot_server
     number = server._count
     for chunk_number in (0, 1, 2, 4, 99):
-        with pytest.raises(NotReady, match="Another chunk"):
+        with pytest.raises(NotReady, match="out of order"):
             server.handle(Asked(), CopySnapshot(log_id, number, chunk_number, False))
     cluster.tick(250)
     with pytest.raises(NotReady, match="forgotten"):

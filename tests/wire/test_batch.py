@@ -186,7 +186,7 @@ def test_each_limit_of_a_record_has_its_own_error_message(monkeypatch: pytest.Mo
     for row, said in (
         ((0, -1, []), "before 1970"),
         ((0, 2**63, []), "which no clock shows"),
-        ((1, START_MS, []), "this one is full"),
+        ((1, START_MS, []), "the batch is full"),
     ):
         with pytest.raises(Misuse, match=said):
             check_row(*row)

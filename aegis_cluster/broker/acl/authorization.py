@@ -167,7 +167,10 @@ class Authorization:
             self._require_rules(declared.is_for_repair)
         if declared.for_gateways:
             self._authorizer.refuse(client.caller, request.api.name, _AS_GATEWAY)
-            raise Forbidden(f"Only a gateway may send {request.api.name}.", user=client.caller.user)
+            raise Forbidden(
+                f"Cannot send {request.api.name} from this connection: only a gateway may.",
+                user=client.caller.user,
+            )
         if table.acls.mode is Mode.OFF:
             return True
         if client.named is not None and client.caller is client.key_owner:
@@ -334,7 +337,9 @@ class Authorization:
             return False
         parts = exchange.parts
         if parts and len(parts) != len(items):
-            raise PeerViolation("A request needs one raw part for each batch that it names.")
+            raise PeerViolation(
+                "The request does not have one raw part for each batch that it names."
+            )
         parts[:] = [part for slot, part in enumerate(parts) if slot not in refused]
         kept = [item for slot, item in enumerate(items) if slot not in refused]
         setattr(request, declared.items, type(items)(kept))

@@ -205,7 +205,10 @@ class PeerListener(_Listeners):
     def _greet(self, client: Client, hello: Hello) -> None:
         agree(hello, self._release())
         if hello.role != "peer":
-            raise PeerViolation("Clients use the control and data listeners.")
+            raise PeerViolation(
+                "A client cannot use the listener for peers. Connect to the control or data"
+                " listener."
+            )
         cluster_id = self._env.context.cluster_id
         if hello.cluster_id != cluster_id:
             raise WrongCluster(

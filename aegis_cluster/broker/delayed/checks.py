@@ -89,15 +89,20 @@ def _check_staged(env: Environment, topic: TopicInfo, schedule: Schedule) -> Non
     forwarded = replace(schedule, staged_task=b"")
     check_schedule(topic, forwarded)
     if len(SCHEDULE.encode(forwarded)) > TASK_VALUE_BYTES_MAX:
-        raise MessageTooLarge(f"A task of a transaction may have {TASK_VALUE_BYTES_MAX:,} bytes.")
+        raise MessageTooLarge(
+            "The task is too large for a transaction: the limit is"
+            f" {TASK_VALUE_BYTES_MAX:,} bytes. Pass less data, or enqueue it outside of the"
+            " transaction."
+        )
 
 
 def check_schedule(topic: TopicInfo, schedule: Schedule) -> None:
     if schedule.staged_task:
-        raise InvalidBatch("Only a transaction can stage a task.")
+        raise InvalidBatch("Cannot stage a task outside of a transaction.")
     if schedule.key is None and topic.settings.compacts:
         raise KeyRequired(
-            f"{topic.name} is compacted, so every message needs a key.", topic=topic.name
+            f"Cannot write a message without a key to the compacted topic {topic.name}.",
+            topic=topic.name,
         )
     size = len(schedule.key or b"") + len(schedule.value or b"")
     if schedule.headers:

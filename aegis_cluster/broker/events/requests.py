@@ -223,7 +223,7 @@ class EventRequests:
     def _append(self, exchange: Exchange, request: AppendEvents) -> None:
         items = request.appends
         if len(items) != len(exchange.parts) or not items:
-            raise PeerViolation("An append needs one batch for each entry.")
+            raise PeerViolation("The request does not have one batch for each append.")
         for item in items:
             for stream in item.streams:
                 _check_stream(stream)
@@ -280,7 +280,10 @@ class EventRequests:
         elif sequence_check.known is not None and prepared is not None:
             append.answer(_result(prepared, stamp), prepared.index, is_proposer=False)
         else:
-            raise InvalidBatch("A transaction appends once in a partition, and sends nothing else.")
+            raise InvalidBatch(
+                "The transaction has already written to this partition. Put all its events"
+                " for the partition into one append."
+            )
 
     def _decide(
         self, append: _Appending, led: _LeaderState, stamp: int, producer: ProducerId | None
@@ -459,7 +462,9 @@ def _check_records(header: BatchHeader, item: Append) -> None:
     """
     count = sum(len(stream.ids) for stream in item.streams) // EVENT_ID_BYTES
     if header.count != count:
-        raise InvalidBatch("An append's batch has other records than its streams have events.")
+        raise InvalidBatch(
+            "The append's batch does not have one record for each event of its streams."
+        )
     if bool(header.attributes & TRANSACTIONAL_BIT) != (item.transactional_id is not None):
         raise InvalidBatch("A transaction's append comes with its id, and no other does.")
     if header.producer_id >= 0 and item.transactional_id is None:
@@ -476,13 +481,23 @@ def _check_records(header: BatchHeader, item: Append) -> None:
 def _check_stream(append: StreamAppend) -> None:
     """Check one stream of an append. Raises `PeerViolation`."""
     if append.expected < 0 and append.expected not in (ANY, NO_STREAM, EXISTS):
-        raise PeerViolation("An append expects a version or a named state.", have=append.expected)
+        raise PeerViolation(
+            "The expected version of an append is neither a version nor a named state.",
+            have=append.expected,
+        )
     if not append.stream or len(append.ids) % EVENT_ID_BYTES:
-        raise PeerViolation("A stream has a name, and each of its events an id of 16 bytes.")
+        raise PeerViolation(
+            "Cannot append to a stream without a name, or an event without an id of 16 bytes."
+        )
     if append.stream.startswith(SYSTEM_PREFIX) != (append.marks is not None):
-        raise PeerViolation("Streams with '$' are the store's own.", have=append.stream)
+        raise PeerViolation(
+            "Cannot append to a stream with '$': the store reserves these names. Choose another.",
+            have=append.stream,
+        )
     if append.marks is not None and not append.stream.startswith(SETTINGS_PREFIX):
-        raise PeerViolation("Marks belong to the settings of a stream.", have=append.stream)
+        raise PeerViolation(
+            "Cannot write marks to a stream that is not a settings stream.", have=append.stream
+        )
     if append.marks:
         _check_marks(append.marks)
 

@@ -44,7 +44,8 @@ class FeedRequests:
         settings = self._env.settings_of(log_id)
         if settings.kind != FEED_KIND:
             raise InvalidTopic(
-                f"This topic is of kind {settings.kind!r}. Change feeds are of kind {FEED_KIND!r}."
+                f"Cannot use a topic of kind {settings.kind!r} as a change feed. Use one of"
+                f" kind {FEED_KIND!r}."
             )
         return self._env.leader(log_id), settings
 

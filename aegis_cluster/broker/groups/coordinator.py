@@ -384,7 +384,7 @@ def _in_transaction(
     if not isinstance(request.producer_id, int):
         return command
     if not isinstance(request.producer_epoch, int):
-        raise PeerViolation("A producer that commits offsets has an epoch.")
+        raise PeerViolation("Cannot commit offsets without a producer epoch.")
     about = command.group, command.session, command.number
     producer = ProducerId(request.producer_id), request.producer_epoch
     return AddPendingOffsets(*about, *producer, command.positions, command.notes)

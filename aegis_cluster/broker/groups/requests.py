@@ -143,7 +143,10 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             len({*coordinator.state_machine.table.configs.get(group, ()), *added})
             > GROUP_CONFIGS_MAX
         ):
-            raise ConfigError(f"A group has at most {GROUP_CONFIGS_MAX} configs.")
+            raise ConfigError(
+                "Cannot add the config: the group has reached its limit of"
+                f" {GROUP_CONFIGS_MAX}. Delete one first."
+            )
         index = coordinator.append(group, [Configure(group, request.changes)])
         coordinator.reply_on_commit(index, exchange, EmptyReply())
 

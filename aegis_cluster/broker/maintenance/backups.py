@@ -82,7 +82,11 @@ class _CapturedState:
             self.is_last = size < CHUNK_BYTES
             self.chunk = msgspec.msgpack.encode(parts)
         if number != self.number:
-            raise NotReady("Another chunk of the state is due.", have=self.number, want=number)
+            raise NotReady(
+                "The chunk of the state was requested out of order. Restart the transfer.",
+                have=self.number,
+                want=number,
+            )
 
 
 @dataclass(slots=True)
@@ -235,7 +239,7 @@ class Backups:
         pin = self._of_cut(request.token, request.cut)
         state = None if pin is None else pin.states.get(request.log)
         if pin is None or state is None:
-            raise NotReady("The node has forgotten the backup's cut.")
+            raise NotReady("The backup's cut is no longer available on this node. Take a new one.")
         try:
             state.move_to(request.chunk)
         except (Corruption, StorageFailed) as error:

@@ -164,7 +164,7 @@ class AddressKeeper:
         env = self._env
         hello = exchange.client.hello
         if hello is None or not 1 <= hello.node <= NODE_ID_MAX:
-            raise PeerViolation("Only a node has an address.")
+            raise PeerViolation("Cannot register an address for a caller that is not a node.")
         self._claim(NodeId(hello.node), NodeAddress(request.host, request.base_port))
         self._metadata.heard_of(request.index)
         reached = [

@@ -256,7 +256,10 @@ class MetadataRequests:
     def _change_topics(self, exchange: Exchange, request: messages.ChangeTopics) -> None:
         """Pass each change to the handler that it has as a request of its own."""
         if any(api not in messages.TOPIC_CHANGES for api, _ in request.changes):
-            raise PeerViolation("Only changes of topics can be sent together.")
+            raise PeerViolation(
+                "The request contains something other than a change of a topic. Send that"
+                " separately."
+            )
         env = self._env
         results = ResultCollector(
             len(request.changes), lambda rows: exchange.reply(Results(results=rows))
@@ -346,7 +349,9 @@ class MetadataRequests:
         if not self._metadata.is_fresh:
             raise NotReady("This shard has not caught up with the metadata since it started.")
         if self._metadata.reader is not None:
-            raise NotReady("This shard reads the metadata elsewhere itself.")
+            raise NotReady(
+                "Cannot serve the metadata: this shard reads it from another node itself."
+            )
         self._fetches.handle(exchange, request, strict=False)
 
     def _grant_producer_ids(self, exchange: Exchange, _: peers.TakeProducerIds) -> None:

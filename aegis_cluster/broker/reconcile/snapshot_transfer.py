@@ -101,7 +101,11 @@ class _Capture:
             self.following = next(self.chunks, None)
             self.number = number
         if number != self.number:
-            raise NotReady("Another chunk of the snapshot is due.", have=self.number, want=number)
+            raise NotReady(
+                "The chunk of the snapshot was requested out of order. Restart the transfer.",
+                have=self.number,
+                want=number,
+            )
         return self.chunk
 
 
@@ -156,7 +160,9 @@ class SnapshotServer:
     def _answer(self, log_id: LogId, number: int, chunk: int, exchange: Exchange) -> None:
         capture = self._captures.get(number)
         if capture is None or capture.log_id != log_id:
-            raise NotReady("The snapshot is forgotten; start over.", have=number)
+            raise NotReady(
+                "The snapshot is no longer available. Restart the transfer.", have=number
+            )
         try:
             data = capture.take(chunk)
         except (Corruption, StorageFailed):

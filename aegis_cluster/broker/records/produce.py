@@ -183,10 +183,14 @@ class Produce:
         parts = exchange.parts
         name = request.transactional_id or None
         if len(parts) != len(request.batches):
-            raise PeerViolation("A produce request needs one raw part for each batch it names.")
+            raise PeerViolation(
+                "The produce request does not have one raw part for each batch that it names."
+            )
         line = request.line if isinstance(request.line, messages.WriteSequence) else None
         if line is not None and len(line.ahead) != len(parts):
-            raise PeerViolation("The line of a produce request needs one number for each batch.")
+            raise PeerViolation(
+                "The line of the produce request does not have one number for each batch."
+            )
         call = ProduceCall(exchange, self._clients, len(parts))
         if line is not None:
             call.place = OrderedWrite(self._lines, exchange.client.origin, line)
@@ -260,7 +264,7 @@ def check_takes_messages(topic: TopicInfo) -> None:
     if is_internal_topic(topic.name):
         raise _belongs_to_cluster(topic.name)
     if not topic.role.is_writable:
-        raise InvalidTopic(f"Only the cluster itself writes to {topic.name}.")
+        raise InvalidTopic(f"Cannot write to {topic.name}: only the cluster itself may.")
     _check_kind(topic.settings)
 
 

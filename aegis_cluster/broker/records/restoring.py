@@ -45,7 +45,7 @@ def restore_batches(
     if not versions.supports_feature(versions.RESTORED_TOPICS, release):
         raise versions.not_finalized("Restored topics", release)
     if len(exchange.parts) > BATCHES_MAX:
-        raise InvalidBatch(f"A request restores at most {BATCHES_MAX} batches.")
+        raise InvalidBatch(f"Cannot restore more than {BATCHES_MAX} batches in one request.")
     batches = list(map(bytes, exchange.parts))
     headers = list(map(_checked, batches))
     partition.step()  # the log's end then includes all that was proposed
@@ -72,7 +72,7 @@ def _checked(batch: bytes) -> BatchHeader:
     header = check_client_batch(batch, was_stored=True)
     producer = (header.producer_id, header.producer_epoch, header.base_sequence)
     if producer != (RESTORE_PRODUCER_ID, 0, header.base_offset % SEQUENCES):
-        raise InvalidBatch("A restored batch has its offset as its sequence number.")
+        raise InvalidBatch("Cannot restore a batch whose sequence number differs from its offset.")
     return header
 
 

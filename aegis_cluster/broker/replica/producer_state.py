@@ -123,7 +123,9 @@ def check_sequence(state: ProducerState | None, batch: BatchHeader) -> BatchDeci
     """Decide whether a batch is the next one, a repeat, or to be refused."""
     if batch.base_sequence < 0 or batch.producer_epoch < 0:
         return BatchDecision(
-            error=InvalidBatch("A batch with a producer id needs epoch and sequence.")
+            error=InvalidBatch(
+                "Cannot append a batch that has a producer id, but no epoch or sequence number."
+            )
         )
     if state is None:
         return APPEND if batch.base_sequence == 0 else BatchDecision(error=_unknown(batch))

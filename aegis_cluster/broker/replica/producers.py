@@ -149,7 +149,8 @@ class ProducerTable:
             return APPEND
         return BatchDecision(
             error=Throttled(
-                f"{len(self._open)} transactions are open in this partition, the most that may be."
+                "Cannot open another transaction: this partition has reached its limit of"
+                f" {len(self._open)}. Try again when one has ended."
             )
         )
 

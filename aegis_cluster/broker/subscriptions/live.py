@@ -884,9 +884,9 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         self.queue_timers.cancel(key)
         if live.index > self.partition.applied:
             self._ending[key] = live.index
-        live.refuse_all(NotReady("The coordinator starts over."))
+        live.refuse_all(NotReady("The coordinator is restarting; ask again."))
         if live.manager is not None:
-            live.manager.refuse_ends(NotReady("The coordinator starts over."))
+            live.manager.refuse_ends(NotReady("The coordinator is restarting; ask again."))
 
 
 def _ranges(runs: Iterable[OffsetRun]) -> tuple[messages.Range, ...]:

@@ -156,7 +156,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 present = coordinator.known(key).state.rules
                 coordinator.configure(exchange, key, present._replace(**changes), definition)
             case _:
-                raise PeerViolation(f"To {request.mode} a subscription takes its options.")
+                raise PeerViolation(f"Cannot {request.mode} a subscription without its options.")
 
     def _check_limits(self, rules: messages.QueueSettings) -> None:
         if not versions.supports_feature(versions.TASKS, self._env.metadata.release):

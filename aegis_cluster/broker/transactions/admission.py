@@ -86,7 +86,7 @@ class TransactionVerifier:
         producer = ProducerId(batch.producer_id)
         epoch = batch.producer_epoch
         if name is None:
-            done(InvalidBatch("A transaction's batch comes with its transactional id."))
+            done(InvalidBatch("Cannot append a transaction's batch without its transactional id."))
             return
         info = env.metadata.topics.get(TRANSACTIONS_TOPIC)
         if info is None:

@@ -112,8 +112,9 @@ def join(
     new = tuple(sorted({part for part in wanted if not txn.includes(part)}))
     if len(txn.participants) + len(new) > TRANSACTION_PARTICIPANTS_MAX:
         raise Throttled(
-            f"A transaction of {name!r} has {TRANSACTION_PARTICIPANTS_MAX} partitions, the most it"
-            " may have."
+            f"Cannot add a partition to the transaction of {name!r}: it has reached the"
+            f" limit of {TRANSACTION_PARTICIPANTS_MAX} partitions. Use several"
+            " transactions."
         )
     return [Join(name, *identity, new)] if new else []
 

@@ -136,7 +136,10 @@ async def _configs(
     if kind == GROUP:
         return await group_configs.described(gateway, name)
     if kind not in (BROKER, LOGGERS):
-        raise Refusal(ErrorCode.INVALID_REQUEST, "Only topics, groups and brokers have configs.")
+        raise Refusal(
+            ErrorCode.INVALID_REQUEST,
+            "This type of resource has no configs. Name a topic, a group or a broker.",
+        )
     if kind != BROKER or not name:
         return []
     await gateway.state(LeaderCache).topics([])  # loads the number of nodes
@@ -250,10 +253,15 @@ async def _alter(
         if len({step.name for step in steps}) < len(steps):
             raise Refusal(ErrorCode.INVALID_REQUEST, "The request names a config twice.")
         if any(step.value is None and step.config_operation != DELETE for step in steps):
-            raise Refusal(ErrorCode.INVALID_REQUEST, "Only a deletion can be without a value.")
+            raise Refusal(
+                ErrorCode.INVALID_REQUEST,
+                "Cannot set a config without a value. Give one, or delete the config.",
+            )
         if kind == GROUP:
             if any(step.config_operation not in (SET, DELETE) for step in steps):
-                raise ConfigError("The configs of a group can only be set or deleted.")
+                raise ConfigError(
+                    "Cannot append to or subtract from a config of a group. Set or delete it."
+                )
             values = {s.name: None if s.config_operation == DELETE else s.value for s in steps}
             await group_configs.alter(gateway, access, name, values, dry=dry)
             return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)

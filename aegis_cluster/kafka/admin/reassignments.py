@@ -151,7 +151,9 @@ async def throttle(gateway: Gateway, configs: Mapping[str, str | None], *, dry: 
     rates = [configs[name] for name in RATES if name in configs]
     numbers = [rate.strip() for rate in rates if rate is not None]
     if not all(n.isascii() and n.isdecimal() and len(n) < 20 for n in numbers):
-        raise Refusal(ErrorCode.INVALID_CONFIG, "A throttle is a number of bytes per second.")
+        raise Refusal(
+            ErrorCode.INVALID_CONFIG, "The throttle is not a number. Give it in bytes per second."
+        )
     if rates and not dry and (numbers or await _may_move(gateway)):
         rate = min(max(1, min(map(int, numbers))), NUMBER_MAX) if numbers else 0
         deadline = gateway.cluster.deadline_in(METADATA_TIMEOUT_S)

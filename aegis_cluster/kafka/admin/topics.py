@@ -175,8 +175,8 @@ def _check_assignments(lists: Sequence[Sequence[int]], partitions: int, replicas
     if not fit or len(lists) != partitions:
         raise Refusal(
             ErrorCode.INVALID_REPLICA_ASSIGNMENT,
-            f"An assignment for {partitions} new partitions names for each the same number of"
-            " different nodes as the topic has replicas.",
+            f"The assignment is invalid. For each of the {partitions} new partitions, name"
+            " as many different nodes as the topic has replicas.",
         )
 
 

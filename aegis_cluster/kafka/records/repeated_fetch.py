@@ -156,7 +156,7 @@ class RepeatedFetch:
 
     def _after_tags(self, body: bytes, at: int) -> int:
         if not body.startswith(self._tags, at):
-            raise PeerViolation("A fetch has optional fields.")
+            raise PeerViolation("Cannot reuse the previous fetch: this one has optional fields.")
         return at + len(self._tags)
 
 

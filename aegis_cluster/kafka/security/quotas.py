@@ -57,13 +57,15 @@ def _filter_of(components: Sequence[messages.ComponentData]) -> dict[str, str | 
     wanted: dict[str, str | None] = {}
     for row in components:
         if row.entity_type in wanted or not row.entity_type:
-            raise _invalid("A filter names each type of entity at most once.")
+            raise _invalid("The filter names a type of entity twice, or an empty one.")
         if row.entity_type not in (*TYPES, ADDRESS):
             raise Refusal(ErrorCode.UNSUPPORTED_VERSION, "There is no such type of entity.")
         if row.match_type not in (EXACT, THE_DEFAULT, SPECIFIED):
             raise _invalid(f"There is no match of type {row.match_type}.")
         if (row.match_type == EXACT) == (row.match is None):
-            raise _invalid("An exact match needs a name, and the others have none.")
+            raise _invalid(
+                "The filter is invalid. Give a name for an exact match, and none for other matches."
+            )
         wanted[row.entity_type] = DEFAULT if row.match_type == THE_DEFAULT else row.match
     if ADDRESS in wanted and len(wanted) > 1:
         raise _invalid("A filter for addresses cannot name users or client ids.")
@@ -135,7 +137,7 @@ def _changes(entry: messages.AlterEntryData) -> list[QuotaChange]:
 def _entity(parts: Sequence[messages.EntityData]) -> Entity:
     names = {part.entity_type: part.entity_name for part in parts}
     if not names or len(names) < len(parts) or not names.keys() <= set(TYPES):
-        raise _invalid("A quota is for a user, a client id, or both.")
+        raise _invalid("Cannot set a quota for this entity. Name a user, a client id, or both.")
     for name in names.values():
         if name is not None and (name == DEFAULT or not 0 < len(name) <= QUOTA_NAME_CHARS_MAX):
             raise _invalid(

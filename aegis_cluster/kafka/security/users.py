@@ -119,8 +119,8 @@ def _credential(mechanism: str, step: messages.ScramCredentialUpsertion) -> Cred
     if step.iterations not in ITERATIONS or len(step.salt) not in SALT_BYTES:
         raise Refusal(
             ErrorCode.UNACCEPTABLE_CREDENTIAL,
-            f"A credential has {ITERATIONS[0]} to {ITERATIONS[-1]} iterations, and a salt of"
-            f" {SALT_BYTES[0]} to {SALT_BYTES[-1]} bytes.",
+            f"The credential is invalid. Use {ITERATIONS[0]} to {ITERATIONS[-1]}"
+            f" iterations, and a salt of {SALT_BYTES[0]} to {SALT_BYTES[-1]} bytes.",
         )
     salted = bytes(step.salted_password)
     salt = bytes(step.salt)

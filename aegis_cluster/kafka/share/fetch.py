@@ -101,7 +101,7 @@ async def _names_in(
     group = request.group_id
     member = request.member_id
     if not (group and member and fits(member)):
-        raise Refusal(ErrorCode.INVALID_REQUEST, "The request needs a group and a member.")
+        raise Refusal(ErrorCode.INVALID_REQUEST, "The request lacks a valid group or member.")
     try:
         await check_group(gateway, group)
     except AegisError as error:
@@ -116,7 +116,11 @@ async def _session_of_fetch(
     sessions = gateway.state(ShareSessionCache)
     sizes = request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records
     if request.is_renew_ack and any(sizes):
-        raise Refusal(ErrorCode.INVALID_REQUEST, "A fetch that renews locks asks for nothing.")
+        raise Refusal(
+            ErrorCode.INVALID_REQUEST,
+            "Cannot renew locks and fetch records in one request. Set its limits and its"
+            " wait to 0.",
+        )
     if request.share_session_epoch != OPEN_EPOCH:
         return sessions.go_on(*names, request.share_session_epoch)
     if acknowledges:

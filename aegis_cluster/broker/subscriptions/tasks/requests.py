@@ -226,7 +226,7 @@ class TaskRequests:
             raise MessageTooLarge(f"{len(part):,} bytes are too many for one request about tasks.")
         blobs = read_part(messages.BLOBS, part)
         if len(blobs) != count:
-            raise PeerViolation("A request about tasks has data for another number of them.")
+            raise PeerViolation("The request does not have one data part for each of its tasks.")
         return blobs
 
     def _check_schedules(self, name: str, schedules: Sequence[bytes]) -> None:

@@ -97,7 +97,7 @@ def receive(
     page = CODEC.decode(part)
     ownership = manager.table.ownership
     if not isinstance(page, TaskChanges | InheritFromQueue):
-        raise PeerViolation("A task table is transferred in other commands.")
+        raise PeerViolation("The transfer of a task table contains a command of the wrong kind.")
     is_same = request.generation == ownership.generation
     if request.generation < ownership.generation or (
         is_same and ownership.state != TaskTableState.ARRIVING
