@@ -1,9 +1,8 @@
 """Takes a backup: a cut, then the entries and the state of each Raft log, and last the manifest.
 
-A cut is a consistent point across all logs, whose data the nodes pin against deletion. Frames are
+Frames are
 stored in runs of consecutive ones, each in a chunk: a file named by its hash. A state is a
-snapshot, sent as a header (package) and parts (slices) by the shard that leads the log. An
-`ArchiveLockFile` is a heartbeat file that keeps removals out of the archive meanwhile.
+snapshot, sent as a header (package) and parts (slices) by the shard that leads the log.
 
 The idea: if the cluster loses a part of the cut meanwhile, as when a node restarts, a later cut is
 taken. What was copied counts towards it, just as an earlier backup does.

@@ -8,8 +8,6 @@ commands to their tables, and so hold the same state.
 
 The rule it protects: no answer is sent that depends on an uncommitted command, or on a leadership
 that has ended.
-
-An `Exchange` is one request, with the methods to answer or refuse it.
 """
 
 from __future__ import annotations

@@ -5,9 +5,6 @@ every `MetadataTable` applies it. A command contains results, such as the chosen
 applying it needs no clock, no random numbers and no other state.
 
 A new command is a class here, and a case in `MetadataTable.apply`.
-
-A member is a node with the incarnation of its data directory, so a wiped node returns as a new
-member. A move is a partition reassignment.
 """
 
 from enum import StrEnum

@@ -5,8 +5,6 @@ command that contradicts the table, so such a command stops the process.
 
 The rule it protects: a command costs as much as it changes. Partitions change only in `put_topic`
 and `_drop_topic`, which keep the counts and note the change for those who follow the table.
-
-A member is a node together with the identity of its data directory (KIP-853).
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ can go on where another has ended.
 The rule it protects: a node is removed only when no partition is placed on it, every move away from
 it has ended, and no replica that answers still has it as a member.
 
-A member is a node together with the identity of its data directory (KIP-853). A node without a
+A node without a
 `boot_id` has never started.
 """
 

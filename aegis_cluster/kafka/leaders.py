@@ -5,8 +5,6 @@ Requests go to the own node, whose shard refuses what it does not lead. They go 
 if this gateway stands in for that node's missing gateway.
 
 The rule it protects: the leader epoch that clients get never goes back.
-
-A `Peer` is a connected Kafka client, and a link is one of the gateway's connections to a shard.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Whether the cluster's release can store what Kafka clients ask for.
 
-A `FormatFeature` is a stored format with the release that has introduced it. It may be written once
+It may be written once
 the cluster has completed its upgrade to that release.
 """
 

@@ -42,11 +42,11 @@ from aegis_cluster.node.directory.identity import (
     Identity,
     InitialMember,
     load_identity,
-    lock_directory,
     make_directory,
     read_identity,
     write_identity,
 )
+from aegis_cluster.node.directory.lock import lock_directory
 from aegis_cluster.node.directory.ownership import is_root_in_user_directory, require_own_files
 from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.embedded_gateways import ONLY_NODE

@@ -30,12 +30,12 @@ from aegis_cluster.node.deaths import ProcessExitLog
 from aegis_cluster.node.directory.copies import detach_if_copied
 from aegis_cluster.node.directory.identity import (
     load_identity,
-    lock_directory,
     make_directory,
     read_identity,
     renew_incarnation,
     with_stored_node_id,
 )
+from aegis_cluster.node.directory.lock import lock_directory
 from aegis_cluster.node.directory.removal import require_member
 from aegis_cluster.node.directory.run_file import remove_run_file, write_run_file
 from aegis_cluster.node.gateways import (

@@ -17,7 +17,7 @@ one that has committed other entries counts as damaged. A disk that has gone bac
 them too; a replica that finds its committed entries contradicted without a recovery keeps them, and
 stops.
 
-The shell is the caller, which does all I/O. A quiet replica is idle and needs no heartbeats. A
+A quiet replica is idle and needs no heartbeats. A
 recovery (`take_over`) raises the term by a leap, far more than elections do. A damaged replica has
 lost data that it had acknowledged.
 """

@@ -7,7 +7,7 @@
 Tasks, state and event time work as in a running processor. Records for repartition topics are
 processed at once. For joins with tables, messages count as stored in the order of the calls.
 
-A step is an operator of the topology, and a `CommitCycle` collects the output of one commit. A task
+A task
 holds a record for a join until all sources have passed its append time (its stamp).
 """
 

@@ -5,7 +5,6 @@ fields of a `TaskRow` a record is kept.
 
 A task's key is its position in the topic, or a name if it first waits in `__later+`, the internal
 topic of delayed messages. The same rows also hold values and counters that programs store by ID.
-A unique name is a deduplication key, which at most one waiting task has.
 """
 
 from __future__ import annotations

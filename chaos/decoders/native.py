@@ -13,7 +13,7 @@ import msgspec
 
 from aegis_cluster.broker.delayed import commands as later
 from aegis_cluster.broker.groups import commands as groups
-from aegis_cluster.broker.replica.settled import settled_from
+from aegis_cluster.broker.replica.settled import decode_clean_point
 from aegis_cluster.broker.replica.snapshots import (
     SnapshotTransferHeader,
     decode_transfer_header,
@@ -307,7 +307,7 @@ DECODERS: Final[dict[str, Decoder]] = {
         ],
     ),
     "what compaction has settled": Decoder(
-        _fields(settled_from),
+        _fields(decode_clean_point),
         (*WIRE, *FILE),
         [encode_fields([9, 5, [1, 2], [[5, 1_000]], 0])],
         packed([9, 5, [1, 2], [[5, 1_000]], 0]),
@@ -419,7 +419,7 @@ DECODERS: Final[dict[str, Decoder]] = {
         checked(SLICE_KIND, [1, 0, b"state"]),
     ),
     "note of a frame": Decoder(
-        later.decode_note,
+        later.decode_delay_annotation,
         (msgspec.DecodeError, UnicodeDecodeError),
         [
             later.DelayAnnotation(

@@ -303,7 +303,7 @@ def test_a_sender_repeats_a_chunk_and_refuses_to_skip_one() -> None:
         with pytest.raises(NotReady, match="out of order"):
             server.handle(Asked(), CopySnapshot(log_id, number, chunk_number, False))
     cluster.tick(250)
-    with pytest.raises(NotReady, match="forgotten"):
+    with pytest.raises(NotReady, match="no longer available"):
         server.handle(Asked(), CopySnapshot(log_id, number, 3, False))
 
 
@@ -327,7 +327,7 @@ def check_a_giver_that_starts_anew() -> None:
     fill_producers(cluster, log_id, SLICE_PRODUCERS)
     theirs = ask(0, 0)
     ask(theirs, 1)
-    with pytest.raises(NotReady, match="forgotten"):
+    with pytest.raises(NotReady, match="no longer available"):
         ask(mine, 2)
     assert ask(theirs, 2) == theirs
 

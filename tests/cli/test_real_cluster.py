@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import psutil
 import pytest
 
-from aegis_cluster.node.directory.identity import format_nodes
+from aegis_cluster.node.directory.format_plan import format_nodes
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_nodes
 from aegis_cluster.storage.files.disk import RealDisk

@@ -33,7 +33,7 @@ from aegis_cluster.errors import (
     StorageFailed,
 )
 from aegis_cluster.node import in_process
-from aegis_cluster.node.directory.identity import format_nodes
+from aegis_cluster.node.directory.format_plan import format_nodes
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.disk import RealDisk

@@ -13,7 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from aegis_cluster.node.directory.identity import lock_directory
+from aegis_cluster.node.directory.lock import lock_directory
 from aegis_cluster.node.directory.run_file import remove_run_file, write_run_file
 from aegis_cluster.node.processes import process_identity
 from aegis_cluster.node_config import load_node_config

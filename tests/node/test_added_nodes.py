@@ -8,12 +8,8 @@ from aegis_cluster.cluster.address_book import AddressBook
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.directory import adding
 from aegis_cluster.node.directory.address_file import read_address_book, write_address_book
-from aegis_cluster.node.directory.identity import (
-    Identity,
-    format_nodes,
-    load_identity,
-    with_stored_node_id,
-)
+from aegis_cluster.node.directory.format_plan import format_nodes
+from aegis_cluster.node.directory.identity import Identity, load_identity, with_stored_node_id
 from aegis_cluster.node.local_cluster.local_keys import write_node_key
 from aegis_cluster.node.local_cluster.node_files import (
     ClusterOptions,

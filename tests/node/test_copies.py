@@ -11,7 +11,9 @@ import pytest
 from aegis_cluster.errors import ConfigError, Unavailable
 from aegis_cluster.ids import origin_of
 from aegis_cluster.node.directory.copies import detach_if_copied, separate_nodes
-from aegis_cluster.node.directory.identity import cluster_id_in, format_nodes, lock_directory
+from aegis_cluster.node.directory.format_plan import format_nodes
+from aegis_cluster.node.directory.identity import cluster_id_in
+from aegis_cluster.node.directory.lock import lock_directory
 from aegis_cluster.node.directory.run_file import running_process, write_run_file
 from aegis_cluster.node.local_cluster.discovery import cluster_here, runs_here
 from aegis_cluster.node.local_cluster.node_files import (

@@ -15,16 +15,15 @@ from aegis_cluster import versions
 from aegis_cluster.config import NodeAddress
 from aegis_cluster.errors import ConfigError, CorruptLog, NotReady
 from aegis_cluster.ids import NodeId
+from aegis_cluster.node.directory.format_plan import format_joining, format_nodes
 from aegis_cluster.node.directory.identity import (
     Identity,
-    format_joining,
-    format_nodes,
     load_identity,
-    lock_directory,
     note_release,
     read_identity,
     write_identity,
 )
+from aegis_cluster.node.directory.lock import lock_directory
 from aegis_cluster.node.directory.run_file import write_run_file
 from aegis_cluster.node.processes import process_identity
 from aegis_cluster.node_config import NodeConfig

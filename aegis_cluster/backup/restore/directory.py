@@ -23,9 +23,9 @@ from aegis_cluster.backup.restore.staging import DOWNLOADS, require_empty, stage
 from aegis_cluster.errors import ConfigError, DiskFull, NotEnoughReplicas, StorageFailed
 from aegis_cluster.host import owners, system
 from aegis_cluster.ids import origin_of
+from aegis_cluster.node.directory.format_plan import FormatPlan
 from aegis_cluster.node.directory.identity import (
     CANDIDATE_NAME,
-    FormatPlan,
     InitialMember,
     make_directory,
     write_identity,

@@ -1,9 +1,9 @@
-"""Lets the content of a restored directory appear only when it is complete.
+"""Builds a restored directory in a staging folder, and publishes it once it is complete.
 
 The idea: everything is built in the folder `unfinished-restore`, and then moved out. The name that
 lets the directory start is moved last. While that name is missing and the folder is there, no
-command starts a cluster or an engine in the directory, and the next restore clears it, but for
-what it has downloaded.
+command starts a cluster or an engine in the directory, and the next restore clears everything
+except its downloads.
 
 The rule it protects: only what a restore has written is ever removed.
 """
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
 
 MOVED: Final = "moved"
-"""A folder in that of the restore. It has an empty file for each name that is moved out."""
+"""A subfolder of the staging folder, with an empty file for each name that is moved out."""
 DOWNLOADS: Final = "downloads"
-"""A folder in that of the restore, which outlives an attempt that fails."""
-_STARTS: Final = (NODES_DIRECTORY, IDENTITY_NAME)
+"""A subfolder of the staging folder that survives a failed attempt."""
+_START_MARKERS: Final = (NODES_DIRECTORY, IDENTITY_NAME)
 """The entries that mark a directory as a cluster's, or as an embedded engine's."""
-_HARMLESS: Final = {RESTORE_NAME, LOCK_NAME, *FILE_SYSTEM_ENTRIES}
+_IGNORED_NAMES: Final = {RESTORE_NAME, LOCK_NAME, *FILE_SYSTEM_ENTRIES}
 
 
 @contextmanager
@@ -65,7 +65,9 @@ def staged(
 
 def require_empty(disk: Disk, directory: str, beside: Set[str] = frozenset()) -> None:
     """Raise `ConfigError` if a restore would have to remove or hide something of the user's."""
-    others = sorted({*disk.list_dir(directory)} - _HARMLESS - beside - {*_moved(disk, directory)})
+    others = sorted(
+        {*disk.list_dir(directory)} - _IGNORED_NAMES - beside - {*_moved(disk, directory)}
+    )
     if others:
         raise ConfigError(
             f"{directory} is not empty: it has {', '.join(others[:5])}. A restore makes a new"
@@ -78,7 +80,7 @@ def _moved(disk: Disk, directory: str) -> list[str]:
     """Return what an unfinished restore has moved out already."""
     folder = f"{directory}/{RESTORE_NAME}"
     present = disk.list_dir(directory)
-    if not disk.exists(f"{folder}/{MOVED}") or any(name in present for name in _STARTS):
+    if not disk.exists(f"{folder}/{MOVED}") or any(name in present for name in _START_MARKERS):
         return []
     names = {*disk.list_dir(f"{folder}/{MOVED}")} - {*disk.list_dir(folder)}
     return [name for name in present if name in names]
@@ -96,7 +98,7 @@ def _clear(disk: Disk, directory: str, reclaim: Callable[[str], None]) -> None:
 
 
 def _move_out(disk: Disk, folder: str, directory: str) -> None:
-    names = sorted(disk.list_dir(folder), key=lambda name: name in _STARTS)
+    names = sorted(disk.list_dir(folder), key=lambda name: name in _START_MARKERS)
     make_dir_durable(disk, f"{folder}/{MOVED}")
     for name in names:
         disk.open(f"{folder}/{MOVED}/{name}", create=True).close()

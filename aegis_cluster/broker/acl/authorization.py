@@ -7,7 +7,7 @@ they act. Without keys, nothing distinguishes one client from another, so all ar
 The rule it protects: no handler gets a request whose permissions (needs) are undeclared or unmet.
 
 A `ResourcePermission` finds the resources in a request that need one permission. A client's `proof`
-is the authenticated identity of its key. An `Exchange` is a request with its reply.
+is the authenticated identity of its key.
 """
 
 from __future__ import annotations

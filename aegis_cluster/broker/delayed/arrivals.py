@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker.delayed.commands import DelayAnnotation, decode_note
+from aegis_cluster.broker.delayed.commands import DelayAnnotation, decode_delay_annotation
 from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, Unavailable
@@ -64,7 +64,7 @@ class ReceivedBatchIndexes(StateMachine):
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
         # The test for the key quickly skips the many annotations of event stores.
-        if _KEY in bytes(data) and (arrived := decode_note(data).arrived) is not None:
+        if _KEY in bytes(data) and (arrived := decode_delay_annotation(data).arrived) is not None:
             self._last[arrived[0]] = arrived[1:]
 
     def leadership_lost(self) -> None:

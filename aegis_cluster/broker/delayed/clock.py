@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.broker.delayed.commands import ClockReading, decode_note
+from aegis_cluster.broker.delayed.commands import ClockReading, decode_delay_annotation
 from aegis_cluster.broker.machine_clock import UTC
 from aegis_cluster.broker.replica.log_time import CLOCK_TOLERANCE_MS
 from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
@@ -45,7 +45,7 @@ class DelayStateMachine(StateMachine):
         self.dropped = 0
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
-        note = decode_note(data)
+        note = decode_delay_annotation(data)
         if note.moment is not None:
             self.moment = note.moment
             self.time_ms = header.time_ms

@@ -54,8 +54,8 @@ class DelayAnnotation(msgspec.Struct, frozen=True, omit_defaults=True):
 _NOTES: Final = msgspec.msgpack.Decoder(DelayAnnotation)
 
 
-def decode_note(data: Bytes) -> DelayAnnotation:
-    """The annotations of event stores and CDC topics give an empty note."""
+def decode_delay_annotation(data: Bytes) -> DelayAnnotation:
+    """Decode an annotation. Those of event stores and feeds come out empty."""
     return _NOTES.decode(data)
 
 

@@ -1,7 +1,6 @@
 """Accepts delayed messages and delivers them when due, as leader of a partition of `__later+`.
 
-The timetable indexes the messages by due time, on the monotonic clock `lived_ms`. A target is a
-destination topic, and an outbox batch has the due messages for one of its partitions. A
+The timetable indexes the messages by due time, on the monotonic clock `lived_ms`. A
 `DelayAnnotation` ("note") is a frame's metadata. `clock.note()` returns a frame's time.
 
 It works in rounds, one at a time:

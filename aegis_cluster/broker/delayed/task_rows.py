@@ -3,7 +3,6 @@
 The rows are stored as delayed messages that are never delivered, in the timetable, which is the
 index of delayed messages. The table `filed` lists these messages, and `facts` their rows. A
 `target` is the tasks' topic, a `slot` the kind of a row, and a `schedule` an encoded message.
-`lived_ms` is the log's monotonic clock.
 
 Such a message has many rows, and is due when the last of them is forgotten. So it is replicated,
 backed up and copied along its log like any other. The tables here find a row by its task, and

@@ -15,10 +15,9 @@ from another log is built again.
 Only the shard's helper thread uses it. All calls raise `IndexDamaged` and `IndexUnavailable`.
 
 A target is a destination topic, `spread` the hash that selects a partition, and `lived_ms` the
-log's monotonic clock. A `DelayAnnotation` is a frame's metadata, and `CopyForward` copies a message
-to the log's end. `STAGED` entries are tasks of transactions, and `FILED` ones store task results.
-If the leader's clock seemed wrong, `doubted` is the requested time of day, and `least` the earliest
-due time.
+log's monotonic clock. `STAGED` entries are tasks of transactions, and `FILED` ones store task
+results. If the leader's clock seemed wrong, `doubted` is the requested time of day, and `least` the
+earliest due time.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from aegis_cluster.broker.delayed.commands import (
     Send,
     Sent,
     TimetableEntry,
-    decode_note,
+    decode_delay_annotation,
 )
 from aegis_cluster.broker.index_file import IndexDamaged, IndexFile, IndexUnavailable
 from aegis_cluster.broker.replica.log_time import CLOCK_TOLERANCE_MS
@@ -213,7 +212,7 @@ class Timetable:
                 batch = batch_header(payload)
                 offset = batch.base_offset + batch.last_offset_delta + 1
             elif header.kind is FrameKind.POSITION:  # an annotation without records
-                self._time_is(db, decode_note(payload))
+                self._time_is(db, decode_delay_annotation(payload))
         self._drop_replaced(db)
         return header, offset
 
@@ -257,7 +256,7 @@ class Timetable:
         if batch_header(batch).attributes & CONTROL_BIT:
             self._end_transaction(db, batch)
             return
-        note = decode_note(annotation)
+        note = decode_delay_annotation(annotation)
         self._time_is(db, note)
         if note.target is not None:
             self._schedule(db, header, batch, note)

@@ -4,8 +4,7 @@ The *portable* form has all rows, as every release writes and reads them; other 
 get it. The *local* form names the runs (SSTables) in the partition's directory, and has only the
 rows that have changed since. Its size does not depend on the number of streams.
 
-Events are *hidden* once their stream is deleted or truncated, until compaction removes them. A
-slice is one chunk of a snapshot, and `TableStorage` provides the files and the memory budget.
+Events are *hidden* once their stream is deleted or truncated, until compaction removes them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Updates a shard's stream index from its logs, and reads streams through it.
 
 The index maps the versions of event streams to frames. A frame's annotation lists its streams, and
-a `VersionSpan` is the consecutive events of one stream in one frame. The chain is the log's running
-hash, and a `GAP` frame replaces those that compaction has removed.
+a `VersionSpan` is the consecutive events of one stream in one frame.
 
 The idea: the index is only updated from the log, never from memory. A helper thread reads a chunk
 of the log, turns its annotations into rows, and writes these together with its progress. This also

@@ -3,8 +3,7 @@
 It appends what `decisions` returns, and answers once that is committed.
 
 Hosted members are Kafka clients. A gateway, their host, runs their group protocol and stores the
-result here. `Reports` has the status that consumers report, and `DeletedTopicCleaner` drops the
-offsets of deleted topics.
+result here.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ EVERY_MS: Final = 3_600_000
 WORK_PER_TICK: Final = 2_000
 """The offsets and topics that one tick looks at; it always finishes its last group."""
 WORK_OF_GROUP: Final = 20
-NAMED_MAX: Final = 10_000
+ITEMS_PER_COMMAND_MAX: Final = 10_000
 """The logs, and the topics, in one command."""
 REMEMBERED_MAX: Final = 100
 """The deleted topics whose names a group without members keeps."""
@@ -37,37 +37,37 @@ class DeletedTopicCleaner:
 
     def __init__(self, coordinator: SpeculativeCoordinator[GroupStateMachine]) -> None:
         self._coordinator = coordinator
-        self._left: list[str] = []
+        self._unchecked: list[str] = []
         self._is_round_due = True
         self._changed = Deadlines[str]()
 
-    def hurry(self) -> None:
+    def request_round(self) -> None:
         """Begin another round as soon as this one is over."""
         self._is_round_due = True
 
     def changed(self, name: str, now_ms: int) -> None:
-        """Check a group later, because it has got a command."""
+        """Check a group later, because a command has changed it."""
         self._changed.schedule(name, now_ms + EVERY_MS)
 
     def deleted(self, name: str) -> None:
         self._changed.cancel(name)
 
     def tick(self, now_ms: int, is_gone: Callable[[LogId], bool]) -> None:
-        """Look at the next groups.
+        """Check the next groups.
 
         is_gone: whether a log's topic was deleted.
         """
-        if not (self._left or self._is_round_due or self._changed):
+        if not (self._unchecked or self._is_round_due or self._changed):
             return
         state_machine = self._coordinator.state_machine
-        if not self._left and self._is_round_due:
-            self._left = list(state_machine.table.groups)
+        if not self._unchecked and self._is_round_due:
+            self._unchecked = list(state_machine.table.groups)
             self._is_round_due = False
-        if not self._left:
-            self._left = self._changed.pop_due(now_ms, WORK_PER_TICK // WORK_OF_GROUP)
+        if not self._unchecked:
+            self._unchecked = self._changed.pop_due(now_ms, WORK_PER_TICK // WORK_OF_GROUP)
         work = 0
-        while self._left and work < WORK_PER_TICK:
-            name = self._left[-1]
+        while self._unchecked and work < WORK_PER_TICK:
+            name = self._unchecked[-1]
             group = state_machine.get(name)
             logs = state_machine.table.logs_of(name)
             work += WORK_OF_GROUP + len(logs) + len(group.logs)
@@ -77,9 +77,9 @@ class DeletedTopicCleaner:
                     self._coordinator.append(name, [command])
                 except Refused:
                     return  # a later tick decides again
-                if NAMED_MAX in (len(command.logs), len(command.topics)):
-                    self.hurry()
-            self._left.pop()
+                if ITEMS_PER_COMMAND_MAX in (len(command.logs), len(command.topics)):
+                    self.request_round()
+            self._unchecked.pop()
 
 
 def to_forget(
@@ -101,4 +101,8 @@ def to_forget(
     gone = sorted(filter(is_gone, logs))
     if not (gone or topics):
         return None
-    return ForgetTopics(group.name, tuple(gone[:NAMED_MAX]), tuple(sorted(topics)[:NAMED_MAX]))
+    return ForgetTopics(
+        group.name,
+        tuple(gone[:ITEMS_PER_COMMAND_MAX]),
+        tuple(sorted(topics)[:ITEMS_PER_COMMAND_MAX]),
+    )

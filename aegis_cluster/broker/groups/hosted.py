@@ -1,7 +1,6 @@
 """The members of a Kafka consumer group, and the decisions on them as pure functions.
 
-The group is hosted by a gateway, the process that speaks Kafka's protocol. The `GroupHeader` is the
-state of the group as a whole, such as its epoch.
+The group is hosted by a gateway, the process that speaks Kafka's protocol.
 
 The idea: the coordinator knows nothing of the gateway's protocol. It stores what the gateway has
 decided, and compares names and numbers.

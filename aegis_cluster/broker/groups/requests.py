@@ -87,7 +87,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             names = None
         for coordinator in self:
             if has_lost:
-                coordinator.forgetting.hurry()  # drops the offsets of deleted topics
+                coordinator.forgetting.request_round()  # drops the offsets of deleted topics
             if coordinator.is_current:
                 coordinator.topics_are(topics, None if names is None else set(names))
 

@@ -10,7 +10,7 @@ this: each replica also closes its growing segment when that is due.
 The rules it protects: only data is compacted that is committed here and covered by a checkpoint.
 Frames only go ("shrinking") if a durable snapshot covers them. What other replicas may need only
 goes once it is settled: all have compacted that far (`settling.py`). Scavenging removes hidden
-events, such as those of deleted streams. A stop is a shard's shutdown.
+events, such as those of deleted streams.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 `compaction` schedules and runs the passes by this state.
 
-`CleanPoint` is what the log records about all replicas: the frames that they hold, how far they
-have compacted, and which tombstones have expired. A cluster writes it only once its upgrade is
+A cluster writes it only once its upgrade is
 finalized. What a `CleanPoint` covers is called settled.
 """
 

@@ -16,7 +16,7 @@ A follower whose disk is full lags, so it does not get that frame. It asks its l
 The rules it protects: the start of a log never moves back under any leader. Only data is deleted
 that is committed and durable here, and covered by the snapshot on disk.
 
-The reserve is the space that a shard sets aside for a full disk. A table (`is_command_log`) is a
+A table (`is_command_log`) is a
 log of commands, which a snapshot replaces.
 """
 

@@ -1,7 +1,6 @@
 """Reports a shard's partitions and free space to the controller, which plans replica moves.
 
-`LeaderReport` describes a partition that is led here. A `NodeDependency` is a reason why a node
-cannot be drained or removed yet.
+`LeaderReport` describes a partition that is led here.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ only move the high watermark.
 
 The rule it protects: frames are applied in order, and each changes the state once.
 
-`LogClock` is the log's clock, whose settings (marks) are in no-op frames. The timeline has the
+The timeline has the
 offsets and times of recent terms. A gap replaces compacted frames, an annotation is a frame's
 metadata, and a `POSITION` frame has only such metadata.
 """

@@ -119,7 +119,7 @@ class Integrity:
 
     def check_settled(self, now: CleanPoint, before: CleanPoint) -> None:
         """Start over if the replicas have recorded ("settled") a compaction without this one."""
-        if now.passes_over(self._replica.me.node, before) and not self.is_alone:
+        if now.has_skipped(self._replica.me.node, before) and not self.is_alone:
             self.start_over()
 
     def read_in_thread(

@@ -5,7 +5,7 @@ aborted transaction and the term of an old frame are needed as long as *any* rep
 or lacks the frames that they are about. So they only go once such a frame says that none does;
 `maintenance/settling.py` writes it.
 
-The rule it protects: a replica that was not asked does not go on with the log that it has.
+The rule it protects: a replica that has not confirmed a clean point does not keep its log.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.markers import Marker
 
 SETTLED: Final = "settled"
-"""The key in the payload of a POSITION frame (one without records), and the name in a snapshot."""
+"""The key in the payload of a POSITION frame, and the name in a snapshot."""
 STEPS: Final = 4
 """Tombstones expire in at most this many sets per retention time, since each costs a pass."""
 
@@ -71,10 +71,10 @@ class CleanPoint(NamedTuple):
             waiting = (*waiting, (self.clean_to, time.now()))
         return self._replace(waiting=waiting, expired_to=expired_to)
 
-    def passes_over(self, node: int, before: CleanPoint) -> bool:
-        """Whether it says more than `before` about the members, without having asked this one."""
-        is_news = self.held != before.held or self.clean_to != before.clean_to
-        return is_news and node not in self.nodes
+    def has_skipped(self, node: int, before: CleanPoint) -> bool:
+        """Whether it has advanced beyond `before` without this node's confirmation."""
+        has_advanced = self.held != before.held or self.clean_to != before.clean_to
+        return has_advanced and node not in self.nodes
 
 
 NO_CLEAN_POINT: Final = CleanPoint(LogIndex(0), RecordOffset(0), (), (), RecordOffset(0))
@@ -90,7 +90,7 @@ class CompactionStateMachine:
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
         values = msgpack.unpackb(data).get(SETTLED) if batch is None else None
         if values is not None:
-            self.committed = settled_from(values)
+            self.committed = decode_clean_point(values)
             self._producers.forget_below(self.committed.clean_to)
 
     def transaction_ended(self, header: FrameHeader, marker: Marker) -> None:
@@ -114,14 +114,14 @@ class CompactionStateMachine:
     def loader(self) -> SliceLoader:
         loaded = [NO_CLEAN_POINT]
         return SliceLoader(
-            lambda chunk: loaded.append(settled_from(chunk)), partial(self._replace, loaded)
+            lambda chunk: loaded.append(decode_clean_point(chunk)), partial(self._replace, loaded)
         )
 
     def _replace(self, loaded: list[CleanPoint]) -> None:
         self.committed = loaded[-1]
 
 
-def settled_from(values: Any) -> CleanPoint:
+def decode_clean_point(values: Any) -> CleanPoint:
     """Decode what compaction has settled. Raises `CorruptLog`."""
     try:
         held, clean_to, nodes, waiting, expired_to = values
@@ -133,4 +133,4 @@ def settled_from(values: Any) -> CleanPoint:
             RecordOffset(int(expired_to)),
         )
     except (OverflowError, TypeError, ValueError) as error:
-        raise CorruptLog(f"What compaction has settled is malformed: {error}.") from error
+        raise CorruptLog(f"The clean point of compaction is malformed: {error}.") from error

@@ -1,7 +1,4 @@
-"""Handles requests about persistent subscriptions, from consumers and from operators.
-
-A `LiveSubscription` is a subscription in use, with its uncommitted state and its consumers.
-"""
+"""Handles requests about persistent subscriptions, from consumers and from operators."""
 
 from __future__ import annotations
 

@@ -2,8 +2,7 @@
 
 The rule it protects: no election loses an acknowledged record. So an unclean one is refused.
 
-Partitions are keyed by the id of their Raft log. A `LeaderAndTerm` is a leader with its term, and
-the request to hand over goes to the shard that has the log on that node.
+Partitions are keyed by the id of their Raft log.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ Records = Buffer | Sequence[Buffer]
 """Record batches, in one chunk or in several. They are sent without a copy."""
 
 NO_ID: Final = bytes(16)
-"""The uuid of nothing."""
+"""The null UUID."""
 UNKNOWN_OPERATIONS: Final = -(2**31)
 """No list of authorized operations was asked for."""
 NO_VERSION: Final = 2**15

@@ -183,7 +183,7 @@ def _check_rules(
     reasons: dict[int, str] = {}
     for index, (key, time_ms) in enumerate(zip(columns.keys, columns.timestamps, strict=True)):
         if key is None and rules.needs_keys:
-            why = "This topic is compacted, so every record needs a key."
+            why = "Cannot write a record without a key to a compacted topic."
         elif is_in_time or time_ms == NO_TIMESTAMP or first_ms <= time_ms <= last_ms:
             continue
         else:

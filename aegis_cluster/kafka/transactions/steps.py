@@ -5,8 +5,7 @@ The rule it protects: what a gateway sends about offsets or the end names the tr
 or repeated within the cluster never affects the next transaction. The serial is that of the
 client's own transaction, because the client was still waiting after it had been read.
 
-An identity is a producer id and epoch, and an outcome's `follower` is the identity for the next
-transaction. The second protocol is that of KIP-890, and the first is the one before it.
+The second protocol is that of KIP-890, and the first is the one before it.
 """
 
 from __future__ import annotations

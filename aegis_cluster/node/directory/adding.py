@@ -13,11 +13,11 @@ from aegis_cluster.ids import NodeId
 from aegis_cluster.node.directory.address_file import read_address_book, write_address_book
 from aegis_cluster.node.directory.identity import (
     check_identity,
-    lock_directory,
     make_directory,
     read_identity,
     write_identity,
 )
+from aegis_cluster.node.directory.lock import lock_directory
 from aegis_cluster.node.directory.removal import require_member
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.node_config import NodeSecurity

@@ -12,12 +12,8 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import system
-from aegis_cluster.node.directory.identity import (
-    PLAN_NAME,
-    Identity,
-    format_nodes,
-    join_cluster,
-)
+from aegis_cluster.node.directory.format_plan import format_nodes, join_cluster
+from aegis_cluster.node.directory.identity import PLAN_NAME, Identity
 from aegis_cluster.node.local_cluster.node_files import (
     LocalNode,
     check_one_cluster,

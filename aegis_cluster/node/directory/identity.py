@@ -6,11 +6,6 @@ a term that it has forgotten. The list of *initial members* (the first voters) i
 the directories of all nodes are empty at the same time. A node without it joins a cluster and never
 creates one.
 
-Several directories cannot be formatted atomically, so a *plan* with all identities is first written
-and synced. If the formatting fails later, the next attempt completes the same plan. The plan is
-removed, and its removal synced, once every directory is formatted and before any node starts.
-Otherwise a directory that is wiped later would get its old incarnation again.
-
 The rule it protects: two incarnations of one node never count as one voter, and one set of nodes
 never creates two clusters.
 """
@@ -20,22 +15,19 @@ from __future__ import annotations
 import contextlib
 import os
 import uuid
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
-from aegis_cluster.host import system
+from aegis_cluster.errors import AegisError, ConfigError, CorruptLog
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.node.deaths import DEATHS_NAME, NEW_DEATHS_NAME
 from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, read_address_book
 from aegis_cluster.node.directory.duplicates import DUPLICATE_NAME
-from aegis_cluster.node.directory.run_file import RUN_NAME, holder_of
+from aegis_cluster.node.directory.run_file import RUN_NAME
 from aegis_cluster.node.log import LOG_NAME, OLD_LOG_NAME
-from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node_config import default_name
 from aegis_cluster.storage.files.checked_file import (
     TEMPORARY_SUFFIX,
@@ -43,7 +35,7 @@ from aegis_cluster.storage.files.checked_file import (
     validating_body,
     write_checked,
 )
-from aegis_cluster.storage.files.disk import RealLock, make_dir_durable
+from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
 from aegis_cluster.wire.descriptions import NodeInfo
 
@@ -51,7 +43,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.node_config import NodeConfig
-    from aegis_cluster.storage.files.disk import Disk, Lock
+    from aegis_cluster.storage.files.disk import Disk
 
 IDENTITY_NAME: Final = "identity"
 HOME_NAME: Final = "home"
@@ -84,7 +76,6 @@ NO_DATA: Final = {
 }
 """Files that do not matter for voting. A directory with only these counts as empty."""
 
-_LOCK_WAIT_S: Final = 0.05
 _RESTORE: Final = (
     "Restore the file, or move the directory away to start this node with an empty one, which loses"
     " all data that no other node has"
@@ -144,24 +135,6 @@ class Identity(NamedTuple):
     def is_only_initial_member(self) -> bool:
         """Whether the cluster began with this node alone, as an embedded node does."""
         return [initial_member.member for initial_member in self.initial_members] == [self.member]
-
-
-class FormatPlan(
-    msgspec.Struct, frozen=True, rename={"cluster_id": "cluster", "initial_members": "founders"}
-):
-    """The identities to be written into the empty directories of a new cluster."""
-
-    cluster_id: str
-    initial_members: tuple[InitialMember, ...]
-    release: int = versions.FIRST
-    """Plans of release 0.1 do not have this field."""
-    names: tuple[str, ...] = ()
-
-    def identity_of(self, initial_member: InitialMember) -> Identity:
-        """Return the identity for this initial member's directory."""
-        return Identity(
-            self.cluster_id, *initial_member.member, self.initial_members, self.release, self.names
-        )
 
 
 class _Body(msgspec.Struct, omit_defaults=True):
@@ -352,168 +325,6 @@ def make_directory(disk: Disk, directory: str) -> None:
     make_dir_durable(disk, directory)
 
 
-class _DirectoryLock:
-    """Locks the lock file, which all releases look at, and the directory itself: users remove a
-    lock file that they take for stale, and a second writer would overwrite acknowledged records."""
-
-    def __init__(self, disk: Disk, directory: str) -> None:
-        with contextlib.ExitStack() as stack:
-            with contextlib.suppress(OSError):  # NFS cannot lock directories
-                itself = RealLock(system.open_directory(directory), directory)
-                stack.callback(itself.release)
-                if not itself.acquire():
-                    raise NotReady(f"{directory} is locked")
-            self._file = disk.lock(f"{directory}/{LOCK_NAME}")
-            stack.callback(self._file.release)
-            self._both = stack.pop_all()
-
-    def holds(self) -> bool:
-        return self._file.holds()
-
-    def release(self) -> None:
-        self._both.close()
-
-
-def lock_directory(disk: Disk, directory: str) -> Lock:
-    """Lock the data directory. Raises `NotReady`, which names the process that has it."""
-    try:
-        for _ in tries_for(_LOCK_WAIT_S):  # a command that looks has it for a moment
-            with contextlib.suppress(NotReady):
-                return _DirectoryLock(disk, directory)
-        return _DirectoryLock(disk, directory)
-    except NotReady as error:
-        holder = holder_of(directory, LOCK_NAME) or "another engine or node"
-        raise NotReady(
-            f"{directory} is in use by {holder}. Close that engine or stop that node, or connect to"
-            " its cluster. Several processes can share a directory if each opens it with"
-            " `connect()`, or with `open(…, shared=True)`.",
-            path=directory,
-            holder=holder,
-        ) from error
-
-
-# All directories of a cluster
-
-
-def format_nodes(disk: Disk, configs: Sequence[NodeConfig], plan_path: str) -> list[Identity]:
-    """Write an identity into every empty data directory. Returns the identities of all nodes.
-
-    configs: all nodes of the cluster, in order of their ids.
-    plan_path: the file for the plan, which exists if an earlier formatting failed.
-    """
-    plan = _read_plan(disk, plan_path)
-    stored = [read_identity(disk, str(config.data)) for config in configs]
-    if plan is None and not any(stored):
-        plan = _new_plan(configs)
-        version = versions.FORMAT_PLAN.newest
-        body = msgspec.to_builtins(plan)
-        write_checked(disk, plan_path, kind=PLAN_NAME, version=version, body=body)
-    if plan is None:
-        identities = join_cluster(disk, configs)
-    else:
-        identities = _write_identities(disk, configs, stored, plan)
-        disk.remove(plan_path)
-    _sync_names(disk, configs, plan_path)
-    return identities
-
-
-def _sync_names(disk: Disk, configs: Sequence[NodeConfig], plan_path: str) -> None:
-    """Sync the directories again, because a failed attempt may have changed them without a sync.
-
-    Otherwise a power loss could restore a removed plan, or remove an identity that was in use.
-    """
-    directories = {os.path.dirname(plan_path)}
-    for config in configs:
-        directories |= {str(config.data), str(config.data.parent)}
-    for directory in sorted(directories):
-        disk.sync_dir(directory)
-
-
-def _new_plan(configs: Sequence[NodeConfig]) -> FormatPlan:
-    for config in configs:
-        if not config.node_id or not config.numbered_peers:
-            raise ConfigError(
-                f"{config.name} was added to a cluster, and founds none. Add it to a running"
-                " one with `aegis node add`, or write new configuration files."
-            )
-    initial_members = tuple(
-        InitialMember(config.node_id, uuid.uuid4().hex, *config.address) for config in configs
-    )
-    # A new cluster has no older release to go back to.
-    return FormatPlan(
-        uuid.uuid4().hex, initial_members, versions.NEWEST, tuple(c.name for c in configs)
-    )
-
-
-def _write_identities(
-    disk: Disk,
-    configs: Sequence[NodeConfig],
-    identities: Sequence[Identity | None],
-    plan: FormatPlan,
-) -> list[Identity]:
-    """Write the missing identities of the plan."""
-    addresses = [(config.node_id, config.host, config.base_port) for config in configs]
-    if addresses != [
-        (initial_member.node, initial_member.host, initial_member.base_port)
-        for initial_member in plan.initial_members
-    ]:
-        raise _plan_differs("names other nodes than the configuration files do")
-    wanted = [plan.identity_of(initial_member) for initial_member in plan.initial_members]
-    for config, have, want in zip(configs, identities, wanted, strict=True):
-        if have is None:
-            write_identity(disk, str(config.data), want)
-        elif have != want:
-            raise _plan_differs(f"does not fit {config.data}, which has its own identity")
-    return wanted
-
-
-def _plan_differs(how: str) -> ConfigError:
-    return ConfigError(
-        f"the file `{PLAN_NAME}` next to the configuration files, left by a formatting that did not"
-        f" finish, {how}. Undo the change of the configuration files; or, if nothing is to be kept,"
-        " remove it and the data directories"
-    )
-
-
-def join_cluster(
-    disk: Disk, configs: Sequence[NodeConfig], cluster_id: str | None = None
-) -> list[Identity]:
-    """Let nodes with empty directories join a cluster, as new members. Returns the identities of
-    all these nodes.
-
-    cluster_id: None for the cluster of the other nodes.
-
-    Raises `ConfigError` if a directory belongs to another cluster; nothing was written then.
-    """
-    identities = [read_identity(disk, str(config.data)) for config in configs]
-    for config, identity in zip(configs, identities, strict=True):
-        if identity is not None:
-            check_identity(config, identity)
-            cluster_id = cluster_id or identity.cluster_id
-            if identity.cluster_id != cluster_id:
-                raise ConfigError(
-                    f"{config.data} belongs to cluster {identity.cluster_id}; it cannot join"
-                    f" {cluster_id}, because these belong to different clusters"
-                )
-    assert cluster_id is not None
-    return [
-        identity or format_joining(disk, config, cluster_id)
-        for config, identity in zip(configs, identities, strict=True)
-    ]
-
-
-def format_joining(disk: Disk, config: NodeConfig, cluster_id: str) -> Identity:
-    """Write the identity of a new member of an existing cluster into an empty directory."""
-    if not config.node_id:
-        raise ConfigError(
-            f"{config.name} gets its id from the running cluster: use `aegis node add --config`"
-            " with its file, and with --replace if it has lost its data."
-        )
-    identity = Identity(cluster_id, config.node_id, uuid.uuid4().hex, ())
-    write_identity(disk, str(config.data), identity)
-    return identity
-
-
 def check_identity(config: NodeConfig, identity: Identity) -> None:
     """Raise `ConfigError` if the directory belongs to another node than its file says.
 
@@ -539,18 +350,3 @@ def check_identity(config: NodeConfig, identity: Identity) -> None:
         have=identity.node,
         want=config.node_id,
     )
-
-
-def _read_plan(disk: Disk, path: str) -> FormatPlan | None:
-    try:
-        _version, body = read_checked(disk, path, kind=PLAN_NAME)
-    except FileNotFoundError:
-        return None
-    except CorruptLog as error:
-        raise CorruptLog(
-            f"{error.message}. It was left by a formatting that did not finish; if nothing is to be"
-            " kept, remove it and the data directories",
-            path=path,
-        ) from error
-    with validating_body(path):
-        return msgspec.convert(body, FormatPlan)

@@ -35,7 +35,8 @@ from aegis_cluster.host import children, owners, system
 from aegis_cluster.network.gateway_arguments import require_http_libraries
 from aegis_cluster.node import processes
 from aegis_cluster.node.directory.copies import separate_nodes
-from aegis_cluster.node.directory.identity import PLAN_NAME, cluster_id_in, format_nodes
+from aegis_cluster.node.directory.format_plan import format_nodes
+from aegis_cluster.node.directory.identity import PLAN_NAME, cluster_id_in
 from aegis_cluster.node.directory.run_file import remove_run_file, running_process, write_run_file
 from aegis_cluster.node.local_cluster import adoption
 from aegis_cluster.node.local_cluster.catching_up import CatchUpTracker

@@ -1,7 +1,5 @@
 """The messages between the views of two nodes, and the checks before PySyncObj gets them.
 
-The view is the table of live nodes and leases, which the Raft library PySyncObj replicates.
-
     frame: [version, cluster id, sender, incarnation, sender's term, message or None (a ping)]
 
 The idea: PySyncObj trusts its input, so it gets only messages that it can handle: those of the

@@ -1,6 +1,6 @@
 """One node's part of the cluster view, which announces the node and replaces a failed replica.
 
-The view is the table of live nodes and leases, which the library PySyncObj replicates. In commands
+In commands
 and replies, "reign" is a leader's epoch.
 
 The idea: one thread calls `turn` repeatedly. Each turn runs the replica, advances the clock if this

@@ -1,6 +1,6 @@
 """Grants: what an administrator has asked for, such as a preset, and the ACLs that follow from it.
 
-A preset is the set of ACLs for a role, such as `--producer`. Each of them allows one `Permission`,
+Each of them allows one `Permission`,
 an operation on a resource. Grants may share ACLs. So the cluster records the presets, and the
 single ACLs that overlap with one. The rule it protects: removing a preset leaves the ACLs that
 another grant needs.

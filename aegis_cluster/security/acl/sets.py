@@ -1,6 +1,6 @@
 """ACL presets: the permissions of each role, also on the topics and ids that its client generates.
 
-A feed's control topic holds its connector's state. A subject is a name in the schema registry.
+A feed's control topic holds its connector's state.
 
 Names are written as for people: `orders`, the prefix `orders*`, or `*`.
 """

@@ -1,8 +1,7 @@
 """The log of one replica: segments on disk, the newest frames in memory, and reads from both.
 
-Each has the chain, a running hash of the log up to there. A gap is a placeholder frame for entries
-that compaction has removed, and a cut is a truncation. The store owns the logs and their journal. A
-segment is sealed when the next one begins, and settled once a checkpoint covers it.
+Each has the chain, a running hash of the log up to there. The store owns the logs and their
+journal. A segment is sealed when the next one begins, and settled once a checkpoint covers it.
 
 The idea: changes are *operations* (frames, a truncation, a new start). `stage_*` makes an operation
 visible to readers at once, in memory. `write` applies it to the segments' files when the store

@@ -5,8 +5,7 @@ replica's own one takes `begin`, `write`, `put`, `sync` and `finish`. One from a
 replaces the whole log, and takes `begin_install`, `write` and `install`.
 
 A snapshot has a small body, slices (chunks of the bulk state), and references to runs (SSTables).
-A ticket is a `PendingSnapshot`, whose `aside` is the name of the temporary file. `Health.guard`
-stops the use of the store after an `OSError`.
+`Health.guard` stops the use of the store after an `OSError`.
 """
 
 from __future__ import annotations

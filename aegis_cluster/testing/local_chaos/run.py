@@ -3,8 +3,7 @@
 A fault begins only when the cluster has recovered from the one before. So a single fault leaves
 every partition with three or more replicas its majority.
 
-`ScratchWorkload` writes and reads a temporary topic meanwhile. `SHARD_TIMEOUT_S` is the timeout of
-one status request.
+`ScratchWorkload` writes and reads a temporary topic meanwhile.
 """
 
 from __future__ import annotations

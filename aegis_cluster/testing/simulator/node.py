@@ -4,9 +4,8 @@ A node starts like a real one: it prepares its directory for the number of shard
 each shard's process. A shard that ends alone is restarted alone, as the supervisor does; a power
 loss ends all of them.
 
-A turn is one iteration of a shard's loop. `settled` and `older` are copies of the synced segments,
-for faults that corrupt them. A disk has "gone back" if it was rolled back to an old copy. A member
-is a node's identity in Raft: its id and the incarnation of its data directory.
+`settled` and `older` are copies of the synced segments,
+for faults that corrupt them. A disk has "gone back" if it was rolled back to an old copy.
 """
 
 from __future__ import annotations

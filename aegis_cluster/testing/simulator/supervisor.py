@@ -1,8 +1,7 @@
 """A stand-in for a simulated node's supervisor, which serves the cluster view to its gateways.
 
 The cluster view lists the nodes' Kafka addresses, and is down on a node without a majority.
-Gateways need it until an upgrade is finalized, after which the metadata has the addresses. An
-`Exchange` is a request with the means to reply.
+Gateways need it until an upgrade is finalized, after which the metadata has the addresses.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ class ChangeRules(Request[MetadataChanged]):
 
 
 class SetMode(Request[MetadataChanged]):
-    """Sets the mode of ACLs.
+    """Set the mode of ACLs.
 
     without_keys: enforce the rules at the gateways although native clients have no keys.
     """
@@ -61,7 +61,7 @@ class KnownAcls(Message):
 
 
 class AskAcls(Request[KnownAcls]):
-    """Requests the ACLs.
+    """Request the ACLs.
 
     version: that of the sender's copy, if it has one.
     """
@@ -71,7 +71,7 @@ class AskAcls(Request[KnownAcls]):
 
 
 class CheckAcls(Request[EmptyReply]):
-    """Have the permissions checked that the sender will need. Each missing one is audited."""
+    """Check the permissions that the sender will need. Each missing one is audited."""
 
     api = Api.RULES_CHECK
     needs: Annotated[list[Permission], Meta(max_length=RULES_AT_ONCE_MAX)]

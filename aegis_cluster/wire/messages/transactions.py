@@ -1,7 +1,7 @@
 """Requests about transactions. The transactional id decides which coordinator answers.
 
-A request's `home` is the internal topic whose leaders are the coordinators. A log is the Raft log
-of a partition. A serial numbers the transactions of a producer that keeps its epoch.
+A request's `home` is the internal topic whose leaders are the coordinators. A serial numbers the
+transactions of a producer that keeps its epoch.
 """
 
 from enum import IntEnum

@@ -1,6 +1,6 @@
 """Finds changes between the schemas of two models that JSON Schema takes for harmless.
 
-A model is a dataclass, a msgspec struct or a Pydantic model. Its reader checks more than its schema
+Its reader checks more than its schema
 can say: the bounds of decimals and times, the format of a text, and which member of a union a
 record is. Its schema has that as annotations, which validators and other schema registries ignore.
 

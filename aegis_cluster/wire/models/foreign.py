@@ -3,8 +3,7 @@
 Avro and Protobuf name the branches of their unions, and have NaN. Pydantic writes bytes as UTF-8,
 or in base64's alphabet for URLs, and durations with years; msgspec reads none of these.
 
-`Types` is a tree with the shape of a JSON value, which says where text stands for bytes, a decimal
-or another type that JSON lacks. A `kind` is a type annotation, and a place is a key or an index.
+A `kind` is a type annotation, and a place is a key or an index.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A model with the name of its class, for the state and the repartition topics of processors.
 
-A model is a dataclass, a msgspec struct or a Pydantic model. A name finds only a model class that
+A name finds only a model class that
 the program has loaded itself, and nothing is imported for it. A model that would not come back
 equal is refused.
 """

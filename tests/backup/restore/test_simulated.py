@@ -91,7 +91,7 @@ def restored_segments_are_not_synced(patch):
 
 
 def node_files_appear_first(patch):
-    patch.setattr(staging, "_STARTS", ("data",))
+    patch.setattr(staging, "_START_MARKERS", ("data",))
 
 
 def moved_files_are_forgotten(patch):

@@ -2,9 +2,8 @@
 
 The rule it protects: a task is acknowledged or given up in the same frame that has its outcome.
 
-A mark is a consumer's ack, nack or lock extension. An open message is delivered but unsettled, a
-parked one has failed for good, and a spilled one waits on disk for a retry. A `TaskSnapshot` is a
-task's current status.
+An open message is delivered but unsettled, a
+parked one has failed for good, and a spilled one waits on disk for a retry.
 """
 
 from __future__ import annotations

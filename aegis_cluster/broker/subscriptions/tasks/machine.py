@@ -2,8 +2,7 @@
 
 A task's key is its position (log and offset), or the name that its caller chose. A named task first
 has a `Submission`, and travels as a delayed message (a schedule). Its departure records where that
-was delivered, and its `Placement` links the name to the position. A claim is a task's place in line
-for a unique name, its deduplication key. An `OffsetRun` is a range of consecutive offsets.
+was delivered, and its `Placement` links the name to the position.
 
     enqueue ──▶ waiting ◀──▶ running ──▶ succeeded
                    ▲  ╲         │ ▲

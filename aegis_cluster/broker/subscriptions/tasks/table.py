@@ -1,8 +1,8 @@
 """The table of a topic's tasks in one partition of `__subscriptions`.
 
-A row is a stored record of a task, which replaces the last one in its slot (kind of record). A
-claim is a task's lock on its unique name. `Ownership` says which queue has the table, and a
-successor is a renamed queue that continues an old one.
+A row is a stored record of a task, which replaces the last one in its slot (kind of record).
+`Ownership` says which queue has the table, and a successor is a renamed queue that continues an old
+one.
 
 The rule it protects: its size does not depend on the number of waiting or finished tasks. Rows
 stay only until they are flushed to the internal topic `__later+`, and claims and cancellations have
