@@ -29,6 +29,8 @@ RECORD_HEADERS_MAX: Final = 1_000
 TOPIC_NAME_CHARS_MAX: Final = 249
 """Kafka's limit. Longer names made from a topic's name are shortened, see `names`."""
 TOPIC_PARTITIONS_MAX: Final = 10_000
+BOUNDARY_OFFSETS_MAX: Final = 16_384
+"""The sum of the former partition counts that a topic remembers from its growths."""
 REPLICATION_FACTOR_MAX: Final = 7
 PAYLOAD_DEPTH_MAX: Final = 64
 

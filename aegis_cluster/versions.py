@@ -659,6 +659,11 @@ VIEW_SIGNALS: Final = FormatFeature(
     "tables without rows, for views that their source computes",
     7,
 )
+GROWTH: Final = FormatFeature(
+    "the metadata, and the logs and snapshots of partitions",
+    "the boundaries and fences of topics that have grown",
+    7,
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

@@ -18,6 +18,7 @@ from aegis_cluster.security.acl.grants import Grant
 from aegis_cluster.security.acl.model import Mode, Rule
 from aegis_cluster.wire import commands, descriptions
 from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo, TopicSettings
+from aegis_cluster.wire.growth import Growth
 from aegis_cluster.wire.messages.quotas import Quota
 from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import User, user_to_fields
@@ -64,6 +65,15 @@ class AlterTopic(Command, frozen=True, tag="alter_topic"):
     moved: tuple[Placement, ...] = ()
     # An empty last field is not stored, so that older releases can read the command.
     omits_empty_end = True
+
+
+class ChangeGrowth(Command, frozen=True, tag="change_growth"):
+    """Begins or ends an attempt to grow a topic, and adds the partitions of a successful one."""
+
+    name: str
+    growth: Growth
+    added: tuple[Placement, ...] = ()
+    version = versions.GROWTH.since
 
 
 class DeleteTopic(Command, frozen=True, tag="delete_topic"):

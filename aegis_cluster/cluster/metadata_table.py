@@ -22,6 +22,7 @@ from aegis_cluster.cluster.metadata import (
     AlterTopic,
     AssignReplicas,
     ChangeGrants,
+    ChangeGrowth,
     ChangeRules,
     ChangeTokens,
     Command,
@@ -180,6 +181,11 @@ class MetadataTable:
                 self._alter_topic(name, settings, partitions_from_fields(added, first=first))
                 if moved:
                     self.factors.pop(name, None)
+            case ChangeGrowth(name, growth, added):
+                invariant(name in self.topics, "growing topic was not there", topic=name)
+                info = self.topics[name] = replace(self.topics[name], growth=growth)
+                new = partitions_from_fields(added, first=len(info.partitions))
+                self._alter_topic(name, info.settings, new)
             case SetLastBackup(time_ms):
                 self.last_backup_ms = time_ms
                 self.failed_backups = 0

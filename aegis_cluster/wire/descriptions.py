@@ -15,6 +15,7 @@ from aegis_cluster.basics.topic_roles import Role, role_of
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import LogId, Member, NodeId, ShardId
 from aegis_cluster.limits import MESSAGE_BYTES_DEFAULT, TOMBSTONE_RETENTION_MS_DEFAULT
+from aegis_cluster.wire.growth import NOT_GROWN, Growth
 from aegis_cluster.wire.protocol import NUMBER_MAX, Number, convert
 
 T = TypeVar("T")
@@ -138,6 +139,7 @@ class TopicInfo:
     token: str = ""
     random_id: bytes = b""
     epoch_base: int = 0
+    growth: Growth = NOT_GROWN
 
     @property
     def replication_factor(self) -> int:
@@ -199,6 +201,8 @@ def settings_with(settings: TopicSettings, changes: Mapping[str, Any]) -> TopicS
 def topic_to_fields(info: TopicInfo) -> list[Any]:
     settings = settings_to_fields(info.settings)
     values = [info.name, settings, partitions_to_fields(info.partitions), info.token]
+    if info.growth.attempts:
+        return [*values, info.random_id.hex(), info.epoch_base, list(info.growth)]
     if info.epoch_base:
         return [*values, info.random_id.hex(), info.epoch_base]
     return [*values, info.random_id.hex()] if info.random_id else values
@@ -227,9 +231,9 @@ def topic_from_fields(values: Sequence[Any]) -> TopicInfo:
         partitions = partitions_from_fields(placed)
         random_id = bytes.fromhex(values[4]) if len(values) > 4 else b""
         epoch_base = convert(int, values[5]) if len(values) > 5 else 0
-        return TopicInfo(
-            str(name), settings_from_fields(settings), partitions, str(token), random_id, epoch_base
-        )
+        growth = convert(Growth, values[6]) if len(values) > 6 else NOT_GROWN
+        settings = settings_from_fields(settings)
+        return TopicInfo(str(name), settings, partitions, str(token), random_id, epoch_base, growth)
     except (TypeError, ValueError) as error:
         raise PeerViolation(f"A topic's description is malformed: {error}.") from error
 

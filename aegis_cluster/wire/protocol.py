@@ -79,6 +79,7 @@ class Api(IntEnum):
     USER_REMOVE = 26
     USER_LIST = 27
     RELAY = 28
+    FENCE_PARTITIONS = 29
     INTERNAL_TOPIC = 30
     GROUP_BEAT = 31
     GROUP_LEAVE = 32

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
+from aegis_cluster.broker.growth.attempts import GrowthAttempts
 from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.network.exchange import OwnExchange, ResultCollector, error_result
 from aegis_cluster.cluster import controller
@@ -33,6 +34,7 @@ from aegis_cluster.wire.messages import peers
 from aegis_cluster.wire.messages import records as messages
 from aegis_cluster.wire.messages.base import Results
 from aegis_cluster.wire.protocol import Api
+from aegis_cluster.wire.topic_rules import PLAIN
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -41,7 +43,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.metadata.known import Metadata
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.records.fetch import Fetches
-    from aegis_cluster.cluster.metadata import Command, CreateTopic
+    from aegis_cluster.cluster.metadata import AlterTopic, Command, CreateTopic
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.security.acl.model import Caller
@@ -78,6 +80,7 @@ class MetadataRequests:
         self._metadata = metadata
         self._controller = controller
         self._finalizing = finalizing
+        self._growths = GrowthAttempts(env, controller)
         self._fetches = fetches
         self._waiting_replicas = waiting_replicas
         self._reads: list[_WaitingRead] = []
@@ -230,8 +233,13 @@ class MetadataRequests:
             more = partitions - len(known.partitions)
             self._require_files(name, more, known.replication_factor)
             self._allow_folders(name, len(known.partitions), more)
-        self._controller.submit(
-            lambda table: controller.alter_topic(
+            if more > 0 and known.settings.kind == PLAIN:
+                self._allow(versions.GROWTH)
+        has_to_grow = False
+
+        def decide(table: MetadataTable) -> AlterTopic | None:
+            nonlocal has_to_grow
+            command = controller.alter_topic(
                 table,
                 name=name,
                 partitions=partitions,
@@ -239,9 +247,24 @@ class MetadataRequests:
                 replicas=replicas,
                 down=down,
                 must_keep=request.must_keep is True,
-            ),
-            reply_with_log_index(exchange),
-        )
+            )
+            keeps_order = versions.supports_feature(versions.GROWTH, table.release)
+            has_to_grow = keeps_order and command is not None and bool(command.added)
+            return None if has_to_grow else command
+
+        def answer(result: Command | AegisError | None, index: LogIndex) -> None:
+            if result is None and has_to_grow and partitions is not None:
+                self._growths.grow(name, partitions, grown)
+            else:
+                reply_with_log_index(exchange)(result, index)
+
+        def grown(error: AegisError | None) -> None:
+            if error is None:
+                self._controller.submit(decide, answer)  # for the other changes
+            else:
+                exchange.refuse(error)
+
+        self._controller.submit(decide, answer)
 
     def _delete_topic(self, exchange: Exchange, request: messages.DeleteTopic) -> None:
         topic = self._env.metadata.topics.get(request.name)
@@ -311,9 +334,12 @@ class MetadataRequests:
 
         Raises `NotReady` until that is done.
         """
-        is_cut = controller.has_cut_folders(self._env.metadata, topic, first, count)
-        wanted = versions.LONG_TOPICS
-        if is_cut and self._finalizing.begins_for(str(wanted), wanted.since):
+        if controller.has_cut_folders(self._env.metadata, topic, first, count):
+            self._allow(versions.LONG_TOPICS)
+
+    def _allow(self, wanted: versions.FormatFeature) -> None:
+        """Finalize a single-node cluster that lacks a feature. Raises `NotReady` until then."""
+        if self._finalizing.begins_for(str(wanted), wanted.since):
             raise NotReady(_FINALIZES)
 
     # ---- the cluster's release

@@ -410,6 +410,8 @@ class Fetches:
             return _Answer([*fields, [], end], b"")
         if committed:
             fields += partition.state.producers.aborted_from(item.offset, end)
+        if fence := partition.state.fence.committed:
+            fields += [fence] if committed else [[], None, fence]
         last = partition.applied
         try:
             first = partition.log.index_of_offset(item.offset)

@@ -16,6 +16,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.topic_roles import NAMED
+from aegis_cluster.broker.growth.fencing import check_partition_count
 from aegis_cluster.broker.network.exchange import ResultCollector
 from aegis_cluster.broker.records.repeats import confirm_repeat
 from aegis_cluster.broker.records.write_order import KEPT_MS, OrderedWrite, WriteOrder
@@ -76,6 +77,8 @@ class ProduceCall(ResultCollector):
         # Keeps the order of a gateway's pipelined writes; the request's `line` numbers them.
         self.place: OrderedWrite | None = None
         self.take_later: TakeLater | None = None
+        self.check_new: Callable[[int, Partition], None] | None = None
+        """Raises the refusal of a batch that is no repeat."""
         self.size = sum(map(len, exchange.parts))
         self._exchange = exchange
         self._clients = clients
@@ -128,6 +131,8 @@ class ProduceCall(ResultCollector):
                 result.append(True)  # such a producer compares the records itself
             partition.on_commit(decision.wait_for, settle, refuse, is_proposer=False)
             return
+        if self.check_new is not None:
+            self.check_new(slot, partition)
         if stamps:
             time_ms = partition.time.now()
             stamp = partition.append(with_append_time(batch, time_ms), header)
@@ -199,6 +204,7 @@ class Produce:
         call.any_sequence = request.any_sequence is True
         call.joins = request.joins
         call.take_later = self._take_later
+        call.check_new = partial(self._check_hashing, request.batches)
         for slot, item in enumerate(request.batches):
             try:
                 partition = self._env.replica(item.log_id)
@@ -240,6 +246,10 @@ class Produce:
                 call.append(slot, partition, batch, header, stamps)
         except AegisError as error:
             call.refuse(slot, error)
+
+    def _check_hashing(self, items: list[messages.Batch], slot: int, partition: Partition) -> None:
+        if hashed_by := items[slot].hashed_by:
+            check_partition_count(partition, self._env.topic_of(partition.log_id), hashed_by)
 
     def _settings(self, partition: Partition) -> TopicSettings:
         """Return the topic's settings. Raises `InvalidTopic` if clients can't publish to it."""

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import versions
+from aegis_cluster.broker.replica.fence import FENCE, GrowthFence
 from aegis_cluster.broker.replica.producers import ProducerTable
 from aegis_cluster.broker.replica.settled import SETTLED, CompactionStateMachine
 from aegis_cluster.broker.replica.state_machine import UsesRuns
@@ -50,8 +51,9 @@ class PartitionState:
         self.producers = ProducerTable()
         self.state_machine = state_machine
         self.settled = CompactionStateMachine(self.producers)
+        self.fence = GrowthFence()
         self.auxiliary_machines: Mapping[str, StateMachine] = (
-            {**noted, SETTLED: self.settled} if noted else {}
+            {**noted, SETTLED: self.settled, FENCE: self.fence} if noted else {}
         )
         self.state_machines = (
             {**self.auxiliary_machines, MAIN_STATE: state_machine}

@@ -16,10 +16,11 @@ import sys
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.client.publish.batches import OpenBatch, PartitionBuffer
+from aegis_cluster.client.publish.batches import EXPLICIT, NO_KEYS, OpenBatch, PartitionBuffer
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.pending import Pending
 from aegis_cluster.client.publish.posts import Posts
+from aegis_cluster.client.publish.rehashing import KeyLayouts
 from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.errors import AegisError, KeyRequired, MessageTooLarge, RequestTimeout
 from aegis_cluster.wire.batch import check_row
@@ -52,6 +53,8 @@ class Accumulator:
         self.sender = Sender(cluster, options, txn)
         self.buffer = self.sender.buffer
         self.posts = Posts(self.sender, self._put_posted)
+        self._layouts = KeyLayouts(self.sender, self._put_again)
+        self._is_rehashing = False
         self._cluster = cluster
         self._options = options
         self._partitions: dict[tuple[str, int], PartitionBuffer] = {}
@@ -70,9 +73,8 @@ class Accumulator:
         info = self._cluster.metadata.topics.get(topic) if type(topic) is str else None
         if info is None or not self.sender.is_ready:
             info = await self.sender.find_topic(topic, deadline)
-        partition = None if row[1] is None else self.partition_of(info, row[1])
         try:
-            while (batch := self._add_row(info, partition, row, deadline)) is None:
+            while (batch := self._add_row(info, None, row, deadline)) is None:
                 deadline = await self.wait_for_space(deadline)
         except (KeyRequired, MessageTooLarge):
             await self._cluster.refresh([info.name], deadline)  # it may have been altered
@@ -85,10 +87,12 @@ class Accumulator:
         return pending
 
     async def add(
-        self, info: TopicInfo, partition: int, row: Row, deadline: float
+        self, info: TopicInfo, partition: int | None, row: Row, deadline: float
     ) -> tuple[BatchOutcome, int]:
-        """Add one record to this partition, and wait while the buffer is full. Returns the outcome
-        of its batch and its index there. Raises `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
+        """Add one record to this partition, or to that of its key, and wait while the buffer is
+        full. Returns the outcome of its batch and its index there.
+
+        Raises `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
         """
         while (batch := self._add_row(info, partition, row, deadline)) is None:
             deadline = await self.wait_for_space(deadline)
@@ -112,24 +116,56 @@ class Accumulator:
         """Add a record, and return the batch that it ends; None if the buffer is full."""
         check_message(info, row_bytes(row), has_key=row[1] is not None)
         check_row(0, row[0], row[3])
-        added = self.put(info, partition, [row], 0, deadline, False)
+        hashed_by = NO_KEYS if partition is None else EXPLICIT
+        if partition is None and row[1] is not None:
+            info = self.layout_of(info)
+            hashed_by = len(info.partitions)
+            partition = partition_for(row[1], hashed_by)
+        added = self.put(info, partition, [row], 0, deadline, False, hashed_by)
         return None if added is None else added[0]
 
     # ---- posted records
 
     def _put_posted(self, info: TopicInfo, items: list[Any], deadline: float) -> None:
+        info = self._layouts.of(info)
         partitions = self.partitions_of(info, items)
+        hashed_by = self.hashed_by(info, items, partitions)
         groups = {None: items} if partitions is None else codec.grouped(items, partitions)
         for partition, rows in groups.items():
             start = 0
             while start < len(rows):
-                added = self.put(info, partition, rows, start, deadline, True)
+                added = self.put(info, partition, rows, start, deadline, True, hashed_by)
                 assert added is not None
                 batch, count = added
                 self.posts.assign(rows, start, count, batch.outcome, batch.count - count)
                 start += count
 
+    def _put_again(
+        self, info: TopicInfo, rows: list[Any], deadline: float
+    ) -> list[tuple[BatchOutcome, int]]:
+        """Add accepted records to the batches of a topic that has grown, also during `finish`."""
+        slots = []
+        self._is_rehashing = True
+        for row in rows:
+            partition = self.partition_of(info, row[1])
+            added = self.put(info, partition, [row], 0, deadline, True, len(info.partitions))
+            assert added is not None
+            slots.append((added[0].outcome, added[0].count - 1))
+        self._is_rehashing = False
+        return slots
+
     # ---- the way into a batch
+
+    def layout_of(self, info: TopicInfo) -> TopicInfo:
+        """The description by which keys are hashed until the event loop runs again."""
+        return self._layouts.of(info)
+
+    def hashed_by(self, info: TopicInfo, rows: list[Any], partitions: list[int] | None) -> int:
+        """The argument of `put` for rows with this result of `partitions_of`."""
+        count = len(info.partitions)
+        if partitions is None and (count > 1 or not any(row[1] is not None for row in rows)):
+            return NO_KEYS
+        return count
 
     def put(
         self,
@@ -139,12 +175,14 @@ class Accumulator:
         start: int,
         deadline: float,
         is_posted: bool,
+        hashed_by: int,
     ) -> tuple[OpenBatch, int] | None:
         """Add as many checked rows as fit to one batch, from index `start` on.
 
         partition: None: that of records without a key.
         rows: those from a queue may have a fifth item.
         is_posted: whether they have had their space in the buffer before.
+        hashed_by: see `OpenBatch.admit`.
 
         Returns the batch whose last records they are now, and their number; None if the buffer is
         full.
@@ -162,7 +200,7 @@ class Accumulator:
             number = self.partition_of(info, None) if partition is None else partition
             target = self._target(info, number)
             batch = target.open or self._open_batch(target)
-            count = batch.admit(rows, start, capacity, deadline)
+            count = batch.admit(rows, start, capacity, deadline, hashed_by)
             if not count or batch.is_full:
                 self._close_full(target)
             if count:
@@ -214,10 +252,11 @@ class Accumulator:
                 if metadata.is_deleted(topic):
                     del self._partitions[topic, partition]
                     self._sticky.pop(topic, None)
+                    self._layouts.forget(topic)
 
     def _open_batch(self, target: PartitionBuffer) -> OpenBatch:
         sender = self.sender
-        if sender.is_ended:  # this may happen while a caller waits
+        if sender.is_ended and not self._is_rehashing:  # it may end while a caller waits
             raise sender.ended()
         batch = OpenBatch(self.buffer, self._options, target.info, target.partition)
         # Extend pending deadlines by the time lost to a blocked event loop or to quotas.

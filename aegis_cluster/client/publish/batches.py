@@ -32,6 +32,9 @@ if TYPE_CHECKING:
 DEADLINE_SPREAD_S: Final = 1.0
 """Records can share a batch if their deadlines differ by this time at most. The earliest deadline
 then applies to all."""
+NO_KEYS: Final = 0
+EXPLICIT: Final = -1
+"""Two other ways to choose a partition than by hashing keys among a number of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +76,7 @@ class OpenBatch:
         self.deadline = math.inf
         self.count = 0
         self.last_key: bytes | None = None
+        self.hashed_by = NO_KEYS
         self._buffer = buffer
         self._options = options
         self._partition = partition
@@ -81,12 +85,17 @@ class OpenBatch:
         """The size of its records in the buffer."""
         buffer.under_way.add(self.outcome)
 
-    def admit(self, rows: list[Any], start: int, capacity: int, deadline: float) -> int:
+    def admit(
+        self, rows: list[Any], start: int, capacity: int, deadline: float, hashed_by: int
+    ) -> int:
         """Add the rows from index `start` on while they fit, as any row does into an empty batch.
         Returns their number.
 
         capacity: the bytes that they may take in the buffer.
+        hashed_by: a number of partitions, `NO_KEYS` or `EXPLICIT`.
         """
+        if NO_KEYS != hashed_by != self.hashed_by != NO_KEYS:
+            return 0
         if self.count and abs(deadline - self.deadline) > DEADLINE_SPREAD_S:
             return 0
         end, size = self._builder.writer.fill(
@@ -96,6 +105,7 @@ class OpenBatch:
         if count:
             self.deadline = min(self.deadline, deadline)
             self.count += count
+            self.hashed_by = self.hashed_by or hashed_by
             self.last_key = rows[end - 1][1]
             self._size += size
             self._buffer.used += size
@@ -107,9 +117,23 @@ class OpenBatch:
 
     def close(self) -> PendingBatch:
         batch = PendingBatch(self._builder, self.deadline, self._done, self.count)
+        if self.hashed_by > 0:
+            batch.hashed_by = self.hashed_by
+            batch.moved = self.move
         if self._options.acks is Acks.NONE:
             batch.sent = lambda: self._notify((NO_OFFSET, now_ms()))
         return batch
+
+    def move(self) -> Callable[[BatchLocation | BaseException, int], None]:
+        """Leave the records to other batches. Returns the function that takes their combined
+        outcome, and the number of those that are stored."""
+        self._buffer.give_back(self._size)
+        return self._moved_done
+
+    def _moved_done(self, result: BatchLocation | BaseException, stored: int) -> None:
+        self._buffer.under_way.discard(self.outcome)
+        if not self.outcome.is_known:
+            self.outcome.end(result, stored)  # the other batches have counted the rest as lost
 
     def _done(self, result: Outcome | AegisError) -> None:
         self._buffer.give_back(self._size)
@@ -159,6 +183,13 @@ class PartitionBuffer:
     @property
     def name(self) -> TopicPartition:
         return TopicPartition(self.info.name, self.partition)
+
+    def has_hashed_by_fewer(self, count: int) -> bool:
+        """Whether a batch was hashed by fewer partitions."""
+        if self.open is not None and 0 < self.open.hashed_by < count:
+            return True
+        queue = self.queue
+        return any(0 < batch.hashed_by < count for batch in (*queue.in_flight, *queue.waiting))
 
     def close_batch(self) -> None:
         """Move the open batch to the queue."""

@@ -18,6 +18,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.client import tracing
 from aegis_cluster.client.fixed_messages import list_in_lockstep
 from aegis_cluster.client.message import BatchReceipt, Message, Receipt, now_ms, to_row
+from aegis_cluster.client.publish.batches import EXPLICIT
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.errors import AegisError, Misuse, OutcomeUnknown, PartlyPublished
 from aegis_cluster.limits import BATCH_BYTES_DEFAULT, BUFFERED_RECORD_EXTRA_BYTES
@@ -79,7 +80,8 @@ class Outcomes:
         """Wait for all batches, and return those that are stored. Others report the failures."""
         waiters = [batch.waiter(0) for batch in self.batches]
         ends = await asyncio.gather(*waiters, return_exceptions=True)
-        return [end for end in ends if not isinstance(end, BaseException)]
+        stored = [end for end in ends if not isinstance(end, BaseException)]
+        return [part for location in stored for part in location.moved or (location,)]
 
     async def receipts(self) -> list[BatchReceipt]:
         """Wait until all messages are stored, and return their receipts. Raises the first error if
@@ -199,15 +201,21 @@ class PublishManyCall:
         if not rows:
             return
         self._turn_bytes += sum(map(row_bytes, rows))
-        partitions = None
         if partition is None:
-            partitions = self._accumulator.partitions_of(self._info, rows)
+            await self._add_by_keys(numbers, rows)
+        else:
+            await self._add_part(self._info, partition, numbers, rows, EXPLICIT)
+
+    async def _add_by_keys(self, numbers: Sequence[int], rows: list[Row]) -> None:
+        info = self._accumulator.layout_of(self._info)
+        partitions = self._accumulator.partitions_of(info, rows)
+        hashed_by = self._accumulator.hashed_by(info, rows, partitions)
         if partitions is None:
-            await self._add_part(partition, numbers, rows)
+            await self._add_part(info, None, numbers, rows, hashed_by)
             return
         numbers_in = codec.grouped(numbers, partitions)
         for number, part in codec.grouped(rows, partitions).items():
-            await self._add_part(number, numbers_in[number], part)
+            await self._add_part(info, number, numbers_in[number], part, hashed_by)
 
     def _accepted(self, numbers: Sequence[int], rows: list[Row]) -> tuple[Sequence[int], list[Row]]:
         """Note the errors of the rows that break a limit, and return the others."""
@@ -227,7 +235,12 @@ class PublishManyCall:
         return list(compress(numbers, is_kept)), list(compress(rows, is_kept))
 
     async def _add_part(
-        self, partition: int | None, numbers: Sequence[int], rows: list[Row]
+        self,
+        info: TopicInfo,
+        partition: int | None,
+        numbers: Sequence[int],
+        rows: list[Row],
+        hashed_by: int,
     ) -> None:
         """Add the records of one partition to its batches.
 
@@ -236,8 +249,13 @@ class PublishManyCall:
         accumulator = self._accumulator
         done = 0
         while done < len(rows):
+            if 0 < hashed_by < len(accumulator.layout_of(info).partitions):  # it has grown
+                await self._add_by_keys(numbers[done:], rows[done:])
+                return
             try:
-                added = accumulator.put(self._info, partition, rows, done, self._deadline, False)
+                added = accumulator.put(
+                    info, partition, rows, done, self._deadline, False, hashed_by
+                )
                 if added is None:
                     await accumulator.wait_for_space(self._deadline)
                     continue
@@ -322,6 +340,11 @@ def _partly(
 def _receipts(stored: BatchLocation, runs: list[_RecordRun]) -> Iterator[BatchReceipt]:
     """One receipt for each group of consecutive records, because records of other callers may be
     between them."""
+    if stored.moved:
+        for run in runs:
+            for place in stored.moved[run.index : run.index + len(run.numbers)]:
+                yield BatchReceipt(place.partition, place.base_offset, 1)
+        return
     index = runs[0].index
     count = 0
     for run in runs:

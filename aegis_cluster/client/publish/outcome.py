@@ -24,12 +24,20 @@ class BatchLocation(Value):
     """Where a batch is stored.
 
     time_ms: the time at which the leader stored it, since 1970.
+    moved: the location of each record, if they were hashed again because the topic has grown.
     """
 
     partition: int
     base_offset: int
     count: int
     time_ms: int
+    moved: tuple[BatchLocation, ...] = ()
+
+    def of_record(self, index: int) -> BatchLocation:
+        """The location of the record at this index of the batch."""
+        if self.moved:
+            return self.moved[index]
+        return BatchLocation(self.partition, self.offset_at(index), 1, self.time_ms)
 
     def offset_at(self, index: int) -> int:
         """The offset of the record at this index of the batch."""

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.connection.failures import more_informative
 from aegis_cluster.errors import (
@@ -69,6 +69,12 @@ class PendingBatch:
     unanswered: bool = False
     sent: Callable[[], None] | None = None
     """Called when the batch was sent, with `acks="none"`."""
+    hashed_by: int = 0
+    """The number of partitions among which its keys chose this one; 0 if they did not."""
+    is_outdated: bool = False
+    """Whether the leader has refused it for good, because the topic has more partitions now."""
+    moved: Callable[[], Callable[[Any, int], None]] | None = None
+    """Called instead of `done` if its records go to other batches; see `OpenBatch.move`."""
 
 
 @dataclass(slots=True)
@@ -168,7 +174,7 @@ class PartitionQueue:
         """Whether a batch may be sent now."""
         if not self.waiting or now < self.retry_at or self.needs_producer_id:
             return False
-        if self._holding and self.in_flight:
+        if (self._holding and self.in_flight) or self.waiting[0].is_outdated:
             return False
         return len(self.in_flight) < PRODUCER_WINDOW_BATCHES
 
@@ -211,6 +217,38 @@ class PartitionQueue:
         batch.sequence = sequence
         batch.floor = self.committed_end
         self.next_sequence = (sequence + batch.count) % SEQUENCES
+
+    # ---- the growth of the topic
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether it is certain that none of its batches is stored, or will be without a retry.
+
+        The batches after an outdated one lack their predecessor, so they were refused too.
+        """
+        if self.in_flight:
+            return False
+        return not self.waiting or self.waiting[0].epoch < 0 or self.waiting[0].is_outdated
+
+    def take_hashed_by_fewer(self, count: int) -> list[PendingBatch]:
+        """Remove the batches that were hashed by fewer partitions. The queue must be at rest."""
+        taken = [batch for batch in self.waiting if 0 < batch.hashed_by < count]
+        first_sequence = self.waiting[0].sequence if self.waiting else -1
+        self.waiting = deque(batch for batch in self.waiting if not 0 < batch.hashed_by < count)
+        if first_sequence >= 0:
+            self._free_sequences(first_sequence)
+        return taken
+
+    def _free_sequences(self, first: int) -> None:
+        if not self.transactional:
+            self._new_epoch()
+        elif any(batch.unanswered for batch in self.waiting):
+            self.fail(_broken())  # a late copy could fit the sequences that are used again
+        else:
+            self.next_sequence = first
+        for batch in self.waiting:
+            batch.epoch = -1
+            batch.unanswered = False
 
     # ---- answers
 

@@ -49,7 +49,11 @@ class Pending:
     async def _receipt(self) -> Receipt:
         """Subclasses override this one, because the blocking form calls `Pending.receipt`."""
         stored = await self._batch.waiter()
-        offset = stored.offset_at(self._index)
+        if stored.moved:
+            stored = stored.moved[self._index]
+            offset = stored.base_offset
+        else:
+            offset = stored.offset_at(self._index)
         return _new_tuple(
             Receipt, (self._topic, stored.partition, offset, _time_of(stored.time_ms))
         )

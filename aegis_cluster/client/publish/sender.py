@@ -17,6 +17,7 @@ import contextlib
 import logging
 import math
 from collections import defaultdict
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -127,6 +128,8 @@ class Sender:
         """Partitions with batches that are open, waiting or in flight. The keys are logs, because a
         topic that was deleted and created again may have old and new partitions here."""
         self.backlog: Backlog | None = None
+        self.rehash: Callable[[str], None] = lambda _: None
+        """Called with a topic while its leaders refuse batches because it has grown."""
         self.is_ready = False
         """Whether `start` would return at once, without an error."""
         self.is_ended = False
@@ -153,6 +156,7 @@ class Sender:
         """The last turn that has found `STREAM_RECORDS` posted records."""
         self._is_streaming = False
         """Whether the present turn is such a one, and has closely followed another."""
+        self._has_outdated = False
         self._is_stopped = False
         self._crash: BaseException | None = None
 
@@ -294,6 +298,8 @@ class Sender:
             self.backlog.take_all()
         if self._is_streaming:
             self.wake()  # the next turn sends, unless more records have come
+        if self._has_outdated:
+            self._rehash_outdated()
         by_shard: dict[ShardAddress, list[PartitionBuffer]] = {}
         for target in list(self.busy.values()):
             if target.open is not None and target.open.deadline <= now:
@@ -322,6 +328,18 @@ class Sender:
         for address, targets in by_shard.items():
             pause = min(pause, self._pump_shard(address, targets, now))
         return pause
+
+    def _rehash_outdated(self) -> None:
+        outdated = {
+            target.info.name: target
+            for target in self.busy.values()
+            if any(batch.is_outdated for batch in target.queue.waiting)
+        }
+        self._has_outdated = bool(outdated)
+        for topic, target in outdated.items():
+            if len(target.info.partitions) <= max(b.hashed_by for b in target.queue.waiting):
+                self._locate(target)
+            self.rehash(topic)
 
     def _give_up_attempts(self, now: float) -> None:
         """Fail the requests without a reply in their time, so that other nodes are asked."""
@@ -388,7 +406,7 @@ class Sender:
         deadline = -math.inf
         size = 0
         for target, batch in batches:
-            named.append(Batch(target.log_id, target.info.name, target.partition))
+            named.append(Batch(target.log_id, target.info.name, target.partition, batch.hashed_by))
             parts.append(batch.data)
             deadline = max(deadline, batch.deadline)
             size += len(batch.data)
@@ -460,6 +478,8 @@ class Sender:
         if not is_transient(error):
             target.queue.refused(batch, error)
             return
+        if "partitions" in error.details:
+            batch.is_outdated = self._has_outdated = True
         if isinstance(error, NotLeader):
             self.cluster.metadata.note_leader(target.log_id, error.details.get("leader"))
             why = f"{target.name} has no leader; `aegis explain partition {target.name}` says why."

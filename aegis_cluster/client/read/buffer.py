@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.client.delivery import DeliveryTracker
 from aegis_cluster.client.message import ReceivedMessage, from_record
 from aegis_cluster.client.read.checkpoint import BatchSpan, Point, point_in
+from aegis_cluster.client.read.generations import GenerationGate
 from aegis_cluster.client.read.message_batch import Block, MessageBatch
 from aegis_cluster.client.read.subscribe_config import DeliveryMode
 from aegis_cluster.errors import Misuse, OutcomeUnknown, RequestTimeout, Unavailable
@@ -77,6 +78,7 @@ class ReadBuffer:
         self.fetcher: Fetcher | None = None
         """The fetcher; None before the start."""
         self.membership: Membership | None = None
+        self.gate = GenerationGate(session.cluster, self)
         self.claims = config.delivery_mode is DeliveryMode.AT_MOST_ONCE
         """Whether messages are committed (claimed) before they are delivered."""
         self.coming: frozenset[TopicPartition] = frozenset()
@@ -170,6 +172,7 @@ class ReadBuffer:
     def begin(self, positions: Mapping[TopicPartition, int]) -> None:
         """Start to read new partitions."""
         fetcher = self.reader()
+        self.gate.forget_positions()
         topics = self._session.cluster.metadata.topics
         for partition, offset in positions.items():
             fetcher.add(topics[partition.topic], {partition.partition: offset})
@@ -460,6 +463,8 @@ class ReadBuffer:
         if self._blocks:
             return await self._has_schemas(deadline)
         self._pass_what_is_no_message()
+        if self.reader().is_blocked:
+            self.gate.advance()
         until = [*self.delayed.values(), *([] if deadline is None else [deadline])]
         self.waits += 1
         self.is_waiting = True

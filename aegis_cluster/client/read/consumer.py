@@ -202,6 +202,7 @@ class TopicConsumer:
             self._member = None
         try:
             await self.topics.close()
+            await self.buffer.gate.close()
             if self.membership is not None:
                 # AT_MOST_ONCE commits (claims) messages in advance. Give back the undelivered ones.
                 if self.buffer.claims:
@@ -657,7 +658,9 @@ class TopicConsumer:
         ack_mode = config.ack_mode or (AckMode.AUTO if defaults.auto_commit else AckMode.MANUAL)
         self.acks_on_next_read = ack_mode is AckMode.AUTO and not self.transactional.is_on
         self.has_runs = self.acks_on_next_read and not self.buffer.claims and self.filter is None
-        self.buffer.fetcher = Fetcher(self.session.cluster, required=(), isolation=config.sees)
+        self.buffer.fetcher = Fetcher(
+            self.session.cluster, required=(), isolation=config.sees, keeps_order=config.ordered
+        )
         self.buffer.fetcher.on_crash = self.failure.report
         self.membership = self.buffer.membership = membership = Membership(
             cluster=self.session.cluster,

@@ -54,6 +54,7 @@ from aegis_cluster.limits import FETCH_BYTES_DEFAULT, FETCH_BYTES_MAX, KIB, MIB
 from aegis_cluster.wire import fingerprint
 from aegis_cluster.wire.event_frames import read_annotation
 from aegis_cluster.wire.frame import FrameKind, frame_annotation, frame_payload, iter_frames
+from aegis_cluster.wire.growth import end_of
 from aegis_cluster.wire.layout import CONTROL_BIT, batch_header
 from aegis_cluster.wire.messages.records import FetchItem, FetchResult
 from aegis_cluster.wire.protocol import Isolation
@@ -63,6 +64,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.checkpoint import Checkpoint
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.growth import Boundary
     from aegis_cluster.wire.protocol import WireBuffer
     from aegis_cluster.wire.records import RecordColumns
 
@@ -86,6 +88,7 @@ class Fetcher:
 
     required: topics whose deletion raises `TopicNotFound`; other deleted topics are just removed.
     isolation: whether to deliver uncommitted records.
+    keeps_order: whether to stop at the boundaries of grown topics, until `pass_boundary`.
     """
 
     def __init__(
@@ -94,7 +97,14 @@ class Fetcher:
         *,
         required: Iterable[str],
         isolation: Isolation = Isolation.COMMITTED,
+        keeps_order: bool = False,
     ) -> None:
+        self.keeps_order = keeps_order
+        self._passed: dict[str, int] = {}
+        """By topic, the length of the last boundary that was passed."""
+        self._blocked: dict[TopicPartition, FetchCursor] = {}
+        """The partitions that were fetched up to a boundary."""
+        self.on_growth: Callable[[], None] = lambda: None
         self._cluster = cluster
         self._required = frozenset(required)
         self._committed = fingerprint.COMMITTED if isolation is Isolation.COMMITTED else 0
@@ -133,6 +143,7 @@ class Fetcher:
         self, info: TopicInfo, positions: Mapping[int, int], *, skip_before_ms: int | None = None
     ) -> None:
         """Start to read partitions of a topic, each from its position on."""
+        self._passed.pop(info.name, None)
         for number, offset in positions.items():
             partition = TopicPartition(info.name, number)
             self._begin(FetchCursor(partition, info, offset, offset, skip_before_ms))
@@ -163,10 +174,12 @@ class Fetcher:
                 del self._cursors[partition], self._topics[partition.topic][partition.partition]
                 if not self._topics[partition.topic]:
                     del self._topics[partition.topic]
+                    self._passed.pop(partition.topic, None)
 
     def seek(self, partition: TopicPartition, offset: int) -> None:
         """Continue one partition at another offset. Raises `Misuse` if it is not read here."""
         self._renew(partition, offset, held=self._cursor(partition).held)
+        self._passed.pop(partition.topic, None)
         self._failure = None
 
     def hold(self, partition: TopicPartition, *, held: bool) -> None:
@@ -244,6 +257,7 @@ class Fetcher:
         has caused it."""
         self._sessions.forget(self._cursors[partition].log_id)
         self._idle.pop(partition, None)
+        self._blocked.pop(partition, None)
         self._log_starts.pop(partition, None)
         if partition == self.failed_partition:
             self._failure = self.failed_partition = None
@@ -262,6 +276,34 @@ class Fetcher:
     def wake(self) -> None:
         """Have a waiting call of `next_batches` return."""
         self._news.set()
+
+    # ---- the boundaries of grown topics
+
+    @property
+    def is_blocked(self) -> bool:
+        return bool(self._blocked)
+
+    def blocked_topics(self) -> list[TopicInfo]:
+        """The topics of which a partition is fetched up to a boundary."""
+        return list({cursor.info.name: cursor.info for cursor in self._blocked.values()}.values())
+
+    def next_boundary(self, info: TopicInfo) -> Boundary | None:
+        """The first boundary of a topic that was not passed since its last `add` or `seek`."""
+        passed = self._passed.get(info.name, 0)
+        return next((each for each in info.growth.boundaries if len(each) > passed), None)
+
+    def pass_boundary(self, topic: str, boundary: Boundary) -> None:
+        """Fetch the generation after a boundary."""
+        self._passed[topic] = len(boundary)
+        for partition in [partition for partition in self._blocked if partition.topic == topic]:
+            self._idle[partition] = self._blocked.pop(partition)
+        self._space_freed.set()
+
+    def _limit_of(self, cursor: FetchCursor) -> int | None:
+        if not (self.keeps_order and cursor.info.growth.boundaries):
+            return None
+        boundary = self.next_boundary(cursor.info)
+        return None if boundary is None else end_of(boundary, cursor.partition.partition)
 
     # ---- delivering records
 
@@ -390,7 +432,10 @@ class Fetcher:
         by_shard: dict[str, list[FetchCursor]] = defaultdict(list)
         for cursor in idle.values():
             address = self._cluster.metadata.address_of(cursor.info, cursor.partition.partition)
-            if address is None:
+            if (limit := self._limit_of(cursor)) is not None and cursor.fetch_offset >= limit:
+                self._blocked[cursor.partition] = cursor
+                self._news.set()
+            elif address is None:
                 self._pause(cursor)
                 self._locate(cursor.partition.topic)
             else:
@@ -433,7 +478,10 @@ class Fetcher:
         if cursor.log_start != outcome.log_start:
             cursor.log_start = self._log_starts[cursor.partition] = outcome.log_start
             self.on_log_start()
-        if frames:
+        if frames and self.keeps_order and not cursor.info.growth.knows_outcome(outcome.fence):
+            self._pause(cursor)  # these frames may be after a boundary that is not known here
+            self._locate(cursor.partition.topic)
+        elif frames:
             try:
                 self._take_frames(cursor, frames, outcome)
             except AegisError as error:
@@ -451,6 +499,8 @@ class Fetcher:
 
     def _take_frames(self, cursor: FetchCursor, frames: WireBuffer, result: FetchResult) -> None:
         known_to = result.aborted_to
+        if (limit := self._limit_of(cursor)) is not None:
+            known_to = limit if known_to is None else min(known_to, limit)
         annotated = None
         for position, header in iter_frames(frames):
             if header.kind is FrameKind.DATA:
@@ -564,7 +614,9 @@ class Fetcher:
             return
 
     def _follow(self, fresh: TopicInfo) -> None:
-        """Use the newest replicas of the topic."""
+        """Use the newest replicas and boundaries of the topic."""
+        if len(fresh.partitions) > self.partitions_of(fresh.name):
+            self.on_growth()
         for cursor in self._of(fresh.name):
             number = cursor.partition.partition
             if number < len(fresh.partitions) and fresh.partitions[number].log_id == cursor.log_id:

@@ -107,7 +107,7 @@ class Membership:
         self._cluster = cluster
         self._config = config
         self._start = start
-        self._keeps_positions = keeps_positions
+        self.keeps_positions = keeps_positions
         self._in_transactions = in_transactions
         self._timeout = timeout
         self._reading = reading
@@ -148,7 +148,7 @@ class Membership:
         """Become a member. Raises `MemberInUse`, `Throttled`, `RequestTimeout`."""
         self._session.join()
         self._tasks.start(self._follow())
-        if self._keeps_positions:
+        if self.keeps_positions:
             self._tasks.start(self.commits.commit_now_and_then())
         if not await is_set_within(self._joined, deadline - self._cluster.now()):
             problem = self._session.problem or self._problem
@@ -412,7 +412,7 @@ class Membership:
             starts[partition] = offset_in(offsets, start, offsets.last_stable_offset)
             if starts[partition] > offsets.high_watermark:
                 self.positions.sought[partition] = starts[partition]
-            if start == Offset.LATEST and self._keeps_positions:
+            if start == Offset.LATEST and self.keeps_positions:
                 skipped[partition.topic] += starts[partition] - offsets.log_start
         for topic, count in (+skipped).items():
             self._on_skipped(topic, count)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import aclosing
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -11,6 +12,7 @@ from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import OffsetOutOfRange, RequestTimeout
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.wire.growth import end_of
 from aegis_cluster.wire.protocol import Isolation
 
 if TYPE_CHECKING:
@@ -46,13 +48,38 @@ async def scan(
     take: Callable[[Fetcher, float], Awaitable[tuple[TopicPartition, list[T]] | None]],
     isolation: Isolation = Isolation.COMMITTED,
 ) -> AsyncGenerator[ScanChunk[T]]:
-    """Yield the chunks of these ranges, in order within each partition.
+    """Yield the chunks of these ranges, in order within each partition, and for each key.
 
     deadline: the deadline of the next chunk.
     take: `Fetcher.next_batches` or `Fetcher.next_stored`.
 
     Raises `RequestTimeout`, `TopicNotFound`, `CorruptRecord`.
     """
+    for part in by_generation(info, ranges):
+        async with aclosing(_scan(cluster, info, part, deadline, take, isolation)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+
+
+def by_generation(info: TopicInfo, ranges: Ranges) -> Iterator[Ranges]:
+    """Split ranges at the boundaries of their topic, oldest first."""
+    for boundary in info.growth.boundaries:
+        ends = {
+            n: max(rest.start, min(rest.stop, end_of(boundary, n))) for n, rest in ranges.items()
+        }
+        yield {number: range(rest.start, ends[number]) for number, rest in ranges.items()}
+        ranges = {number: range(ends[number], rest.stop) for number, rest in ranges.items()}
+    yield ranges
+
+
+async def _scan(
+    cluster: ClusterClient,
+    info: TopicInfo,
+    ranges: Ranges,
+    deadline: Callable[[], float],
+    take: Callable[[Fetcher, float], Awaitable[tuple[TopicPartition, list[T]] | None]],
+    isolation: Isolation,
+) -> AsyncGenerator[ScanChunk[T]]:
     left = {TopicPartition(info.name, number): rest for number, rest in ranges.items() if rest}
     fetcher = Fetcher(cluster, required=[info.name], isolation=isolation)
     try:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypedDict
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import (
+    BOOLEAN,
     Options,
     duration,
     integer,
@@ -100,6 +101,8 @@ class SubscribeConfig(Options):
         filter fails. `"stop"` raises its error at each read; `"skip"` logs it and goes on;
         `"dead_letter"` also sends it to the topic `dead_letter`, by default `<group>.dead`, or
         without a group `<topic>.dead`.
+    ordered: in a topic that has got more partitions, finish the messages from before that first, so
+        that each key keeps its order. With False, no partition waits for another.
 
     Raises `ConfigError`.
     """
@@ -116,6 +119,7 @@ class SubscribeConfig(Options):
     member_id: str | None = option(text(GROUP_NAME_CHARS_MAX))
     on_error: str = option(one_of("stop", "skip", "dead_letter"), "stop")
     dead_letter: str | None = option(text(TOPIC_NAME_CHARS_MAX))
+    ordered: bool = option(BOOLEAN, True)
 
     if TYPE_CHECKING:  # the fields have the types that `Options` converts these to
 
@@ -131,12 +135,15 @@ class SubscribeConfig(Options):
             member_id: str | None = None,
             on_error: Literal["stop", "skip", "dead_letter"] = ...,
             dead_letter: str | None = None,
+            ordered: bool = True,
         ) -> None: ...
 
     def __post_init__(self) -> None:
         Options.__post_init__(self)
         if self.on_error is None:
             raise invalid_option("on_error", None, "'stop', 'skip' or 'dead_letter'")
+        if self.ordered is None:
+            raise invalid_option("ordered", None, BOOLEAN.allowed)
         if self.dead_letter is not None and self.on_error != "dead_letter":
             raise ConfigError(
                 "dead_letter only applies with on_error='dead_letter'.", key="dead_letter"
@@ -172,6 +179,7 @@ class SubscribeOptions(TypedDict, total=False):
     member_id: str | None
     on_error: Literal["stop", "skip", "dead_letter"]
     dead_letter: str | None
+    ordered: bool
 
 
 class ReadingOptions(SubscribeOptions, total=False):

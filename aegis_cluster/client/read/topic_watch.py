@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently, report_failure_of
+from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.late_start import topic_written_between
@@ -56,6 +57,7 @@ class TopicWatch:
         self._config = config
         self._timeout = timeout
         self._tasks = Tasks()
+        self._has_grown = asyncio.Event()
         self._follower = ChangeCursor()  # a cursor in the list of changed topics
         self._matched: set[str] = set()
         self._denied: set[str] = set()
@@ -73,7 +75,13 @@ class TopicWatch:
         starts = await map_concurrently(
             lambda info: self._positions_of(info, start, deadline), infos
         )
-        fetcher = Fetcher(cluster, required=self.names, isolation=self._config.sees)
+        fetcher = Fetcher(
+            cluster,
+            required=self.names,
+            isolation=self._config.sees,
+            keeps_order=self._config.ordered,
+        )
+        fetcher.on_growth = self._has_grown.set
         for info, positions in zip(infos, starts, strict=True):
             fetcher.add(info, positions, skip_before_ms=start.time_ms)
         return fetcher
@@ -148,7 +156,8 @@ class TopicWatch:
     async def _discover(self, fetcher: Fetcher | None) -> None:
         """Search for new topics and partitions, and read them from their beginning."""
         while True:
-            await asyncio.sleep(DISCOVER_S if self._patterns else GROWTH_S)
+            await is_set_within(self._has_grown, DISCOVER_S if self._patterns else GROWTH_S)
+            self._has_grown.clear()
             try:
                 await self._discover_topics(fetcher)
             except AegisError:

@@ -7,8 +7,16 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta
 
-from aegis_cluster.limits import SHARDS_PER_NODE_MAX
-from aegis_cluster.wire.messages.base import EmptyReply, Log, Message, Number, Request, Text
+from aegis_cluster.limits import SHARDS_PER_NODE_MAX, TOPIC_PARTITIONS_MAX
+from aegis_cluster.wire.messages.base import (
+    EmptyReply,
+    Log,
+    Message,
+    Number,
+    Request,
+    Results,
+    Text,
+)
 from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.protocol import Api
 
@@ -117,6 +125,28 @@ class AskCompacted(Request[Compacted]):
     clean_to: Number
 
 
+class Fenced(Message):
+    """The result of `FencePartitions` for one partition.
+
+    end: an offset after its fence.
+    """
+
+    code: Number
+    log_start: Number
+    end: Number
+
+
+class FencePartitions(Request[Results]):
+    """Have the leaders of these logs refuse keyed batches until an attempt to grow has ended.
+
+    attempt: 0 only asks whether they could.
+    """
+
+    api = Api.FENCE_PARTITIONS
+    attempt: Number
+    logs: Annotated[list[Log], Meta(min_length=1, max_length=TOPIC_PARTITIONS_MAX)]
+
+
 class ShardState(Request[EmptyReply]):
     """A sign of life from a shard's loop, with the state of its disk.
 
@@ -135,6 +165,7 @@ class ShardState(Request[EmptyReply]):
 RELAYED: Final = frozenset(
     {
         Api.WRITE_MARKERS,
+        Api.FENCE_PARTITIONS,
         Api.VERIFY_TRANSACTION,
         Api.TRANSACTION_OWNER,
         Api.LATER_SHIP,  # appends a batch to another log, without duplicates

@@ -453,6 +453,7 @@ class FetchResult(Message):
     aborted: producer, first and last offset of aborted records, which readers of committed records
         skip. The list is complete up to `aborted_to`; frames from there on have to be fetched
         again. None: it is complete.
+    fence: the partition's; see `wire.growth`.
     """
 
     code: Number
@@ -461,6 +462,7 @@ class FetchResult(Message):
     last_stable_offset: Number = 0
     aborted: tuple[tuple[Number, Number, Number], ...] = ()
     aborted_to: Number | None = None
+    fence: Number = 0
 
 
 class FetchItem(Message):
@@ -524,11 +526,15 @@ class Fetch(Request[Fetched]):
 
 
 class Batch(Message):
-    """The partition for a batch. The batch itself is the raw part of the same position."""
+    """The partition for a batch. The batch itself is the raw part of the same position.
+
+    hashed_by: the number of partitions among which its keys chose this one; 0 if they did not.
+    """
 
     log_id: Log
     topic: Text = ""
     partition: Number = 0
+    hashed_by: Number = 0
 
 
 class WriteSequence(Message):
