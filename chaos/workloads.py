@@ -14,6 +14,7 @@ from aegis_cluster.testing import simulation
 from aegis_cluster.testing.load.workloads import WORKLOADS as OF_CLIENTS
 from aegis_cluster.testing.report import Report
 from chaos import (
+    added_partitions,
     delayed_messages,
     event_order,
     growth,
@@ -96,6 +97,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "tasks": Row(30, tasks.run_seed),
     "operated_tasks": Row(20, partial(tasks.run_seed, workload="operated tasks")),
     "purges": Row(10, purges.run_seed),
+    "added_partitions": Row(20, added_partitions.run_seed),
     "single_tries": Row(10, partial(workers.run_seed, workload="single tries")),
     "schedules": Row(3, reporting(schedules.problems_of)),
     "event_order": Row(15, event_order.run_seed),
