@@ -219,26 +219,7 @@ class MySQLReader:
         except LostLog as lost:
             self._start_over(str(lost), progress)
         else:
-            self._resume_tables(progress)
-
-    def _resume_tables(self, progress: CaptureProgress) -> None:
-        """Find the tables that have to be read again because of what an earlier connector did."""
-        scope = self._scope
-        schema = self._schema
-        notes = progress.notes
-        before = scope.with_choice(notes.databases, TableChoice.from_stored(progress.wanted))
-        if (before.databases, progress.wanted) != (scope.databases, scope.choice.stored()):
-            notes.catalogue = 0
-        schema.begin(notes)
-        rebuilt = schema.pending.rebuilt
-        captured = schema.captured
-        rebuilt += captured if ALL_TABLES in notes.stale else scope.wanted(notes.stale)
-        rebuilt += sorted(captured.keys() - before.wanted(captured))
-        # Release 0.1 or 0.2 has stored this progress, and has captured some tables wrongly.
-        if progress.is_old:
-            for name, why in wrong_tables(self._address.database, schema).items():
-                log.warning("The table %s is read again once: %s.", name, why)
-                rebuilt.append(name)
+            _resume_tables(self._scope, self._schema, self._address.database, progress)
 
     def _begin_now(self, number: int) -> None:
         """Begin with a snapshot of all tables, and with the end of the log.
@@ -633,3 +614,21 @@ class MySQLReader:
         self._close_log()
         while self._connections:
             drop(self._connections.pop())
+
+
+def _resume_tables(scope: Scope, schema: Schema, database: str, progress: CaptureProgress) -> None:
+    """Find the tables that have to be read again because of what an earlier connector did."""
+    notes = progress.notes
+    before = scope.with_choice(notes.databases, TableChoice.from_stored(progress.wanted))
+    if (before.databases, progress.wanted) != (scope.databases, scope.choice.stored()):
+        notes.catalogue = 0
+    schema.begin(notes)
+    rebuilt = schema.pending.rebuilt
+    captured = schema.captured
+    rebuilt += captured if ALL_TABLES in notes.stale else scope.wanted(notes.stale)
+    rebuilt += sorted(captured.keys() - before.wanted(captured))
+    # Release 0.1 or 0.2 has stored this progress, and has captured some tables wrongly.
+    if progress.is_old:
+        for name, why in wrong_tables(database, schema).items():
+            log.warning("The table %s is read again once: %s.", name, why)
+            rebuilt.append(name)

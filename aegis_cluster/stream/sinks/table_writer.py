@@ -104,7 +104,7 @@ class TableWriter:
     async def write(self, steps: Sequence[WriteTableStep], confirm: Confirm) -> bool:
         """Write all pages that the database lacks, in one transaction. Returns whether it had lost
         some. Raises `SourceUnavailable`, `ProcessingFailed`, and the errors of `confirm`."""
-        write = _Write(self, steps)
+        write = _TableWrite(self, steps)
         try:
             await write.run(confirm)
         except (SourceError, Misuse) as error:
@@ -126,7 +126,7 @@ class TableWriter:
         self.target.close()
 
 
-class _Write:
+class _TableWrite:
     """One call of `TableWriter.write`, with what its failed transactions have found out."""
 
     def __init__(self, writer: TableWriter, steps: Sequence[WriteTableStep]) -> None:

@@ -44,7 +44,7 @@ FROM pg_constraint WHERE conrelid = to_regclass({PLACEHOLDER}) AND contype IN ('
 
 
 class SinkTarget(Target):
-    """What a table sink needs beyond a `Target`. The defaults suit a database without types."""
+    """A target whose tables a sink can alter. The defaults suit a database without types."""
 
     defers_constraints = False
     """Whether `SET CONSTRAINTS` can move a check from the commit to the row that fails it."""

@@ -12,7 +12,7 @@ from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.stream import MaterializedView, Sum, TableSink, changes
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.table_sinks import Databases
-from aegis_cluster.stream.sinks.table_writer import _Write
+from aegis_cluster.stream.sinks.table_writer import _TableWrite
 from aegis_cluster.stream.views import input_log, relations, view_set
 from aegis_cluster.stream.views.results import ResultStep
 from aegis_cluster.stream.views.sources import SharedTable
@@ -147,8 +147,8 @@ def test_new_and_lost_tables_are_each_written_once(shop, monkeypatch):
         written.append(step.sink.table)
         apply(self, step, *page)
 
-    apply = _Write._apply
-    monkeypatch.setattr(_Write, "_apply", counted_apply)
+    apply = _TableWrite._apply
+    monkeypatch.setattr(_TableWrite, "_apply", counted_apply)
     report = shop.directory / "report.db"
     capture(shop)
     for total in (11, 12):
