@@ -84,6 +84,7 @@ from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import RowChange
+    from aegis_cluster.cdc.mysql.scope import Scope
     from aegis_cluster.cdc.mysql.tokens import Name
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
