@@ -33,7 +33,7 @@ def read_while_segments_go(line: int, patch: pytest.MonkeyPatch) -> int:
     scheduler = Scheduler()
     interruptions = ThreadPreemption(scheduler, random.Random(1), share=1.0)
     patch.setattr("aegis_cluster.testing.simulator.threads.int", lambda _: line, raising=False)
-    node: Any = SimpleNamespace(disk=disk, guarded=lambda _, call, *rest: call(*rest))
+    node: Any = SimpleNamespace(disk=disk, run_catching_crash=lambda _, call, *rest: call(*rest))
     process: Any = SimpleNamespace(node=node, number=0, up=True, boot=1, holds_lock=False)
     process.paused = False
 

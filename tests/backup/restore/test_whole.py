@@ -41,7 +41,15 @@ from tests.security.acl.cluster import allow
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
 
-ABOUT_NODES = {"index", "nodes", "holds", "leads", "widths", "changed_topics", "changed_logs"}
+ABOUT_NODES = {
+    "index",
+    "nodes",
+    "replica_counts",
+    "leads",
+    "widths",
+    "changed_topics",
+    "changed_logs",
+}
 """Of the metadata. Every other field is compared, also one that is added in the future."""
 
 

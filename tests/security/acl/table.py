@@ -27,13 +27,13 @@ class Case(NamedTuple):
     name: str
     request: Any
     needs: tuple[Permission, ...] = ()
-    alternatives: tuple[Permission, ...] = ()
+    instead: tuple[Permission, ...] = ()
     is_for_users: bool = True
     or_last: Permission | None = None
 
     def substitutes(self, missing):
         is_last = self.or_last is not None and missing == self.needs[-1]
-        return (*self.alternatives, *[self.or_last] * is_last)
+        return (*self.instead, *[self.or_last] * is_last)
 
 
 class Row(NamedTuple):
@@ -54,7 +54,7 @@ def rows(case):
         yield Row("the exact right", [_rule(wanted) for wanted in case.needs], True)
     if case.or_last is not None:
         yield Row(f"{case.or_last}", [*map(_rule, (*case.needs[:-1], case.or_last))], True)
-    for other in case.alternatives:
+    for other in case.instead:
         yield Row(f"only {other}", [_rule(other)], True)
 
 
