@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
+from aegis_cluster.cluster import growth
 from aegis_cluster.cluster.internal_logs import size_for
 from aegis_cluster.cluster.leader_epochs import base_after
 from aegis_cluster.cluster.metadata import (
@@ -63,6 +64,7 @@ from aegis_cluster.wire.topic_rules import (
 if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import NodeId
+    from aegis_cluster.wire.growth import Boundary
 
 DEFAULT_REPLICATION: Final = 3
 
@@ -113,6 +115,7 @@ def create_topic(
     token: str = "",
     initial_size: int = 0,
     down: Container[NodeId] = (),
+    boundaries: Sequence[Boundary] = (),
 ) -> CreateTopic:
     """Choose logs and replicas for a new topic. `None` means the default. The token is the client's
     idempotency key.
@@ -121,6 +124,7 @@ def create_topic(
         before they register; a topic created during the first start would otherwise keep too few
         replicas.
     down: nodes that cannot be reached now, or whose disk is full.
+    boundaries: those of the topic that this one is to be a copy of.
 
     Raises `InvalidTopic`, `TopicExists`, `NotEnoughReplicas`, `NotReady`.
     """
@@ -148,7 +152,10 @@ def create_topic(
     if token and versions.supports_feature(versions.RANDOM_TOPIC_IDS, release):
         random_id = _random_id(token, infos[0].log_id)
     # `epoch_base` is added to Raft terms to make Kafka's leader epochs.
-    return CreateTopic(TopicInfo(name, settings, infos, token, random_id, table.epoch_base))
+    if boundaries and not versions.supports_feature(versions.GROWTH, release):
+        raise versions.not_finalized("Copies of topics that have grown", release)
+    grown = growth.restored(boundaries, count)
+    return CreateTopic(TopicInfo(name, settings, infos, token, random_id, table.epoch_base, grown))
 
 
 def _random_id(token: str, log_id: int) -> bytes:

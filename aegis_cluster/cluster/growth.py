@@ -63,6 +63,14 @@ def cancel(table: MetadataTable, seen: TopicInfo) -> ChangeGrowth:
     return ChangeGrowth(seen.name, _unchanged(table, seen).growth._replace(target=0))
 
 
+def restored(boundaries: Sequence[Boundary], partitions: int) -> Growth:
+    """Return the growth of a topic that is created as a copy. Raises `InvalidTopic`."""
+    counts = [0, *map(len, boundaries), partitions]
+    if counts != sorted(set(counts)) or sum(counts[:-1]) > BOUNDARY_OFFSETS_MAX:
+        raise InvalidTopic(f"These boundaries do not fit a topic of {partitions} partitions.")
+    return Growth(len(boundaries), 0, tuple(boundaries))
+
+
 def _unchanged(table: MetadataTable, seen: TopicInfo) -> TopicInfo:
     info = table.topics.get(seen.name)
     if info is None or (info.identity, info.growth) != (seen.identity, seen.growth):
@@ -71,9 +79,11 @@ def _unchanged(table: MetadataTable, seen: TopicInfo) -> TopicInfo:
 
 
 def _with_records(boundaries: Sequence[Boundary], log_starts: Sequence[int]) -> list[Boundary]:
-    """Return the boundaries before which a partition still has offsets."""
+    """Return the boundaries before which a partition still has offsets, and the first one: it
+    shows how many partitions the topic began with."""
     return [
         boundary
         for boundary in boundaries
-        if any(start < end_of(boundary, number) for number, start in enumerate(log_starts))
+        if boundary is boundaries[0]
+        or any(start < end_of(boundary, number) for number, start in enumerate(log_starts))
     ]

@@ -6,8 +6,6 @@ were hashed by the same number of partitions. Reading one generation after the o
 of each key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -23,7 +21,8 @@ class Growth(NamedTuple):
 
     attempts: how often the topic has begun to grow. The old partitions store this as their *fence*.
     target: the number of partitions that the last attempt aims at; 0 once it has ended.
-    boundaries: oldest first, without those that retention had passed at a later growth.
+    boundaries: oldest first. Those that retention has passed are dropped at the next growth,
+        except for the first.
     """
 
     attempts: Number = 0

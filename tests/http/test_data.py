@@ -13,6 +13,7 @@ from aegis_cluster import TopicConfig
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.http.data import engines, following, publishing, streams
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT
+from aegis_cluster.wire.partitioner import partition_for
 from tests.http.users import Visitor, visit
 from tests.planted import assert_found, replacing
 
@@ -160,6 +161,24 @@ def test_an_unknown_outcome_has_its_own_status_and_the_repeat_settles_it():
         assert await statuses() == [200, 200]
         assert await stored(client) == 2
         assert (await client(f"GET {STREAMS}/a")).json["version"] == 1
+
+    open_door(test)
+
+
+@pytest.mark.simulation
+def test_a_request_is_stored_once_although_its_topic_has_grown_before_its_repeat():
+    async def test(site, client):
+        body = [{"key": key, "payload": 1} for key in "abcdefgh"] + [{"payload": 1}]
+        first = await client(f"POST {MESSAGES}", body, idempotency_key="first")
+        await site.engine.alter_topic("t", partitions=3)
+        second = await client(f"POST {MESSAGES}", body, idempotency_key="second")
+        await site.engine.alter_topic("t", partitions=8)
+        for key, answer in (("first", first), ("second", second)):
+            assert (await client(f"POST {MESSAGES}", body, idempotency_key=key)).json == answer.json
+        assert (await client(f"POST {MESSAGES}", body)).status == 200
+        stored = await site.engine.history("t", 100)
+        assert len(stored) == 3 * len(body)
+        assert all(m.partition == partition_for(m.key.encode(), 8) for m in stored[18:] if m.key)
 
     open_door(test)
 

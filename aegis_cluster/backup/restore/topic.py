@@ -175,9 +175,16 @@ class TopicRestore:
         settings = settings_to_fields(replace(source.settings, kind=TopicSettings().kind))
         # An idempotency key, by which a repeated restore recognises its topic.
         token = f"backup {self._saved.backup.name} {source.identity}"
+        count = len(source.partitions)
         try:
             index = await cluster.request_creation(
-                self._name, len(source.partitions), replicas, settings, deadline, token
+                self._name,
+                count,
+                replicas,
+                settings,
+                deadline,
+                token,
+                boundaries=source.growth.boundaries,
             )
         except TopicExists as error:
             raise TopicExists(

@@ -56,6 +56,7 @@ from aegis_cluster.wire.kafka_configs import (
     SEGMENT_SIZE,
     at_most,
 )
+from aegis_cluster.wire.moved_keys import MovedKeys
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -397,6 +398,13 @@ class Compaction:
     ) -> CompactionJob:
         self._count += 1
         scavenges = not settings.compacts
+        topic = self._env.topic_of(partition.log_id)
+        knows_growth = topic is not None and topic.growth.knows_outcome(
+            partition.state.fence.newest
+        )
+        moved_keys = None
+        if topic is not None and topic.growth.boundaries:
+            moved_keys = MovedKeys(topic.growth, partition.name.partition, len(topic.partitions))
         return CompactionJob(
             log_id=partition.log_id,
             directory=partition.log.directory,
@@ -405,7 +413,8 @@ class Compaction:
             below=partition.last_stable_offset,
             aborted=partition.state.producers.aborted,
             clean_to=RecordOffset(0) if scavenges else self._state(partition).clean_to,
-            tombstones_to=settled.expired_to,
+            tombstones_to=settled.expired_to if knows_growth else RecordOffset(0),
+            moved_keys=moved_keys,
             records_max=max(COMPACTION_MEMORY_BYTES, self._usable_space(partition))
             // 2
             // BYTES_OF_A_RECORD,

@@ -196,12 +196,14 @@ class MetadataRequests:
     # ---- topics
 
     def _create_topic(self, exchange: Exchange, request: messages.CreateTopic) -> None:
-        name, partitions, replicas, fields, token = request
+        name, partitions, replicas, fields, token, *_ = request
         settings = settings_from_fields(fields)
         initial_size = len(self._env.context.initial_members)
         down = self._env.unreachable_or_full_nodes()
         self._require_files(name, partitions or 1, replicas)
         self._allow_folders(name, 0, partitions or 1)
+        if request.boundaries:
+            self._allow(versions.GROWTH)
 
         def decide(table: MetadataTable) -> CreateTopic | None:
             existing = table.topics.get(name)
@@ -217,6 +219,7 @@ class MetadataRequests:
                 token=token,
                 initial_size=initial_size,
                 down=down,
+                boundaries=request.boundaries or (),
             )
 
         self._controller.submit(decide, reply_with_log_index(exchange))

@@ -101,6 +101,7 @@ async def consume(
         start=start if partition is None else Offset.LATEST,
         group_id=group,
         ack_mode=AckMode.MANUAL if group else None,
+        ordered=partition is None,
     )
     payloads = None
     if decode or is_filtered:

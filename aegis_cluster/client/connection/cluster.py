@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import re
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -71,6 +72,7 @@ if TYPE_CHECKING:
     from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.growth import Boundary
     from aegis_cluster.wire.messages.base import Message, Request
     from aegis_cluster.wire.messages.records import Metadata as MetadataReply
     from aegis_cluster.wire.messages.users import User
@@ -97,6 +99,8 @@ FIRST_PARTITIONS_MAX: Final = 1_000
 for those that it uses."""
 NODES_S: Final = 10.0
 """Seconds after which even an idle client asks for the nodes, because all that it knows may go."""
+
+log = logging.getLogger(__name__)
 
 
 class ClusterClient:
@@ -595,13 +599,16 @@ class ClusterClient:
         deadline: float,
         token: str = "",
         role: Role = USER,
+        boundaries: tuple[Boundary, ...] = (),
     ) -> int:
         """Have the controller create a topic. Returns the index of the change.
 
         A token lets the controller recognise retries of this call, or of the caller's if given.
         """
         token = token or f"{role.name}:{uuid.uuid4().hex}"
-        request = CreateTopic(name, partitions, replicas, list(settings), token)
+        request = CreateTopic(
+            name, partitions, replicas, list(settings), token, boundaries or UNSET
+        )
         return (await self.ask_controller(request, deadline)).index
 
     async def alter_topic(
@@ -619,6 +626,12 @@ class ClusterClient:
         request = AlterTopic(name, partitions, dict(changes), last)
         done = await self.ask_controller(request, deadline)
         await self.await_metadata([name], deadline, done.index)
+        if partitions and not versions.supports_feature(versions.GROWTH, self.metadata.release):
+            log.warning(
+                "Until `aegis cluster finalize`, more partitions do not keep the order of keys:"
+                " readers of %s may get a key's new messages before its older ones.",
+                name,
+            )
         await self.await_propagation(done.index, deadline)
 
     async def await_propagation(self, index: int, deadline: float, release: int = 0) -> None:

@@ -49,15 +49,20 @@ class TopicFollower(ABC):
             self._positions = {}
             self.reset()
         self.removed = sum(end.log_start for end in ends.values())
-        for partition, end in ends.items():
-            first = max(self._positions.get(partition, 0), end.log_start)
-            if not (new := range(first, end.high_watermark if waits else end.last_stable_offset)):
-                continue
-            chunks = scan(cluster, info, {partition: new}, lambda: deadline, Fetcher.next_batches)
-            async with aclosing(chunks):
-                async for _, offsets, batches in chunks:
-                    for record in (record for batch in batches for record in batch.records()):
-                        if record.offset in offsets:
-                            self.apply(partition, record)
-                    self._positions[partition] = offsets.stop
-                    await asyncio.sleep(0)  # a long topic must not block the event loop
+        new = {
+            partition: range(
+                max(self._positions.get(partition, 0), end.log_start),
+                end.high_watermark if waits else end.last_stable_offset,
+            )
+            for partition, end in ends.items()
+        }
+        if not any(new.values()):
+            return
+        chunks = scan(cluster, info, new, lambda: deadline, Fetcher.next_batches)
+        async with aclosing(chunks):
+            async for partition, offsets, batches in chunks:
+                for record in (record for batch in batches for record in batch.records()):
+                    if record.offset in offsets:
+                        self.apply(partition, record)
+                self._positions[partition] = offsets.stop
+                await asyncio.sleep(0)  # a long topic must not block the event loop

@@ -93,7 +93,13 @@ async def last_messages(
         }
         for partition in ranges.keys() - back.keys():
             stored += [(partition, record) for record in got[partition][-count:]]
-    stored.sort(key=lambda row: (row[1].timestamp_ms, row[0], row[1].offset))
+
+    def order(row: tuple[int, Record]) -> tuple[int, ...]:
+        partition, record = row
+        generation = info.growth.generation_of(partition, record.offset)
+        return record.timestamp_ms, generation, partition, record.offset
+
+    stored.sort(key=order)
     for partition, record in stored[-count:]:
         yield await _message(topic, partition, record, typed, deadline)
 

@@ -41,8 +41,8 @@ async def transact(
     """Take over a transactional id, and write to some of these partitions of a topic. After an
     error the transaction is aborted, at once or by its timeout.
 
-    settle: adds the change of the subscription, and returns the
-    rows with their partitions.
+    settle: adds the change of the subscription, and returns the rows with their partitions. A row
+        with a key goes to the partition that the key has by then.
     """
     cluster = calls.cluster
     name = transactional_id(calls, token)
@@ -52,9 +52,14 @@ async def transact(
     joined = {TopicPartition(info.name, partition) for partition in partitions}
     joined.add(await calls.home(deadline))  # the partition with the subscription's state
     await transaction_calls.join(cluster, name, identity, joined, deadline)
+
+    async def join(used: list[TopicPartition]) -> None:
+        if others := set(used) - joined:  # the topic has grown
+            await transaction_calls.join(cluster, name, identity, others, deadline)
+
     try:
         rows = await settle(identity)
-        await _write(calls, InTransaction(name, *identity, _joined, {}), info, rows, deadline)
+        await _write(calls, InTransaction(name, *identity, join, {}), info, rows, deadline)
     except AegisError:
         with suppress(AegisError):  # otherwise the next writer or the timeout ends it
             until = cluster.now() + ABORT_S
@@ -67,10 +72,6 @@ async def transact(
         raise TransactionAborted(f"The transaction {name} was aborted: {outcome.reason}")
 
 
-async def _joined(partitions: list[TopicPartition]) -> None:
-    """Do nothing, because all partitions are registered already."""
-
-
 async def _write(
     calls: SubscriptionCalls,
     txn: InTransaction,
@@ -81,9 +82,10 @@ async def _write(
     accumulator = Accumulator(calls.cluster, ProducerOptions(), txn=txn)
     try:
         await accumulator.sender.start(deadline)
+        routed = [(partition if row[1] is None else None, row) for partition, row in rows]
         stored = {
             (await accumulator.add(info, partition, row, deadline))[0]: None
-            for partition, row in rows
+            for partition, row in routed
         }
         accumulator.close_batches()
         await asyncio.gather(*(batch.waiter(0) for batch in stored))

@@ -5,8 +5,6 @@ epoch. Each request is then the first batch of its epoch in every partition, so 
 repeat, and no gateway has to remember anything.
 
 The rule it protects: a request is only called refused if none of its messages is stored.
-
-`call.turns.wait()` lets other requests run, and `request_access` gives a request's user.
 """
 
 from __future__ import annotations
@@ -16,10 +14,13 @@ import secrets
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics.concurrency.backoff import RetryDelays
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.leaders import ask_leader, same_topic
+from aegis_cluster.client.connection.retries import RETRY_BACKOFF
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.message_json import read_message, row_of
 from aegis_cluster.client.publish.columns import check_message, row_bytes
@@ -28,6 +29,7 @@ from aegis_cluster.client.resending import Partitions, apply_edits, has_views
 from aegis_cluster.errors import (
     AegisError,
     Misuse,
+    NotReady,
     OutcomeUnknown,
     OutOfOrderSequence,
     ProducerFenced,
@@ -101,36 +103,14 @@ class HttpPublisher:
         info = await call.topic()
         await call.turns.wait()
         with self._own_stamp() as gateway_stamp:
-            stamp = given or gateway_stamp
-            time_ms = now_ms()
-            rows = [_row(info, message, time_ms) for message in messages]
-            slots, batches = _batches(info, messages, rows, stamp)
-            cluster = call.engine.cluster
-            deadline = cluster.deadline_in(WRITE_S)
-
-            async def outcome_in(number: int) -> int | AegisError:
-                try:
-                    done = await _produce(cluster, info, number, batches[number], deadline)
-                    if done.is_repeat is True and call.key("Producer-Id"):
-                        sent = [(messages[slot], rows[slot]) for slot in slots[number]]
-                        await _check_repeat(call, info, number, done.offset, sent)
-                except AegisError as error:
-                    return error
-                return done.offset
-
-            outcomes = await map_concurrently(outcome_in, batches)
-        receipts: list[Receipt | None] = [None] * len(messages)
-        failures = []
-        for partition, outcome in zip(batches, outcomes, strict=True):
-            if isinstance(outcome, AegisError):
-                failures.append(problem_of(outcome, is_write=True))
-                continue
-            for count, slot in enumerate(slots[partition]):
-                receipts[slot] = Receipt(partition, outcome + count)
+            publication = _Publication(call, info, messages, given or gateway_stamp)
+            await publication.run(may_be_repeat=given is not None)
+        receipts = publication.receipts
+        failures = [problem_of(error, is_write=True) for error in publication.errors]
         if not failures:
             return [receipt for receipt in receipts if receipt is not None]
         problem = max(failures, key=lambda failure: failure.error_code == UNKNOWN)
-        if len(failures) < len(batches):
+        if any(receipt is not None for receipt in receipts):
             problem.error_code = UNKNOWN
             problem.error = "PartlyPublished"
             problem.receipts = receipts
@@ -186,31 +166,110 @@ async def _given_stamp(call: HttpCall) -> RequestSequence | None:
     return RequestSequence(repr((user, name)), number) if name else None
 
 
-def _batches(
-    info: TopicInfo, messages: list[NewMessage], rows: list[Row], stamp: RequestSequence
-) -> tuple[dict[int, list[int]], dict[int, bytes]]:
-    """By partition, the positions of its messages in the request, and their batch."""
-    count = len(info.partitions)
-    producer_id = stamp.producer_id
-    slots: defaultdict[int, list[int]] = defaultdict(list)
-    for slot, (message, (_, key, _, _)) in enumerate(zip(messages, rows, strict=True)):
-        partition = message.partition
-        if partition is None:  # the same one in every repeat
-            partition = (producer_id + stamp.number) if key is None else partition_for(key, count)
-            partition %= count
-        elif partition >= count:
-            raise Misuse(f"{info.name} has the partitions 0 to {count - 1}, not {partition}.")
-        slots[partition].append(slot)
-    return slots, {
-        partition: encode_batch(
-            [rows[slot] for slot in its_slots],
-            producer_id=producer_id,
+class _Publication:
+    """The messages of one request on their way into a topic.
+
+    If the topic has grown, a repeat may be stored by an earlier number of partitions. So each of
+    these is tried in turn, and a leader that lacks its batch refuses it.
+    """
+
+    def __init__(
+        self, call: HttpCall, info: TopicInfo, messages: list[NewMessage], stamp: RequestSequence
+    ) -> None:
+        self.receipts: list[Receipt | None] = [None] * len(messages)
+        self.errors: list[AegisError] = []
+        self._call = call
+        self._info = info
+        self._messages = messages
+        self._stamp = stamp
+        time_ms = now_ms()
+        self._rows = [_row(info, message, time_ms) for message in messages]
+        self._deadline = call.engine.cluster.deadline_in(WRITE_S)
+        count = len(info.partitions)
+        for message in messages:
+            if message.partition is not None and message.partition >= count:
+                raise Misuse(
+                    f"{info.name} has the partitions 0 to {count - 1}, not {message.partition}."
+                )
+
+    async def run(self, *, may_be_repeat: bool) -> None:
+        slots = list(range(len(self._rows)))
+        count = 0 if may_be_repeat else len(self._info.partitions) - 1
+        while slots:
+            try:
+                count = await self._count_after(count)
+            except AegisError as error:
+                self.errors.append(error)
+                return
+            slots = await self._store(slots, count)
+
+    def _counts(self) -> list[int]:
+        return [*map(len, self._info.growth.boundaries), len(self._info.partitions)]
+
+    async def _count_after(self, tried: int) -> int:
+        cluster = self._call.engine.cluster
+        pauses = RetryDelays(RETRY_BACKOFF, self._deadline)
+        while len(self._info.partitions) <= tried:
+            await cluster.catch_up([self._info.name], self._deadline)
+            self._info = await same_topic(cluster, self._info, self._deadline)()
+            if len(self._info.partitions) > tried:
+                break
+            if cluster.now() >= self._deadline:
+                raise NotReady(f"The new partitions of {self._info.name} are not known here yet.")
+            await pauses.wait()
+        return next(count for count in self._counts() if count > tried)
+
+    async def _store(self, slots: list[int], count: int) -> list[int]:
+        """Store messages as among this number of partitions. Returns those that need more."""
+        stamp = self._stamp
+        if count != self._counts()[0]:  # a partition may have a part of the request already
+            stamp = stamp._replace(name=f"{count} {stamp.name}")
+        by_partition: defaultdict[int, list[int]] = defaultdict(list)
+        keyless = (stamp.producer_id + stamp.number) % count  # the same one in every repeat
+        for slot in slots:
+            partition, key = self._messages[slot].partition, self._rows[slot][1]
+            if partition is None:
+                partition = keyless if key is None else partition_for(key, count)
+            by_partition[partition].append(slot)
+
+        async def is_settled(partition: int) -> bool:
+            return partition < count and await self._append(
+                stamp, partition, by_partition[partition], count
+            )
+
+        settled = await map_concurrently(is_settled, by_partition)
+        rest = (
+            its for its, is_done in zip(by_partition.values(), settled, strict=True) if not is_done
+        )
+        return sorted(chain.from_iterable(rest))
+
+    async def _append(
+        self, stamp: RequestSequence, partition: int, slots: list[int], count: int
+    ) -> bool:
+        """Store one batch, or note its error. Returns False if the topic has more partitions."""
+        call = self._call
+        batch = encode_batch(
+            [self._rows[slot] for slot in slots],
+            producer_id=stamp.producer_id,
             producer_epoch=stamp.number % EPOCHS,
             base_sequence=0,
-            compression=info.settings.compression,
+            compression=self._info.settings.compression,
         )
-        for partition, its_slots in slots.items()
-    }
+        try:
+            done = await _produce(
+                call.engine.cluster, self._info, partition, count, batch, self._deadline
+            )
+            if done is None:
+                return False
+            if done.is_repeat is True and call.key("Producer-Id"):
+                sent = [(self._messages[slot], self._rows[slot]) for slot in slots]
+                await _check_repeat(call, self._info, partition, done.offset, sent)
+        except AegisError as error:
+            self.errors.append(error)
+        else:
+            for offset, slot in enumerate(slots, done.offset):
+                self.receipts[slot] = Receipt(partition, offset)
+        return True
 
 
 def _row(info: TopicInfo, message: NewMessage, time_ms: int) -> Row:
@@ -220,14 +279,25 @@ def _row(info: TopicInfo, message: NewMessage, time_ms: int) -> Row:
 
 
 async def _produce(
-    cluster: ClusterClient, info: TopicInfo, partition: int, batch: bytes, deadline: float
-) -> Produced:
+    cluster: ClusterClient,
+    info: TopicInfo,
+    partition: int,
+    hashed_by: int,
+    batch: bytes,
+    deadline: float,
+) -> Produced | None:
+    """Append a batch. Returns None if it is not stored, because the topic has grown."""
     find = same_topic(cluster, info, deadline)
 
-    async def ask(leader: ShardAddress, log: LogId, until: float) -> Produced:
-        request = Produce([Batch(log, info.name, partition)])
+    async def ask(leader: ShardAddress, log: LogId, until: float) -> Produced | None:
+        request = Produce([Batch(log, info.name, partition, hashed_by)])
         reply = await cluster.ask(leader.endpoint, request, until, parts=[batch])
-        return read_result(Produced, reply.results[0])
+        try:
+            return read_result(Produced, reply.results[0])
+        except NotReady as error:
+            if "partitions" in error.details:
+                return None
+            raise
 
     try:
         return await ask_leader(

@@ -21,6 +21,7 @@ from aegis_cluster.storage.types import (  # noqa: TC001 - msgspec reads types
     RunRef,
     SegmentHeader,
 )
+from aegis_cluster.wire.moved_keys import MovedKeys  # noqa: TC001 - msgspec reads it
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
@@ -90,6 +91,8 @@ class CompactionJob:
     """Set for an event store, where only these events are removed."""
     shrink_settings: ShrinkSettings | None = None
     """The rules for gaps; None while the cluster may go back to a release that knows no gaps."""
+    moved_keys: MovedKeys | None = None
+    """Set for a topic that has grown. Their tombstones stay, or older values would come back."""
 
     @property
     def suffix(self) -> str:

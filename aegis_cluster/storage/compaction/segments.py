@@ -173,13 +173,20 @@ class _Compacting(CompactionRule):
         replaced = self.replaced.around(records[0].offset)
         kept = [r for r in records if r.offset not in replaced and not self._may_go(r)]
         for record in kept:
-            if record.value is None and record.key is not None:
+            if self._is_expiring_tombstone(record):
                 self.last_tombstone = record.offset
         return kept
 
     def _may_go(self, record: Record) -> bool:
-        is_tombstone = record.value is None and record.key is not None
-        return is_tombstone and record.offset < self.end and self._has_expired(record.offset)
+        if record.value is not None or record.offset >= self.end:
+            return False
+        return self._has_expired(record.offset) and self._is_expiring_tombstone(record)
+
+    def _is_expiring_tombstone(self, record: Record) -> bool:
+        if record.value is not None or record.key is None:
+            return False
+        moved = self.job.moved_keys
+        return moved is None or not moved.may_have_moved(record.key, record.offset)
 
     def _has_expired(self, offset: int) -> bool:
         """Whether a tombstone may go. The last record stays, so that readers reach the end."""

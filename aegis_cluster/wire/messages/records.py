@@ -17,6 +17,7 @@ from aegis_cluster.limits import (
     TOPIC_CHANGES_MAX,
 )
 from aegis_cluster.wire.fingerprint import TermSpan
+from aegis_cluster.wire.growth import Boundary
 from aegis_cluster.wire.messages.base import (
     IdempotencyToken,
     Log,
@@ -116,6 +117,7 @@ class CreateTopic(Request[MetadataChanged]):
     """Create a topic.
 
     settings: see `wire.descriptions`.
+    boundaries: those of a grown topic whose records it will get; see `wire.growth`.
     """
 
     api = Api.CREATE_TOPIC
@@ -124,6 +126,7 @@ class CreateTopic(Request[MetadataChanged]):
     replicas: Number | None
     settings: list[Any]
     token: IdempotencyToken
+    boundaries: tuple[Boundary, ...] | UnsetType = UNSET
 
 
 class AlterTopic(Request[MetadataChanged]):

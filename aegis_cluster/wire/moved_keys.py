@@ -1,0 +1,41 @@
+"""Finds the keys of a grown topic that may have older records in another partition."""
+
+import zlib
+from typing import Final, NamedTuple
+
+from aegis_cluster.wire.growth import Growth
+from aegis_cluster.wire.partitioner import key_hash
+
+
+def _fnv1a(key: bytes) -> int:
+    value = 0x811C9DC5
+    for byte in key:
+        value = (value ^ byte) * 0x01000193 & 0xFFFFFFFF
+    return 2**32 - value if value >= 2**31 else value
+
+
+_HASHES: Final = (key_hash, zlib.crc32, _fnv1a)
+"""The default partitioners: ours and Java's, librdkafka's, and Sarama's."""
+
+
+class MovedKeys(NamedTuple):
+    """The keys of one partition, of a topic with this number of partitions."""
+
+    growth: Growth
+    partition: int
+    partitions: int
+
+    def may_have_moved(self, key: bytes, offset: int) -> bool:
+        """Whether the key of the record at this offset may have been elsewhere before.
+
+        It has stayed if a usual partitioner explains its place, and each that does also puts it
+        here in all earlier generations.
+        """
+        boundaries = self.growth.boundaries
+        generation = self.growth.generation_of(self.partition, offset)
+        earlier = [len(boundary) for boundary in boundaries[:generation] if any(boundary)]
+        if not earlier:
+            return False
+        count = len(boundaries[generation]) if generation < len(boundaries) else self.partitions
+        hashes = [value for hashed in _HASHES if (value := hashed(key)) % count == self.partition]
+        return not hashes or any(value % n != self.partition for value in hashes for n in earlier)
