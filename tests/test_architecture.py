@@ -40,7 +40,7 @@ NODES = (
     "broker.environment", "broker.disk_rollback", "broker.majority", "broker.command_log",
     "broker.quotas.bookings",
     "broker.quotas.delays", "broker.records",
-    "broker.reconcile", "broker.metadata", "broker.groups", "broker.transactions.leaders",
+    "broker.reconcile", "broker.transactions.leaders", "broker.metadata", "broker.groups",
     "broker.subscriptions", "broker.feeds",
     "broker.index_file", "broker.events", "broker.transactions", "broker.delayed",
     "broker.subscriptions.tasks.requests",

@@ -47,7 +47,7 @@ class NodeInfo:
 
     incarnation: identifies its data directory.
     base_port: its first port; the ports of its shards follow from it.
-    shards: how many shards (broker processes) it runs; a log lives on shard `log_id % shards`.
+    shards: how many shards it runs; a log lives on shard `log_id % shards`.
     listeners: empty if it has no gateway for Kafka; None: it has not said, as before release 0.3.
     rack: empty if it has none.
     gateway_key: the public key of its gateways, which all nodes trust.

@@ -85,6 +85,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.COPY_SNAPSHOT: [1, 0, 0, False],
     Api.DISK_STATE: [True, 100, True],
     Api.RELAY: [1, 0, Api.LATER_SHIP.value, [1, 2, 1, 1]],
+    Api.FENCE_PARTITIONS: [0, [1]],
     Api.COMPACTED: [1, "incarnation-1", 5],
     Api.FINALIZE: ["a time with its zone"],
     Api.USER_SET: [["ann", [["SCRAM-SHA-256", bytes(16), 4_096, bytes(32), bytes(32)]]], False],

@@ -129,6 +129,7 @@ nav:
           - docs/internals/design/formats.md
           - docs/internals/design/bootstrap.md
           - docs/internals/design/groups.md
+          - docs/internals/design/growth.md
           - docs/internals/design/kafka.md
           - docs/internals/design/later.md
           - docs/internals/design/schedules.md

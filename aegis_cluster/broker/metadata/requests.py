@@ -7,8 +7,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.broker.growth.attempts import GrowthAttempts
 from aegis_cluster.broker.majority import not_caught_up
+from aegis_cluster.broker.metadata.growth import GrowthAttempts
 from aegis_cluster.broker.network.exchange import OwnExchange, ResultCollector, error_result
 from aegis_cluster.cluster import controller
 from aegis_cluster.cluster.metadata import GrantProducerIds

@@ -16,8 +16,8 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.topic_roles import NAMED
-from aegis_cluster.broker.growth.fencing import check_partition_count
 from aegis_cluster.broker.network.exchange import ResultCollector
+from aegis_cluster.broker.records.fencing import check_partition_count
 from aegis_cluster.broker.records.repeats import confirm_repeat
 from aegis_cluster.broker.records.write_order import KEPT_MS, OrderedWrite, WriteOrder
 from aegis_cluster.errors import (
@@ -78,7 +78,7 @@ class ProduceCall(ResultCollector):
         self.place: OrderedWrite | None = None
         self.take_later: TakeLater | None = None
         self.check_new: Callable[[int, Partition], None] | None = None
-        """Raises the refusal of a batch that is no repeat."""
+        """A further check of a batch that is no repeat."""
         self.size = sum(map(len, exchange.parts))
         self._exchange = exchange
         self._clients = clients

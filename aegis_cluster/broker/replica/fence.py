@@ -41,7 +41,7 @@ class GrowthFence:
         attempt = msgpack.unpackb(data).get(FENCE) if batch is None else None
         if attempt is not None:
             self.committed = attempt
-            self.newest = max(self.newest, attempt) if attempt else 0
+            self.newest = max(self.newest, attempt)
 
     def transaction_ended(self, header: FrameHeader, marker: Marker) -> None:
         return
@@ -52,9 +52,8 @@ class GrowthFence:
     def open_transactions(self) -> Iterable[tuple[ProducerId, int]]:
         return ()
 
-    def restored(self, restore: RestorePoint) -> bytes | None:
-        """Remove the fence: all nodes begin with the metadata of the backup."""
-        return bytes(msgpack.packb({FENCE: 0})) if self.committed else None
+    def restored(self, restore: RestorePoint) -> None:
+        return  # the metadata of a backup is from the same moment
 
     def slices(self) -> Iterator[list[Any]]:
         return iter([[self.committed]] if self.committed else [])

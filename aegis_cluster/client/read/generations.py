@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
@@ -20,7 +20,8 @@ from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.client.read.buffer import ReadBuffer
+    from aegis_cluster.client.read.fetcher import Fetcher
+    from aegis_cluster.client.read.membership import Membership
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.growth import Boundary
@@ -34,10 +35,20 @@ WARN_AFTER_S: Final = 30.0
 log = logging.getLogger(__name__)
 
 
+class GatedReader(Protocol):
+    """The part of a subscriber that its gate uses; see `ReadBuffer`."""
+
+    membership: Membership | None
+    paused: set[TopicPartition]
+
+    def reader(self) -> Fetcher: ...
+    def positions(self) -> dict[TopicPartition, int]: ...
+
+
 class GenerationGate:
     """Decides how far one subscriber may read in topics that have grown."""
 
-    def __init__(self, cluster: ClusterClient, buffer: ReadBuffer) -> None:
+    def __init__(self, cluster: ClusterClient, buffer: GatedReader) -> None:
         self._cluster = cluster
         self._buffer = buffer
         self._committed: dict[LogId, int] = {}

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.growth.fencing import fence_partitions
+from aegis_cluster.broker.records.fencing import fence_partitions
 from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.cluster import growth
 from aegis_cluster.errors import AegisError, NotLeader, NotReady

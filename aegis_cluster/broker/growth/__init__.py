@@ -1,1 +1,0 @@
-"""Adds partitions to a topic without losing the order of its keys; see design/growth.md."""
