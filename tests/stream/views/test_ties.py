@@ -42,3 +42,29 @@ def test_a_lost_or_a_wrong_row_is_reported_beside_a_tie(view, missing, extra):
 )
 def test_a_large_tie_needs_no_answer_that_equals_the_view(view, answers):
     assert unexplained(view, answers) == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("wanted", "reordered", "wrong"),
+    [
+        ("ann,bob", "bob,ann", "ann,bub"),
+        ("1,2", "2,1", "2,1,1"),
+        (
+            '[{"a": 1, "b": 2}, {"a": 3}]',
+            '[{"a": 3}, {"a": 1, "b": 2}]',
+            '[{"a": 1}, {"a": 3, "b": 2}]',
+        ),
+        (
+            '{"all": "x,y", "n": [12, 3]}',
+            '{"all": "y,x", "n": [3, 12]}',
+            '{"all": "x,y", "n": [1, 23]}',
+        ),
+    ],
+)
+def test_a_list_without_an_order_may_be_reordered_but_not_changed(wanted, reordered, wrong):
+    comparison = RowComparison(["VARCHAR", "VARCHAR"])
+    comparison.unordered = {0}
+    row = (wanted, wanted)
+    assert not comparison.difference([row], [(reordered, wanted)])
+    for other in ((wrong, wanted), (wanted, reordered), (None, wanted)):
+        assert comparison.difference([row], [other]) == ([row], [other])

@@ -7,6 +7,8 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, S
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
+from aegis_cluster.stream.views.syntax import Unsupported
+
 if TYPE_CHECKING:
     from aegis_cluster.cdc.verify.holds import SnapshotPosition
     from aegis_cluster.errors import AegisError
@@ -76,11 +78,13 @@ class Translation(NamedTuple):
     kinds: for the full name of each table, the columns that it reads, each with the type in which
         it wants the values; empty for their usual type.
     parsers: for the numbers of some results, what converts their values.
+    unordered: the numbers of the results with lists whose order the query leaves open.
     """
 
     query: str
     kinds: Mapping[str, Mapping[str, str]]
     parsers: Mapping[int, Callable[[Any], Any]] = {}
+    unordered: frozenset[int] = frozenset()
 
 
 class SourceAnswer(NamedTuple):
@@ -116,6 +120,14 @@ class SourceSession(ABC):
     def translate(self, query: str, inputs: Sequence[CapturedInput]) -> Translation:
         """Translate a query for DuckDB. Raises `Unsupported`, which names what is not on the
         allow-list."""
+
+    def unordered_results(self, query: str, tables: Sequence[str]) -> frozenset[int]:
+        """Return `Translation.unordered`; nothing for a query without a translation."""
+        inputs = [CapturedInput(table.name, table) for table in self.catalog(tables).tables]
+        try:
+            return self.translate(query, inputs).unordered
+        except (Unsupported, RecursionError):
+            return frozenset()
 
     @abstractmethod
     def definitions(self, names: Sequence[str]) -> list[ViewDefinition]:

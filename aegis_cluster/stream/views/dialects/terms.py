@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -33,6 +33,7 @@ class Term:
     is_column: it is a table's column itself.
     is_document: it is a text that a function of JSON has just built.
     has_subtype: the source may know it as a document or a truth value, which only JSON shows.
+    is_unordered: it has a list whose order the query leaves open.
     """
 
     sql: str
@@ -51,14 +52,19 @@ class Term:
     is_column: bool = False
     is_document: bool = False
     has_subtype: bool = False
+    is_unordered: bool = False
 
     def with_sql(self, sql: str) -> Term:
         """Return another expression of the same type."""
         return Term(
             sql, self.type, self.scale,
             length=self.length, members=self.members, collation=self.collation,
-            has_subtype=self.has_subtype,
+            has_subtype=self.has_subtype, is_unordered=self.is_unordered,
         )  # fmt: skip
+
+
+def unordered_among(terms: Sequence[Term]) -> frozenset[int]:
+    return frozenset(number for number, term in enumerate(terms) if term.is_unordered)
 
 
 def text_literal(text: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -59,6 +59,8 @@ class RowComparison:
 
     def __init__(self, kinds: Sequence[str]) -> None:
         self._kinds = kinds
+        self.unordered: Collection[int] = ()
+        """The columns in which the order of a list makes no difference."""
         self._tolerances = [_TOLERANCES.get(kind, 0.0) for kind in kinds]
 
     def rows_of(self, answer: SourceAnswer) -> list[TextRow]:
@@ -79,6 +81,20 @@ class RowComparison:
             return [*zip(*(_normalized(connection, *pair) for pair in pairs), strict=True)]
 
     def difference(self, wanted: Iterable[TextRow], found: Iterable[TextRow]) -> RowDifference:
+        difference = self._difference(wanted, found)
+        if not self.unordered:
+            return difference
+        sides = [[*map(self._without_order, rows)] for rows in difference]
+        left = self._difference(*sides)
+        return RowDifference(*map(_originals, difference, sides, left))
+
+    def _without_order(self, row: TextRow) -> TextRow:
+        return tuple(
+            text and _without_order(text) if number in self.unordered else text
+            for number, text in enumerate(row)
+        )
+
+    def _difference(self, wanted: Iterable[TextRow], found: Iterable[TextRow]) -> RowDifference:
         counts = Counter(wanted)
         counts.subtract(found)
         missing = sorted((+counts).elements(), key=self._order)
@@ -107,6 +123,34 @@ class RowComparison:
                 del candidates[number]
                 return True
         return False
+
+
+def _originals(
+    rows: Sequence[TextRow], forms: Sequence[TextRow], wanted: Sequence[TextRow]
+) -> list[TextRow]:
+    """Return one row for each wanted form."""
+    by_form: defaultdict[TextRow, list[TextRow]] = defaultdict(list)
+    for row, form in zip(rows, forms, strict=True):
+        by_form[form].append(row)
+    return [by_form[form].pop() for form in wanted]
+
+
+def _without_order(text: str) -> str:
+    """Return a text that stays the same if the items of its lists are reordered. Outside of JSON
+    nothing shows where an item ends, so only the characters count."""
+
+    def sorted_form(value: Any) -> str:
+        if isinstance(value, list):
+            return f"[{','.join(sorted(map(sorted_form, value)))}]"
+        if isinstance(value, tuple):
+            members = (f"{json.dumps(name)}:{sorted_form(item)}" for name, item in value)
+            return f"{{{','.join(sorted(members))}}}"
+        return json.dumps("".join(sorted(value))) if isinstance(value, str) else str(value)
+
+    if text.startswith(("[", "{")):
+        with suppress(ValueError, RecursionError):
+            return sorted_form(json.loads(text, object_pairs_hook=tuple, parse_float=Decimal))
+    return "".join(sorted(text))
 
 
 def _is_number(text: str | None) -> bool:

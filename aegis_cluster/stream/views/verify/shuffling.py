@@ -13,8 +13,11 @@ from aegis_cluster.stream.views.syntax import Unsupported
 from aegis_cluster.stream.views.verify.ties import BY_POSITION, LISTING
 
 
-def shuffled(query: str, connector: str) -> str:
-    """Return a query that breaks its ties by chance. Raises `Unsupported`."""
+def shuffled(query: str, connector: str, *, only_ordered_lists: bool = False) -> str:
+    """Return a query that breaks its ties by chance. Raises `Unsupported`.
+
+    only_ordered_lists: leave the aggregates without an ORDER BY as they are.
+    """
     # These functions get a prefix, so that sqlglot does not rewrite them.
     tree = parsed(query, connector, BY_POSITION | LISTING)
     function = "rand" if connector == MYSQL else "random"
@@ -41,8 +44,9 @@ def shuffled(query: str, connector: str) -> str:
             inner.set("order", extended(inner.args.get("order")))
         elif name in LISTING or isinstance(node, exp.GroupConcat):
             last = node.this if isinstance(node, exp.GroupConcat) else node.expressions[-1]
-            if not node.find(exp.Distinct) and not isinstance(node.parent, exp.Window):
-                is_ordered = isinstance(last, exp.Order)
+            is_ordered = isinstance(last, exp.Order)
+            is_fixed = node.find(exp.Distinct) or isinstance(node.parent, exp.Window)
+            if not is_fixed and (is_ordered or not only_ordered_lists):
                 last.replace(extended(last.copy() if is_ordered else None, last.copy()))
     return str(tree.sql(DIALECTS[connector]))
 

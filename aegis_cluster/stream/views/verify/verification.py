@@ -14,6 +14,7 @@ import asyncio
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
+from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
@@ -152,6 +153,13 @@ class _Database:
         except SourceError as error:
             return error
         return answer
+
+    async def unordered_results(self, view: CheckedView) -> frozenset[int]:
+        """Ask on another connection, since a translation ends the open transaction."""
+        async with AsyncExitStack() as opened:
+            other = _Database(self._address, opened)
+            numbers: frozenset[int] = await other.call("unordered_results", view.query, view.tables)
+        return numbers
 
     async def end(self) -> None:
         """Disconnect, which lets the writers of a SQLite file without a WAL go on."""
@@ -311,11 +319,15 @@ async def _against_source(
         lambda: comparison.difference(comparison.rows_of(answer), rows)
     )
     connector = source.kind.connector
+    if difference and (unordered := await source.unordered_results(view)):
+        comparison = copy(comparison)
+        comparison.unordered = unordered
+        difference = await in_thread_to_end(partial(comparison.difference, *difference))
     if difference and ties.may_have_ties(view.query, connector):
         from aegis_cluster.stream.views.verify.shuffling import shuffled  # it imports sqlglot
 
         try:
-            query = shuffled(view.query, connector)
+            query = shuffled(view.query, connector, only_ordered_lists=bool(comparison.unordered))
             answers = partial(_shuffled_rows, source, query, comparison)
             difference = await ties.beyond_ties(difference, comparison, answers)
         except (Unsupported, SourceError):

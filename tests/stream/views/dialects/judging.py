@@ -192,10 +192,16 @@ class FollowedView:
         if self._fed:
             self._fed.close()
 
-    def check(self, tables):
+    def _unordered(self):
+        with session_at(self._address) as session:
+            tables = [source.table for source in self.plan.view.sources]
+            return session.unordered_results(self._query, tables)
+
+    def check(self, tables, *, in_any_order=False):
         """Compare it after a commit. Returns False if a guard has failed.
 
         tables: the present rows of each by their ids.
+        in_any_order: the results with lists in an open order need only the same characters.
         """
         for side, source in enumerate(self.plan.view.sources):
             old = self._tables.get(source.table, {})
@@ -210,10 +216,16 @@ class FollowedView:
             return False
         rows, columns = answer_of(self._address, self._query)
 
+        unordered = self._unordered() if in_any_order else ()
+
         def plain(values):
-            return tuple(
+            forms = (
                 comparable(v, _declared(self._title, c), digits=11)
                 for v, c in zip(values, columns, strict=True)
+            )
+            return tuple(
+                "".join(sorted(str(form))) if at in unordered else form
+                for at, form in enumerate(forms)
             )
 
         self._shown = Counter() if is_whole else self._shown

@@ -10,7 +10,14 @@ import pytest
 
 from chaos.cdc.databases import run
 from tests.needs import needs_postgres
-from tests.stream.views.dialects.judging import MARIADB, MYSQL, feed_rows, followed, plan_of
+from tests.stream.views.dialects.judging import (
+    DATABASES,
+    MARIADB,
+    MYSQL,
+    feed_rows,
+    followed,
+    plan_of,
+)
 from tests.stream.views.dialects.values import literal
 
 pytestmark = pytest.mark.slow
@@ -70,6 +77,66 @@ ORDERED_SQLITE_VIEWS = [
     f" ORDER BY p.id) FILTER (WHERE p.id IS NOT NULL)) AS x {JOINED}",
     f"SELECT user_id, json_group_object(coalesce(name, '?'), note ORDER BY id) AS x {GROUPED}",
 ]
+DEPENDS_ON_ORDER = "the order of a list without ORDER BY"
+SORTED = "(SELECT id, name, price FROM posts ORDER BY user_id DESC, id DESC{}) t"
+UNORDERED_TEXTS = [
+    f"SELECT u.id, group_concat(p.id) AS x, count(*) AS n {JOINED}",
+    f"SELECT user_id, group_concat(DISTINCT id % 3) AS x {GROUPED}",
+    f"WITH l AS (SELECT user_id, group_concat(id) AS x {GROUPED})"
+    " SELECT u.id, coalesce(l.x, 'none') AS x FROM users u LEFT JOIN l ON l.user_id = u.id",
+    "SELECT group_concat(n) AS x FROM (SELECT id AS n FROM users UNION SELECT id FROM posts) t",
+    f"SELECT group_concat(n) AS x FROM (SELECT count(*) AS n {GROUPED}) t",
+    "SELECT id, (SELECT group_concat(p.id) FROM posts p WHERE p.user_id = u.id) AS x FROM users u",
+]
+UNORDERED_MYSQL = [
+    *UNORDERED_TEXTS,
+    f"SELECT user_id, json_arrayagg(json_object('id', id, 'note', note)) AS x {GROUPED}",
+    f"SELECT user_id, json_objectagg(id, note) AS x, group_concat(note) AS y {GROUPED}",
+]
+UNORDERED = {
+    "postgres": [
+        f"SELECT u.id, json_agg(p), array_agg(p.id), string_agg(p.note, '; ') {JOINED}",
+        f"SELECT u.id, coalesce(jsonb_agg(p.name) FILTER (WHERE p.id > 2), '[]') {JOINED}",
+        f"SELECT user_id, json_object_agg(id, note), array_to_json(array_agg(p)) {GROUPED}",
+        f"SELECT json_agg(t) FROM (SELECT user_id, json_agg(price) AS prices {GROUPED}) t",
+        "SELECT json_agg(n) FROM (SELECT id AS n FROM users UNION SELECT id FROM posts) t",
+        "SELECT json_agg(t), count(*) FROM (SELECT DISTINCT name FROM posts) t",
+        "SELECT u.id, json_agg(x) FROM users u LEFT JOIN (SELECT user_id, name FROM posts) x"
+        " ON x.user_id = u.id GROUP BY u.id",
+    ],
+    "mariadb": UNORDERED_MYSQL,
+    "mysql": UNORDERED_MYSQL,
+    "sqlite": [
+        *UNORDERED_TEXTS,
+        f"SELECT user_id, json_group_array(json_object('id', id, 'note', note)) AS x {GROUPED}",
+        f"SELECT user_id, json_group_object(coalesce(name, '?'), id) AS x {GROUPED}",
+    ],
+}
+IN_ORDER_OF_MYSQL = [
+    f"SELECT group_concat(id) AS x, json_arrayagg(name) AS y FROM {SORTED.format(' LIMIT 5')}",
+    f"SELECT group_concat(id) AS x FROM {SORTED.format('')}",
+    "SELECT json_arrayagg(note) AS x, json_objectagg(id, price) AS y FROM posts",
+    "SELECT group_concat(DISTINCT name) AS x FROM posts",
+]
+IN_ORDER = {
+    "postgres": [
+        f"SELECT json_agg(t), string_agg(name, ','), array_agg(id) FROM {SORTED.format('')}",
+        f"WITH s AS (SELECT * FROM {SORTED.format(' LIMIT 5')}) SELECT jsonb_agg(s) FROM s",
+        f"SELECT json_agg(t) FROM (SELECT user_id, count(*) {GROUPED} ORDER BY 2 DESC, 1) t",
+        "SELECT json_agg(t) FROM (SELECT DISTINCT price FROM posts ORDER BY price DESC) t",
+        "SELECT id, (SELECT json_agg(x) FROM (SELECT note FROM posts WHERE user_id = u.id"
+        " ORDER BY id DESC) x) FROM users u",
+    ],
+    "mariadb": IN_ORDER_OF_MYSQL,
+    "mysql": IN_ORDER_OF_MYSQL,
+    "sqlite": [
+        f"SELECT group_concat(id) AS x, json_group_array(name) AS y FROM {SORTED.format('')}",
+        f"WITH s AS (SELECT * FROM {SORTED.format(' LIMIT 5')}) SELECT group_concat(id) FROM s",
+        "SELECT group_concat(id) FROM (SELECT id FROM users UNION SELECT id FROM posts"
+        " ORDER BY 1 DESC)",
+        "SELECT json_group_array(note) FROM posts",
+    ],
+}
 
 
 def shop(new_database, kind):
@@ -101,7 +168,7 @@ def tables_of(address):
     return {name: feed_rows(address, name) for name in ("users", "posts")}
 
 
-def assert_incremental(address, queries):
+def assert_incremental(address, queries, **comparing):
     rng = Random(1)
     with ExitStack() as opened:
         views = {query: opened.enter_context(followed(address, query)) for query in queries}
@@ -109,7 +176,19 @@ def assert_incremental(address, queries):
         for count in (0, 30, 4, 4):
             run(address, "BEGIN", *changes(rng, count), "COMMIT")
             tables = tables_of(address)
-            assert [query for query, view in views.items() if not view.check(tables)] == []
+            assert [
+                query for query, view in views.items() if not view.check(tables, **comparing)
+            ] == []
+
+
+@pytest.mark.parametrize("kind", DATABASES)
+def test_lists_without_an_order_have_the_items_of_the_source(new_database, kind):
+    assert_incremental(shop(new_database, kind), UNORDERED[kind], in_any_order=True)
+
+
+@pytest.mark.parametrize("kind", DATABASES)
+def test_lists_keep_the_order_of_a_subquery_or_of_a_scan(new_database, kind):
+    assert_incremental(shop(new_database, kind), IN_ORDER[kind])
 
 
 def passes_its_guards(address, query):
@@ -126,8 +205,9 @@ def test_documents_of_postgres(new_database):
 def test_postgres_computes_what_only_it_can_know(new_database):
     address = shop(new_database, "postgres")
     for result, reason in {
-        "json_agg(name)": "json_agg() without ORDER BY",
-        "json_object_agg(id, name)": "json_object_agg() without ORDER BY",
+        "md5(string_agg(name, ''))": DEPENDS_ON_ORDER,
+        "(SELECT md5(x) FROM (SELECT string_agg(name, '') AS x FROM users) u)": DEPENDS_ON_ORDER,
+        "json_agg(name) OVER ()": "in a window",
         "jsonb_agg(DISTINCT to_jsonb(name))": "comparing values of the type jsonb",
         "array_agg(p ORDER BY id)": "an array of rows or documents",
     }.items():
@@ -136,6 +216,7 @@ def test_postgres_computes_what_only_it_can_know(new_database):
     assert passes_its_guards(address, "SELECT jsonb_object_agg(name, note) FROM users WHERE id < 3")
     for query in (
         "SELECT jsonb_object_agg(name, id) FROM users WHERE id < 3",
+        "SELECT json_object_agg(name, id) FROM users WHERE id < 3",
         "SELECT jsonb_object_agg(note, id) FROM users",
         "SELECT json_object_agg(note, id ORDER BY id) FROM users",
         "SELECT to_json(name) FROM users",
@@ -156,8 +237,7 @@ def test_mysql_computes_what_only_it_can_know(new_database, kind):
     address = shop(new_database, kind)
     run(address, "CREATE TABLE documents (id int PRIMARY KEY, body json)")
     for query, reason in {
-        "group_concat(name) FROM users": "group_concat() without ORDER BY",
-        "json_arrayagg(name) FROM users": "json_arrayagg() without ORDER BY",
+        "left(group_concat(name), 1) FROM users": DEPENDS_ON_ORDER,
         "group_concat(DISTINCT name ORDER BY id) FROM users": "in the order of another value",
         "json_array(x) FROM (SELECT id > 1 AS x FROM users) u": "a truth value or a document",
         "json_array(coalesce(price, 0)) FROM posts": "a computed decimal",
@@ -179,7 +259,7 @@ def test_documents_and_lists_of_sqlite(new_database):
     has_orders = sqlite3.sqlite_version_info >= (3, 44)
     assert_incremental(address, OBJECTS + ORDERED_SQLITE_VIEWS * has_orders)
     for query, reason in {
-        "group_concat(name) FROM users": "group_concat() without ORDER BY",
+        "substr(group_concat(name), 1, 1) FROM users": DEPENDS_ON_ORDER,
         "json_array(x) FROM (SELECT json_array(id) AS x FROM users)": "or a subquery",
     }.items():
         assert plan_of(address, f"SELECT {query}").way.endswith(reason)

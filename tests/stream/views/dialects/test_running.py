@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
@@ -624,3 +625,28 @@ def test_a_mistake_is_refused_at_once(shop, query, options, words):
     with pytest.raises(ConfigError, match=words):
         app.sql(query, name="v", **{"dialect": "source", "source": shop, **options})
     assert len(answer_of(shop, "SELECT * FROM orders")[0]) == 3
+
+
+@pytest.mark.parametrize("kind", DATABASES)
+def test_a_list_without_an_order_is_verified_by_its_items(new_database, kind, tmp_path):
+    listing = {"postgres": "json_agg", "sqlite": "json_group_array"}.get(kind, "json_arrayagg")
+    run(
+        source := new_database(kind),
+        "CREATE TABLE tags (id integer PRIMARY KEY, name varchar(9))",
+        "CREATE INDEX by_name ON tags (name)",
+        "INSERT INTO tags VALUES (3, 'ab'), (2, 'cd'), (1, 'ef')",
+        f"CREATE VIEW listed AS SELECT {listing}(name) AS names FROM tags WHERE name > 'a'",
+    )
+
+    async def work():
+        async with running(tmp_path, source, {"names": "SELECT * FROM listed"}) as views:
+            ((names,),) = await views.rows("names")
+            assert re.findall(r"\w+", str(names)) == ["ef", "cd", "ab"]
+            ((scanned,),) = answer_of(source, "SELECT * FROM listed")[0]
+            assert re.findall(r"\w+", str(scanned)) == ["ab", "cd", "ef"]
+            assert (await views.verify("names")).verdict == "equal"
+            assert not await views.is_computed("names")
+            fewer = f"SELECT {listing}(name) AS names FROM tags WHERE id > 1"
+            assert (await views.verify("names", fewer)).verdict == "differs"
+
+    asyncio.run(work())

@@ -74,7 +74,8 @@ class MySQLDocuments:
         for term in call.order:
             # Some versions sort a null as a zero here.
             is_known = f"{term.key} IS NOT NULL OR {item} IS NULL"
-            terms.append(f"aegis_guard({term.key}, {is_known}, 'a null in an order') {term.how}")
+            guarded = f"aegis_guard({term.key}, {is_known}, 'a null in an order')"
+            terms.append(f"{guarded if call.has_own_order else term.key} {term.how}")
         items = f"list({item} ORDER BY {', '.join(terms)}) FILTER (WHERE {item} IS NOT NULL)"
         if call.distinct_key:
             is_alone = f"count(DISTINCT {item}) = count(DISTINCT {call.distinct_key})"
@@ -95,8 +96,23 @@ class MySQLDocuments:
         return Term(text, "text", collation=collation)
 
     def aggregated_array(self, call: Listing) -> Term:
-        """Translate `json_arrayagg`, which has an order only in MariaDB."""
         if call.distinct_key:
             raise Unsupported("json_arrayagg() with DISTINCT")
         item = json_text.or_null(self._value(call.values[0]))
+        if not self._is_mariadb:
+            return self._document(f"'[' || {self._joined(call, item, ', ')} || ']'")
         return self._document(self._uncut(f"'[' || {self._joined(call, item, ',')} || ']'"))
+
+    def aggregated_object(self, call: Listing) -> Term:
+        key, value = call.values
+        text = written(key, "a key of JSON")
+        name = json_text.string(text)
+        item = json_text.or_null(self._value(value))
+        if not self._is_mariadb:
+            members = f"list([{name}, {item}] ORDER BY {json_text.binary_order(name)})"
+            return self._document(f"aegis_sorted_object({members}, false)")
+        # Versions differ in whether they escape a key, and in what a null does.
+        is_plain = f"""coalesce({name} = '"' || {text} || '"', false)"""
+        name = f"aegis_guard({name}, {is_plain}, 'a key of JSON that is null or needs escapes')"
+        members = self._joined(call, f"({name} || ':' || {item})", ", ")
+        return self._document(self._uncut(f"'{{' || {members} || '}}'"))

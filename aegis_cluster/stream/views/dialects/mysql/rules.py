@@ -141,6 +141,7 @@ class MySQLRules(DialectRules):
     """
 
     connector = MYSQL
+    sorts_subqueries = False
     rank_type = "unsigned"
 
     def __init__(self, ask: Callable[[str], list[Any]], *, is_mariadb: bool = False) -> None:
@@ -184,6 +185,7 @@ class MySQLRules(DialectRules):
         self.listings = {
             "group_concat": self._group_concat,
             "json_arrayagg": self._documents.aggregated_array,
+            "json_objectagg": self._documents.aggregated_object,
         }
 
     # ---- what the server has to say

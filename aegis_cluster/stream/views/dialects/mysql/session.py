@@ -35,7 +35,7 @@ from aegis_cluster.stream.views.dialects.session import (
     ViewOutline,
     unchanged,
 )
-from aegis_cluster.stream.views.dialects.terms import DIGITS_MAX, Term
+from aegis_cluster.stream.views.dialects.terms import DIGITS_MAX, Term, unordered_among
 from aegis_cluster.stream.views.files import definitions_in
 from aegis_cluster.stream.views.lexemes import lexemes_in
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
@@ -242,7 +242,8 @@ class MySQLSession(SourceSession):
         select = translation.select(whole)
         if len(select.terms) != len(columns):
             raise Unsupported("an invisible column")
-        return Translation(select.sql([*map(_result, select.terms, columns)]), translation.kinds)
+        sql = select.sql([*map(_result, select.terms, columns)])
+        return Translation(sql, translation.kinds, unordered=unordered_among(select.terms))
 
     # ---- answering
 

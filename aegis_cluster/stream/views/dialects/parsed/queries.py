@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -13,13 +13,19 @@ from sqlglot import exp
 
 from aegis_cluster.schemas.catalog import MYSQL
 from aegis_cluster.stream.views.dialects.parsed.expressions import CAST, CHOICES, ParsedExpressions
-from aegis_cluster.stream.views.dialects.parsed.rules import Listing, SortTerm
+from aegis_cluster.stream.views.dialects.parsed.rules import Listing
 from aegis_cluster.stream.views.dialects.parsed.trees import (
     FUNCTION_PREFIX,
     bare,
     parsed,
     require_only,
     words_for,
+)
+from aegis_cluster.stream.views.dialects.row_order import (
+    RowOrder,
+    SortTerm,
+    UnorderedLists,
+    order_sql,
 )
 from aegis_cluster.stream.views.dialects.terms import Term, text_literal
 from aegis_cluster.stream.views.lexemes import lexemes_in
@@ -34,6 +40,12 @@ _CLAUSES: Final = (
     "limit", "offset",
 )  # fmt: skip
 _RANKS: Final = ("row_number", "rank", "dense_rank")
+_IGNORING_ORDER: Final = {
+    "column", "subquery", "paren", "filter", "case", "is", "not", "dpipe", *CHOICES,
+    "concat", "concat_ws", "lower", "upper", "length", "char_length", "count", "json_array",
+    "json_object",
+}  # fmt: skip
+"""The keys of nodes and the functions that may get a list without an order, as other lists may."""
 
 
 class ParsedSelect(NamedTuple):
@@ -41,16 +53,19 @@ class ParsedSelect(NamedTuple):
 
     names: those of its results in lower case; empty for an expression without one.
     rest: the SQL after them.
+    order: that of its rows, if it was asked for.
     """
 
     names: Sequence[str]
     terms: Sequence[Term]
     rest: str
+    order: RowOrder = RowOrder()
 
     def sql(self, columns: Sequence[str] | None = None) -> str:
         """Return it with these results, or with all of them as `c0`, `c1`, …."""
         if columns is None:
             columns = [f"{term.sql} AS c{at}" for at, term in enumerate(self.terms)]
+            columns += self.order.columns()
         return f"SELECT {', '.join(columns)}{self.rest}"
 
 
@@ -59,11 +74,19 @@ class _FromItem(NamedTuple):
 
     columns: the name of each in lower case, and what translates it.
     key: the columns of its primary key.
+    order: that of a subquery's rows.
     """
 
     alias: str
     columns: Sequence[tuple[str, Callable[[], Term]]]
     key: Sequence[str] = ()
+    order: RowOrder | None = None
+
+    def row_order(self) -> RowOrder:
+        if self.order is not None:
+            return self.order
+        reads = [self.find(name)[0] for name in self.key] or [read for _, read in self.columns]
+        return RowOrder(tie_breakers=[read().sql for read in reads])
 
     def find(self, name: str) -> list[Callable[[], Term]]:
         return [read for known, read in self.columns if known == name]
@@ -123,8 +146,9 @@ class ParsedQuery(ParsedExpressions):
         super().__init__(translation.rules)
         self._translation = translation
         self.outer = outer
-        self.named: dict[str, ParsedSelect] = {**outer.named} if outer else {}
-        """The queries of WITH. All readers of one get the same text, which is computed once."""
+        self.named: dict[str, Callable[[bool], ParsedSelect]] = {**outer.named} if outer else {}
+        """What translates each query of WITH, with its order or without. All readers of one get
+        the same text, which is computed once."""
         self.aliases: Mapping[str, Any] = {}
         self._items: list[_FromItem] = []
         self._merged: set[str] = set()
@@ -134,6 +158,9 @@ class ParsedQuery(ParsedExpressions):
         self._grouping: list[str] = []
         self._is_in_aggregate = False
         self._sees_aliases = False
+        self._needs_order = False
+        """Whether anything reads the order of the rows of FROM."""
+        self._unordered = UnorderedLists()
         self._readers |= {
             "column": self._column, "filter": self._aggregate, "window": self._window,
             "subquery": self._scalar, "exists": self._exists,
@@ -142,19 +169,20 @@ class ParsedQuery(ParsedExpressions):
     def _below(self, node: Any) -> ParsedSelect:
         return ParsedQuery(self._translation, self).select(node)
 
-    def select(self, node: Any) -> ParsedSelect:
+    def select(self, node: Any, *, with_order: bool = False) -> ParsedSelect:
         node = bare(node)
         if not isinstance(node, exp.Select | exp.Union):
             raise Unsupported(words_for(node))
         if definitions := node.args.get("with_"):
             self._define(definitions)
         if isinstance(node, exp.Union):
-            return self._union(node)
+            return self._union(node, with_order=with_order)
         require_only(node, *_CLAUSES)
         if not node.args.get("distinct"):
-            return self._plain(node, has_ending=True)
+            return self._plain(node, has_ending=True, with_order=with_order)
         require_only(node.args["distinct"])
-        return self._over(node, self._plain(node, has_ending=False), is_distinct=True)
+        select = self._plain(node, has_ending=False, with_order=False)
+        return self._over(node, select, is_distinct=True, with_order=with_order)
 
     def _define(self, definitions: Any) -> None:
         require_only(definitions, "expressions")
@@ -165,15 +193,27 @@ class ParsedQuery(ParsedExpressions):
             if (later - inner) & {table.name.lower() for table in cte.this.find_all(exp.Table)}:
                 raise Unsupported("a WITH query that names itself or a later one")
             later.discard(cte.alias.lower())
-            self.named[cte.alias.lower()] = _renamed(self._below(cte.this), cte)
+            translate = cache(partial(self._in_from, cte, {**self.named}))
+            self.named[cte.alias.lower()] = translate
 
-    def _plain(self, node: Any, *, has_ending: bool) -> ParsedSelect:
+    def _in_from(
+        self, node: Any, named: Mapping[str, Callable[[bool], ParsedSelect]], with_order: bool
+    ) -> ParsedSelect:
+        """Translate a subquery of FROM or WITH. It sees the levels around this one, but not its
+        neighbours."""
+        level = ParsedQuery(self._translation, self.outer)
+        level.named = {**named}
+        return _renamed(level.select(node.this, with_order=with_order), node)
+
+    def _plain(self, node: Any, *, has_ending: bool, with_order: bool) -> ParsedSelect:
+        is_grouped = node.args.get("group") or node.args.get("having") or self._has_aggregate(node)
+        self._needs_order = (with_order and not is_grouped) or self._lists_without_order(node)
         self.aliases = {each.alias.lower(): each.this for each in node.expressions if each.alias}
         rest = self._from(node)
         if where := node.args.get("where"):
             rest += f" WHERE {self.condition(where.this)}"
         results = [each for result in node.expressions for each in self._expanded(result)]
-        if node.args.get("group") or node.args.get("having") or self._has_aggregate(node):
+        if is_grouped:
             self._group(node, [expression for _, expression in results])
         terms = [self.value(expression) for _, expression in results]
         select = ParsedSelect([name for name, _ in results], terms, "")
@@ -181,9 +221,27 @@ class ParsedQuery(ParsedExpressions):
         having = node.args.get("having")
         ending = f" HAVING {self.condition(having.this)}" if having else ""
         ending += self._ending(node, select, self.value) if has_ending else ""
+        if with_order:
+            written = self._written_order(node, select, self.value)
+            ties = RowOrder(tie_breakers=[*self._grouping]) if is_grouped else self._row_order()
+            select = select._replace(order=written.then(ties))
         if self._grouping:  # the expressions have added those that depend on a primary key
             rest += f" GROUP BY {', '.join(dict.fromkeys(self._grouping))}"
         return select._replace(rest=rest + ending)
+
+    def _lists_without_order(self, select: Any) -> bool:
+        return any(
+            _name_of(call) in self._rules.listings
+            and call.parent_select is select
+            and not isinstance(call.expressions[-1], exp.Order)
+            for call in select.find_all(exp.Anonymous)
+        )
+
+    def _row_order(self) -> RowOrder:
+        order = RowOrder()
+        for item in self._items:
+            order = order.then(item.row_order())
+        return order
 
     def _expanded(self, result: Any) -> list[tuple[str, Any]]:
         if not result.is_star or isinstance(result, exp.Subquery):
@@ -216,14 +274,13 @@ class ParsedQuery(ParsedExpressions):
                 raise Unsupported("a join with a name")
             return self._joined(self._item(node.this), node.args.get("joins"), first)
         if isinstance(node, exp.Subquery):
-            # It sees the levels around this one, but not its neighbours.
-            level = ParsedQuery(self._translation, self.outer)
-            level.named = {**self.named}
-            sql, item = self._derived(_renamed(level.select(node.this), node), node.alias)
+            select = self._in_from(node, self.named, self._needs_order)
+            sql, item = self._derived(select, node.alias)
         elif not (isinstance(node, exp.Table) and isinstance(node.this, exp.Identifier)):
             raise Unsupported("a function in FROM")
         elif not node.db and node.name.lower() in self.named:
-            sql, item = self._derived(self.named[node.name.lower()], node.alias_or_name)
+            select = self.named[node.name.lower()](self._needs_order)
+            sql, item = self._derived(select, node.alias_or_name)
         else:
             sql, item = self._translation.table(node)
         self._items.append(item)
@@ -236,7 +293,8 @@ class ParsedQuery(ParsedExpressions):
             (column or f"#{at}", partial(self._rules.as_outer_column, term))
             for at, (column, term) in enumerate(zip(select.names, terms, strict=True))
         ]
-        return f"({select.sql()}) AS {alias}", _FromItem(name.lower() or f"#{alias}", columns)
+        item = _FromItem(name.lower() or f"#{alias}", columns, order=select.order.outside(alias))
+        return f"({select.sql()}) AS {alias}", item
 
     def _joined(self, write: Callable[[], str], joins: Any, first: int) -> Callable[[], str]:
         """Add joins to the items from a number on."""
@@ -312,12 +370,7 @@ class ParsedQuery(ParsedExpressions):
     # ---- groups
 
     def _is_aggregate(self, node: Any) -> bool:
-        name = (
-            node.name.lower().removeprefix(FUNCTION_PREFIX)
-            if isinstance(node, exp.Anonymous)
-            else ""
-        )
-        return self._rules.is_aggregate(name)
+        return self._rules.is_aggregate(_name_of(node))
 
     def _has_aggregate(self, select: Any) -> bool:
         for node in filter(self._is_aggregate, select.find_all(exp.Anonymous)):
@@ -353,6 +406,13 @@ class ParsedQuery(ParsedExpressions):
         self._keys = keys
 
     def term(self, node: Any) -> Term:
+        def ignores_order() -> bool:
+            name = _name_of(node) or node.key
+            return name in _IGNORING_ORDER or name in self._rules.listings
+
+        return self._unordered.follow(partial(self._term, node), ignores_order)
+
+    def _term(self, node: Any) -> Term:
         keys = self._keys
         if keys is None or not self._is_of_one_row(node):
             return self._translated(node)
@@ -396,7 +456,8 @@ class ParsedQuery(ParsedExpressions):
             raise Unsupported(words_for(node))
         name = node.name.lower().removeprefix(FUNCTION_PREFIX)
         if name in self._rules.listings and not ending:
-            return self._rules.listings[name](self._listing(name, node, condition))
+            call = self._listing(name, node, condition)
+            return replace(self._rules.listings[name](call), is_unordered=not call.has_own_order)
         if name in self._rules.listings:
             raise Unsupported(f"{name}() in a window")
         ending = f" FILTER (WHERE {condition})" * bool(condition) + ending
@@ -419,12 +480,13 @@ class ParsedQuery(ParsedExpressions):
         )
 
     def _listing(self, name: str, node: Any, condition: str) -> Listing:
-        *arguments, ordered = node.expressions
-        if not isinstance(ordered, exp.Order):
-            has_limit = isinstance(ordered, exp.Limit)
-            raise Unsupported(f"{name}() {'with LIMIT' if has_limit else 'without ORDER BY'}")
-        is_distinct = isinstance(ordered.this, exp.Distinct)
-        arguments += ordered.this.expressions if is_distinct else [ordered.this]
+        *arguments, ending = node.expressions
+        if isinstance(ending, exp.Limit):
+            raise Unsupported(f"{name}() with LIMIT")
+        has_own_order = isinstance(ending, exp.Order)
+        last = ending.this if has_own_order else ending
+        is_distinct = isinstance(last, exp.Distinct)
+        arguments += last.expressions if is_distinct else [last]
         if isinstance(arguments[0], exp.Concat):  # sqlglot's form for several values
             arguments = arguments[0].expressions
         values = [*map(self.value, arguments)]
@@ -437,12 +499,20 @@ class ParsedQuery(ParsedExpressions):
                 raise Unsupported(f"{name}() with DISTINCT, in the order of another value")
             return term
 
-        order = self._sort_terms(ordered, sorted_by)
+        if has_own_order:
+            order = self._sort_terms(ending, sorted_by)
+        elif not is_distinct:
+            order = self._row_order().terms or [SortTerm("NULL")]
+        elif len(values) > 1 or self._row_order().written:
+            raise Unsupported(f"{name}() with DISTINCT, in the order of another value")
+        else:
+            order = [SortTerm(self._rules.order_key(values[0]), "ASC NULLS FIRST")]
         key = self._rules.equality_key(values[0]) if is_distinct else ""
         separator = node.meta.get("separator")
         if separator and not (isinstance(separator, exp.Literal) and separator.is_string):
             raise Unsupported("a separator that is no text")
-        return Listing(values, order, key, condition, separator.name if separator else None)
+        text = separator.name if separator else None
+        return Listing(values, order, key, condition, text, has_own_order)
 
     def _window(self, node: Any) -> Term:
         require_only(node, "this", "partition_by", "order", "over")
@@ -459,7 +529,10 @@ class ParsedQuery(ParsedExpressions):
 
     # ---- DISTINCT, UNION, ORDER BY and LIMIT
 
-    def _union(self, node: Any) -> ParsedSelect:
+    def _union(self, node: Any, *, with_order: bool) -> ParsedSelect:
+        parts = (part for side in (node.this, node.expression) for part in side.find_all(exp.Query))
+        if with_order and any(part.args.get("order") for part in parts):
+            raise Unsupported("a list without ORDER BY over sorted parts of a UNION")
         require_only(node, "this", "expression", "distinct", "with_", "order", "limit", "offset")
         sides = [self._below(side) for side in (node.this, node.expression)]
         rows = [
@@ -474,11 +547,14 @@ class ParsedQuery(ParsedExpressions):
         terms = [model.with_sql(f"{alias}.c{at}") for at, model in enumerate(models)]
         rest = f" FROM (({') UNION ALL ('.join(parts)})) AS {alias}"
         select = ParsedSelect(sides[0].names, terms, rest)
-        return self._over(node, select, is_distinct=bool(node.args.get("distinct")))
+        is_distinct = bool(node.args.get("distinct"))
+        return self._over(node, select, is_distinct=is_distinct, with_order=with_order)
 
-    def _over(self, node: Any, select: ParsedSelect, *, is_distinct: bool) -> ParsedSelect:
+    def _over(
+        self, node: Any, select: ParsedSelect, *, is_distinct: bool, with_order: bool
+    ) -> ParsedSelect:
         """Return a query over the results of another, with a node's ORDER BY and LIMIT."""
-        if not is_distinct and not node.args.get("limit"):
+        if not (is_distinct or with_order or node.args.get("limit")):
             return select
         sql, item = self._derived(select, "")
         terms = [read() for _, read in item.columns]
@@ -497,25 +573,13 @@ class ParsedQuery(ParsedExpressions):
             return terms[written.index(expression)]
 
         select = ParsedSelect(select.names, terms, rest)
+        if with_order:
+            ties = RowOrder(tie_breakers=[term.sql for term in terms])
+            select = select._replace(order=self._written_order(node, select, result).then(ties))
         return select._replace(rest=rest + self._ending(node, select, result))
 
     def _ending(self, node: Any, select: ParsedSelect, other: Callable[[Any], Term]) -> str:
-        """Return ORDER BY and LIMIT.
-
-        other: translates what is no name or number of a result.
-        """
-
-        def sorted_by(expression: Any) -> Term:
-            if isinstance(expression, exp.Literal) and expression.is_int:
-                return select.terms[int(expression.name) - 1]
-            name = expression.name.lower()
-            if isinstance(expression, exp.Column) and not expression.table and name in select.names:
-                if select.names.count(name) > 1:
-                    raise Unsupported(f"ORDER BY {name}, which several results are called")
-                return select.terms[select.names.index(name)]
-            if not expression.find(exp.Column, exp.Star):
-                raise Unsupported("ORDER BY a constant")
-            return other(expression)
+        """Return ORDER BY and LIMIT; see `_sorted_by`."""
 
         limits = ""
         for word in ("limit", "offset"):
@@ -526,13 +590,20 @@ class ParsedQuery(ParsedExpressions):
                 limits += f" {word.upper()} {part.expression.name}"
         if limits and not node.args.get("order"):
             raise Unsupported("LIMIT without ORDER BY")
-        return limits and self._order(node, sorted_by) + limits
+        return limits and self._order(node, partial(_sorted_by, select, other)) + limits
+
+    def _written_order(
+        self, node: Any, select: ParsedSelect, other: Callable[[Any], Term]
+    ) -> RowOrder:
+        order = node.args.get("order")
+        if not order or not (self._rules.sorts_subqueries or node.args.get("limit")):
+            return RowOrder()
+        return RowOrder(self._sort_terms(order, partial(_sorted_by, select, other)))
 
     def _order(self, node: Any, translate: Callable[[Any], Term]) -> str:
         if not node.args.get("order"):
             return ""
-        terms = self._sort_terms(node.args["order"], translate)
-        return f" ORDER BY {', '.join(map(' '.join, terms))}"
+        return f" ORDER BY {order_sql(self._sort_terms(node.args['order'], translate))}"
 
     def _sort_terms(self, order: Any, translate: Callable[[Any], Term]) -> list[SortTerm]:
         terms = []
@@ -567,6 +638,28 @@ class ParsedQuery(ParsedExpressions):
         select, result = self._only_result(query)
         left, right = self._rules.compared(value, result, is_ordered=False)
         return f"({left} IN ({select.sql([right])}))"
+
+
+def _sorted_by(select: ParsedSelect, other: Callable[[Any], Term], expression: Any) -> Term:
+    """Translate a term of ORDER BY.
+
+    other: translates what is no name or number of a result.
+    """
+    if isinstance(expression, exp.Literal) and expression.is_int:
+        return select.terms[int(expression.name) - 1]
+    name = expression.name.lower()
+    if isinstance(expression, exp.Column) and not expression.table and name in select.names:
+        if select.names.count(name) > 1:
+            raise Unsupported(f"ORDER BY {name}, which several results are called")
+        return select.terms[select.names.index(name)]
+    if not expression.find(exp.Column, exp.Star):
+        raise Unsupported("ORDER BY a constant")
+    return other(expression)
+
+
+def _name_of(node: Any) -> str:
+    """Return the name of a called function; empty for other nodes."""
+    return str(node.name.lower().removeprefix(FUNCTION_PREFIX)) if isinstance(node, exp.Anonymous) else ""
 
 
 def _renamed(select: ParsedSelect, node: Any) -> ParsedSelect:

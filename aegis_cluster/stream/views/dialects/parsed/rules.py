@@ -12,20 +12,11 @@ from aegis_cluster.stream.views.syntax import Unsupported
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import CatalogTable, Column
+    from aegis_cluster.stream.views.dialects.row_order import SortTerm
 
 NULL: Final = Term("NULL", "null", is_null=True)
 Over = Callable[[str, str], str]
 """Gets the name of DuckDB's aggregate and its argument, and returns SQL for its call."""
-
-
-class SortTerm(NamedTuple):
-    """A term of ORDER BY in SQL.
-
-    how: its direction, and the place of nulls.
-    """
-
-    key: str
-    how: str
 
 
 class Listing(NamedTuple):
@@ -34,6 +25,7 @@ class Listing(NamedTuple):
     distinct_key: with DISTINCT, SQL for the `equality_key` of its value, by which it is sorted.
     condition: that of its FILTER, or empty.
     separator: what follows SEPARATOR.
+    has_own_order: whether `order` is written in the call.
     """
 
     values: Sequence[Term]
@@ -41,6 +33,7 @@ class Listing(NamedTuple):
     distinct_key: str
     condition: str
     separator: str | None
+    has_own_order: bool
 
 
 class DialectRules(ABC):
@@ -50,10 +43,12 @@ class DialectRules(ABC):
 
     operators: by the keys of sqlglot's nodes; functions, aggregates, listings: by their names.
     rank_type: that of `rank()` and `row_number()`.
+    sorts_subqueries: whether the ORDER BY of a subquery without LIMIT has an effect.
     """
 
     connector: ClassVar[str]
     rank_type = "int"
+    sorts_subqueries = True
     operators: Mapping[str, Callable[..., Term]]
     functions: Mapping[str, Callable[..., Term]]
     aggregates: Mapping[str, Callable[[Term, Over], Term]]
@@ -100,7 +95,9 @@ class DialectRules(ABC):
     def unify_types(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
         """Return a model for a value that is one of these, and their SQL in one type of DuckDB."""
         model, values = self._in_one_type(terms)
-        return replace(model, has_subtype=any(term.has_subtype for term in terms)), values
+        has_subtype = any(term.has_subtype for term in terms)
+        is_unordered = any(term.is_unordered for term in terms)
+        return replace(model, has_subtype=has_subtype, is_unordered=is_unordered), values
 
     @abstractmethod
     def _in_one_type(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:

@@ -64,6 +64,7 @@ class AggregateCall(NamedTuple):
     order: the terms of the ORDER BY within its parentheses, or within its window.
     condition: that of its FILTER.
     window: what follows OVER.
+    row_order: the terms that stand in for a missing `order`.
     """
 
     call: RuleCall
@@ -71,6 +72,7 @@ class AggregateCall(NamedTuple):
     order: str = ""
     condition: str = ""
     window: str = ""
+    row_order: str = ""
 
     @property
     def value(self) -> Term:
@@ -78,9 +80,10 @@ class AggregateCall(NamedTuple):
 
     def over(self, function: str, *arguments: str, is_ordered: bool = False) -> str:
         """Return SQL for a function of DuckDB over the same rows."""
-        if is_ordered and not self.order:
+        terms = self.order or self.row_order
+        if is_ordered and not terms:
             raise Unsupported(f"{self.call.title.partition('(')[0]}() without ORDER BY")
-        order = f" ORDER BY {self.order}" * (is_ordered and not self.window)
+        order = f" ORDER BY {terms}" * (is_ordered and not self.window)
         sql = f"{function}({'DISTINCT ' * self.is_distinct}{', '.join(arguments)}{order})"
         sql += f" FILTER (WHERE {self.condition})" * bool(self.condition)
         return sql + f" OVER {self.window}" * bool(self.window)
@@ -140,7 +143,7 @@ def unify_types(terms: Sequence[Term]) -> tuple[Term, list[str]]:
     """Return a model for a value that is one of these, and their SQL in one type of DuckDB. The
     model has some `places` if they vary."""
     present = [term for term in terms if not term.is_null] or terms
-    model = present[0].with_sql("")
+    model = replace(present[0].with_sql(""), is_unordered=any(t.is_unordered for t in terms))
     if model.type != "numeric":
         length = model.length if len({term.length for term in present}) == 1 else 0
         return replace(model, length=length), [term.sql for term in terms]

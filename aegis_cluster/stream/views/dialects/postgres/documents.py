@@ -195,7 +195,12 @@ def _members(use: AggregateCall, writer: _Writer) -> str:
     name = writer.key(key)
     text = json_text.or_null(writer.value(value))
     if not writer.is_binary:
-        members = _list(use, f"{name} || ' : ' || {text}")
+        member = f"{name} || ' : ' || {text}"
+        members = _list(use, member)
+        if not use.order:  # whoever parses the text keeps the last value of a key
+            distinct = partial(use._replace(is_distinct=True).over, "count")
+            is_clear = f"{distinct(name)} = {distinct(member)}"
+            members = f"aegis_guard({members}, {is_clear}, 'a key of JSON with two values')"
         return f"('{{ ' || aegis_joined({members}, ', ') || ' }}')"
     order = ", ".join(filter(None, [json_text.binary_order(name), use.order]))
     members = _list(use._replace(order=order), f"[{name}, {text}]")

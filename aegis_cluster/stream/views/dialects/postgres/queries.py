@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.stream.views.dialects.postgres import documents, trees
@@ -33,6 +33,12 @@ from aegis_cluster.stream.views.dialects.postgres.trees import (
     nodes_below,
     results_of,
 )
+from aegis_cluster.stream.views.dialects.row_order import (
+    RowOrder,
+    SortTerm,
+    UnorderedLists,
+    order_sql,
+)
 from aegis_cluster.stream.views.dialects.terms import Term
 from aegis_cluster.stream.views.syntax import Unsupported
 
@@ -51,6 +57,15 @@ _JOINS: Final = ("JOIN", "LEFT JOIN", "FULL JOIN", "RIGHT JOIN")
 _SET_OPERATIONS: Final = {1: "UNION", 2: "INTERSECT", 3: "EXCEPT"}
 _LISTING: Final = {"string_agg(text,text)", "array_agg(anynonarray)", *documents.AGGREGATES}
 """The aggregates whose result depends on the order of the rows."""
+_SORTS_ITSELF: Final = "jsonb_object_agg(any,any)"
+_IGNORING_ORDER: Final = {
+    "VAR", "SUBLINK", "ROWEXPR", "COALESCEEXPR", "CASEEXPR", "NULLIFEXPR", "NULLTEST",
+    "RELABELTYPE", "COERCEVIAIO", "COLLATEEXPR",
+    "||", "concat", "concat_ws", "lower", "upper", "text", "length", "char_length", "count",
+    "cardinality", "array_length", "array_to_string",
+    *(signature.partition("(")[0] for signature in (*_LISTING, *documents.RULES)),
+}  # fmt: skip
+"""The kinds of nodes, the operators and the functions that may get a list without an order."""
 _EXISTS: Final = 0
 _ANY: Final = 2
 _SCALAR: Final = 4
@@ -71,16 +86,19 @@ class PgSelect(NamedTuple):
     """A translated query, whose results may still be given another form.
 
     head, rest: the SQL before and after them.
+    order: that of its rows, if it was asked for.
     """
 
     terms: Sequence[Term]
     head: str
     rest: str
+    order: RowOrder = RowOrder()
 
     def sql(self, columns: Sequence[str] | None = None) -> str:
         """Return it with these results, or with all of them as `c0`, `c1`, …."""
         if columns is None:
             columns = [f"{pack_with_scale(term)} AS c{at}" for at, term in enumerate(self.terms)]
+            columns += self.order.columns()
         return f"{self.head} {', '.join(columns) or 1}{self.rest}"
 
 
@@ -109,31 +127,59 @@ class PgQuery(PgExpressions):
         """The function that translates the columns of each entry of FROM."""
         self._keys: dict[str, Term] | None = None
         """While it translates expressions over groups, their keys by their SQL."""
+        self._row_order: RowOrder | None = None
+        """The order of the rows of FROM, if anything needs it."""
+        self._unordered = UnorderedLists()
         self._readers |= {
             "VAR": self._variable, "AGGREF": self._aggregate, "WINDOWFUNC": self._window_function,
             "SUBLINK": self._subquery,
         }  # fmt: skip
 
-    def below(self, query: PgNode) -> PgSelect:
-        return PgQuery(query, self._objects, self._locales, self._inputs, self).select()
+    def below(self, query: PgNode, *, with_order: bool = False) -> PgSelect:
+        level = PgQuery(query, self._objects, self._locales, self._inputs, self)
+        return level.select(with_order=with_order)
 
-    def select(self) -> PgSelect:
+    def select(self, *, with_order: bool = False) -> PgSelect:
         query = self.query
         for field, words in _REFUSED.items():
             if query[field]:
                 raise Unsupported(words)
+        is_grouped = query["hasAggs"] or query["groupClause"] or query["havingQual"]
+        keeps_rows = not (is_grouped or query["distinctClause"])
+        if (with_order and keeps_rows) or any(map(self._lacks_order, _own_aggregates(query))):
+            self._row_order = RowOrder()
         rest = self._from()
         if condition := query["jointree"]["quals"]:
             rest += f" WHERE {self.term(condition).sql}"
-        if query["hasAggs"] or query["groupClause"] or query["havingQual"]:
+        if is_grouped:
             self._keys = dict(map(self._group_key, query["groupClause"] or ()))
         terms = self._terms([entry["expr"] for entry in results_of(query)])
         having = f" HAVING {self.term(query['havingQual']).sql}" if query["havingQual"] else ""
         head = self._head(terms)
         ending = self._ending()
+        order = self._result_order(terms, keeps_rows=keeps_rows) if with_order else RowOrder()
         if self._keys:  # the expressions have added those that depend on a primary key
             rest += f" GROUP BY {', '.join(self._keys)}"
-        return PgSelect(terms, head, rest + having + ending)
+        return PgSelect(terms, head, rest + having + ending, order)
+
+    # ---- the order of rows
+
+    def _lacks_order(self, aggregate: PgNode) -> bool:
+        signature = self._objects.function(aggregate["aggfnoid"]).signature
+        is_sorted = aggregate["aggorder"] or aggregate["aggdistinct"] or signature == _SORTS_ITSELF
+        return signature in _LISTING and not is_sorted
+
+    def _extend_order(self, order: RowOrder) -> None:
+        if self._row_order is not None:
+            self._row_order = self._row_order.then(order)
+
+    def _result_order(self, terms: Sequence[Term], *, keeps_rows: bool) -> RowOrder:
+        written = RowOrder(self._sort_terms(self.query["sortClause"] or ()))
+        if keeps_rows and self._row_order is not None:
+            return written.then(self._row_order)
+        is_by_groups = self._keys is not None and not self.query["distinctClause"]
+        values = list(self._keys or ()) if is_by_groups else [*map(pack_with_scale, terms)]
+        return written.then(RowOrder(tie_breakers=values))
 
     # ---- FROM
 
@@ -141,6 +187,9 @@ class PgQuery(PgExpressions):
         if operation := self.query["setOperations"]:
             while (leftmost := operation["larg"])["node"] != "RANGETBLREF":
                 operation = leftmost
+            parts = (entry.get("subquery") or {} for entry in self.query["rtable"])
+            if self._row_order is not None and any(part.get("sortClause") for part in parts):
+                raise Unsupported("a list without ORDER BY over sorted parts of a UNION")
             combined = self._combined(self.query["setOperations"])
             return f" FROM {self._derived(leftmost['rtindex'], *combined)}"
         items = [*map(self._item, self.query["jointree"]["fromlist"] or ())]
@@ -159,13 +208,16 @@ class PgQuery(PgExpressions):
         if entry["rtekind"] == trees.TABLE and not self._objects.relation(entry["relid"]).query:
             return self._table(number, entry)
         if entry["rtekind"] == trees.VALUES:
+            if self._row_order is not None:
+                raise Unsupported("a list without ORDER BY over VALUES")
             return self._derived(number, *self._values(entry["values_lists"]))
         select = self._select_of(entry)
-        return self._derived(number, select.sql(), select.terms)
+        return self._derived(number, select.sql(), select.terms, select.order)
 
     def _select_of(self, entry: PgNode) -> PgSelect:
+        with_order = self._row_order is not None
         if entry["rtekind"] == trees.SUBQUERY:
-            return self.below(entry["subquery"])
+            return self.below(entry["subquery"], with_order=with_order)
         if entry["rtekind"] == trees.TABLE:
             owner = self.levels[-1]
             name = entry["relid"]
@@ -177,9 +229,9 @@ class PgQuery(PgExpressions):
         else:
             raise Unsupported("a function in FROM")
         assert query is not None
-        if name not in owner.named:
-            owner.named[name] = owner.below(query)
-        return owner.named[name]
+        if (name, with_order) not in owner.named:
+            owner.named[name, with_order] = owner.below(query, with_order=with_order)
+        return owner.named[name, with_order]
 
     def _table(self, number: int, entry: PgNode) -> str:
         relation = self._objects.relation(entry["relid"])
@@ -193,14 +245,24 @@ class PgQuery(PgExpressions):
             return self._inputs.column(relation.full_name, alias, name, kind)
 
         self._columns[number] = column
+        if self._row_order is not None:
+            columns = self._objects.columns(entry["relid"])
+            variables = {name: {"varattno": at, "vartype": kind} for at, name, kind in columns}
+            key = self._inputs.key(relation.full_name) or variables
+            self._extend_order(RowOrder(tie_breakers=[column(variables[name]).sql for name in key]))
         return f"{self._inputs.path(relation.full_name)} AS {alias}"
 
-    def _derived(self, number: int, sql: str, models: Sequence[Term]) -> str:
+    def _derived(
+        self, number: int, sql: str, models: Sequence[Term], order: RowOrder | None = None
+    ) -> str:
         alias = self._inputs.new_alias()
+        by_values = RowOrder(tie_breakers=[f"{alias}.c{at}" for at in range(len(models))])
+        self._extend_order(by_values if order is None else order.outside(alias))
         columns = [unpack_with_scale(f"{alias}.c{at}", model) for at, model in enumerate(models)]
         if self.has_outer_join and number in self._whole_rows:
             # A row of nulls differs from the null that an outer join puts in a row's place.
             names = "".join(f"c{at}, " for at in range(len(models)))
+            names += "".join(f"o{at}, " for at in range(len(order.terms if order else ())))
             sql = f"SELECT {names}true AS present FROM ({sql}) AS {self._inputs.new_alias()}"
             columns.append(Term(f"{alias}.present", "bool"))
         self._columns[number] = lambda variable: columns[variable["varattno"] - 1]
@@ -286,7 +348,8 @@ class PgQuery(PgExpressions):
         kind = self._objects.type(oid)
         if kind.name == term.type or (rule := RULES.get(f"{kind.name}({term.type})")) is None:
             return self._cast(term, oid)
-        return applied(rule, RuleCall([term], kind.name, 0, "", self._locales))
+        coerced = applied(rule, RuleCall([term], kind.name, 0, "", self._locales))
+        return replace(coerced, is_unordered=term.is_unordered)
 
     def _values(self, lists: Sequence[Sequence[PgNode]]) -> tuple[str, Sequence[Term]]:
         columns, models = _in_one_form([*map(self._terms, lists)])
@@ -295,6 +358,17 @@ class PgQuery(PgExpressions):
     # ---- groups
 
     def term(self, node: PgNode, *, is_in_json: bool = False) -> Term:
+        translate = partial(self._term, node, is_in_json=is_in_json)
+        return self._unordered.follow(translate, partial(self._ignores_order, node))
+
+    def _ignores_order(self, node: PgNode) -> bool:
+        if oid := node.get("funcid") or node.get("aggfnoid"):
+            return self._objects.function(oid).name in _IGNORING_ORDER
+        if node["node"] == "OPEXPR":
+            return self._objects.operator(node["opno"]).name in _IGNORING_ORDER
+        return node["node"] in _IGNORING_ORDER
+
+    def _term(self, node: PgNode, *, is_in_json: bool) -> Term:
         if is_in_json and node.get("varattno") == 0:
             return self._whole_row(node)
         keys = self._keys
@@ -347,7 +421,11 @@ class PgQuery(PgExpressions):
             order = self._order(clauses, entries)
         call = self._call(function, terms, node["aggtype"], node)
         use = AggregateCall(call, bool(node["aggdistinct"]), order, condition)
-        return AGGREGATES[function.signature](use)
+        if self._row_order is None or not self._lacks_order(node):
+            return AGGREGATES[function.signature](use)
+        row_order = order_sql(self._row_order.terms) or "NULL"
+        listed = AGGREGATES[function.signature](use._replace(row_order=row_order))
+        return replace(listed, is_unordered=True)
 
     # ---- windows
 
@@ -414,6 +492,11 @@ class PgQuery(PgExpressions):
         return count
 
     def _order(self, clauses: Sequence[PgNode], entries: Sequence[PgNode] | None = None) -> str:
+        return order_sql(self._sort_terms(clauses, entries))
+
+    def _sort_terms(
+        self, clauses: Sequence[PgNode], entries: Sequence[PgNode] | None = None
+    ) -> list[SortTerm]:
         parts = []
         for clause in clauses:
             operator = self._objects.operator(clause["sortop"])
@@ -423,8 +506,8 @@ class PgQuery(PgExpressions):
             direction = "ASC" if operator.name == "<" else "DESC"
             nulls = "FIRST" if clause["nulls_first"] else "LAST"
             key = order_key(term, term.collation, self._locales)
-            parts.append(f"{key} {direction} NULLS {nulls}")
-        return ", ".join(parts)
+            parts.append(SortTerm(key, f"{direction} NULLS {nulls}"))
+        return parts
 
     # ---- subqueries
 
@@ -457,6 +540,14 @@ class PgQuery(PgExpressions):
         if right != result.sql and query["distinctClause"] and " LIMIT " in select.rest:
             raise Unsupported("a cast of a subquery with DISTINCT and LIMIT")
         return Term(f"({left} IN ({select.sql([right])}))", "bool")
+
+
+def _own_aggregates(query: PgNode) -> list[PgNode]:
+    """Return the aggregates of a query without those of its subqueries."""
+    nodes = [*nodes_below([query["targetList"], query["havingQual"]])]
+    subqueries = [node["subselect"] for node in nodes if node["node"] == "SUBLINK"]
+    inner = {*map(id, nodes_below(subqueries))}
+    return [node for node in nodes if node["node"] == "AGGREF" and id(node) not in inner]
 
 
 def _is_of_one_row(node: PgNode) -> bool:

@@ -41,7 +41,7 @@ from aegis_cluster.stream.views.dialects.session import (
     Translation,
     ViewOutline,
 )
-from aegis_cluster.stream.views.dialects.terms import DIGITS_MAX
+from aegis_cluster.stream.views.dialects.terms import DIGITS_MAX, unordered_among
 from aegis_cluster.stream.views.lexemes import lexemes_in
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
 from aegis_cluster.wire.view_topics import ANY_DECIMAL
@@ -261,7 +261,9 @@ class PostgresSession(SourceSession):
             for number, term in enumerate(select.terms)
             if term.places or term.type == "float4"
         }
-        return Translation(select.sql(results), tables.kinds, parsers)
+        return Translation(
+            select.sql(results), tables.kinds, parsers, unordered_among(select.terms)
+        )
 
     def definitions(self, names: Sequence[str]) -> list[ViewDefinition]:
         for name in names:

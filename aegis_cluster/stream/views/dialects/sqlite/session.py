@@ -28,6 +28,7 @@ from aegis_cluster.stream.views.dialects.session import (
     ViewOutline,
 )
 from aegis_cluster.stream.views.dialects.sqlite.rules import SQLiteRules, whole_if_possible
+from aegis_cluster.stream.views.dialects.terms import unordered_among
 from aegis_cluster.stream.views.files import definitions_in
 from aegis_cluster.stream.views.lexemes import lexemes_in
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
@@ -151,8 +152,9 @@ class SQLiteSession(SourceSession):
         ]
         # A "number" may be an integer or a float.
         numbers = (at for at, term in enumerate(select.terms) if term.type == "number")
+        parsers = dict.fromkeys(numbers, whole_if_possible)
         return Translation(
-            select.sql(results), translation.kinds, dict.fromkeys(numbers, whole_if_possible)
+            select.sql(results), translation.kinds, parsers, unordered_among(select.terms)
         )
 
     # ---- answering
