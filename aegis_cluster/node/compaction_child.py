@@ -19,6 +19,7 @@ import msgspec
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.host import children, system
+from aegis_cluster.limits import KIB
 from aegis_cluster.storage.compaction.job import (
     CompactionJob,
     CompactionResult,
@@ -37,6 +38,8 @@ NICE: Final = 10
 give it a hundredth, and a busy node would then write faster than it frees space.
 """
 ERROR_CHARS_MAX: Final = 500
+SMALL_BYTES: Final = 512 * KIB
+"""A job up to this size takes less time than the start of a process, so it runs in the caller."""
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +55,8 @@ class ChildCompactor:
 
     def __call__(self, _: ShardStore, job: CompactionJob) -> CompactionResult | None:
         """Run one compaction and wait for it. Returns None if it failed."""
+        if job.hidden is None and sum(spec.end for spec in job.segments) <= SMALL_BYTES:
+            return None if self._stopped else _compact_small(job)
         with self._lock:
             if self._stopped:
                 return None
@@ -76,6 +81,14 @@ class ChildCompactor:
             self._stopped = True
             if self._child is not None:
                 self._child.kill()
+
+
+def _compact_small(job: CompactionJob) -> CompactionResult | None:
+    try:
+        return compact(RealDisk(), job)
+    except Exception as error:  # noqa: BLE001 - as in a child, no failure may end the shard
+        log.warning("Compaction of log %s gave up: %s", job.log_id, error)
+        return None
 
 
 def main() -> int:
