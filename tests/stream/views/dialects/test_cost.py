@@ -17,7 +17,7 @@ from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.databases import run
 from tests.databases.servers import standby_of
 from tests.needs import needs_postgres
-from tests.stream.views.dialects.judging import answer_of
+from tests.stream.views.dialects.judging import MARIADB, MYSQL, answer_of
 from tests.stream.views.dialects.test_commands import planned, written
 from tests.stream.views.dialects.test_running import _quick, running, shop, until  # noqa: F401
 from tests.waiting import WAIT_MAX_S
@@ -173,6 +173,37 @@ def test_a_polled_view_ignores_other_commits_and_its_own(
             for write, rows in (("INSERT INTO log VALUES (1)", 1), ("TRUNCATE log", 0)):
                 await views.commit(write)
                 await until(lambda n=rows: answer_of(source, "SELECT n FROM v")[0] == [[n]])
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize("kind", ["sqlite", MARIADB, MYSQL])
+def test_only_a_commit_to_its_tables_has_a_view_computed(kind, new_database, tmp_path, monkeypatch):
+    run(source := new_database(kind), *ORDERS, "CREATE TABLE other (id int PRIMARY KEY)")
+    looks = []
+    runs = []
+    for name, calls in (("_recompute_if_due", looks), ("_run", runs)):
+        method = getattr(recomputation.Recomputation, name)
+        monkeypatch.setattr(
+            recomputation.Recomputation,
+            name,
+            lambda *given, method=method, calls=calls: calls.append(0) or method(*given),
+        )
+
+    async def settled(views):
+        await views.check()
+        begun = len(looks)
+        await until(lambda: len(looks) > begun + 30)
+        return len(runs)
+
+    async def work():
+        queries = {"v": "SELECT hex(sum(total)) AS n FROM orders"}
+        async with running(tmp_path, source, queries) as views:
+            before = await settled(views)
+            await views.commit("INSERT INTO other VALUES (1)")
+            assert await settled(views) == before
+            await views.commit("INSERT INTO orders VALUES (2, 5)")
+            assert await settled(views) > before
 
     asyncio.run(work())
 
