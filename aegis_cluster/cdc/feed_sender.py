@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cdc.bad_changes import BadChange, SkipPolicy, how_to_skip
@@ -162,6 +163,9 @@ class FeedSender:
 
         ends: a header with the batch's last position in each partition.
         """
+        if not ends and _size_max(share) <= FRAME_BYTES:
+            yield self._batch(share, None), share[-1].position, True
+            return
         first = size = 0
         marked: tuple[int, bytes] | None = None
         for index, change in enumerate(share):
@@ -193,6 +197,13 @@ class FeedSender:
         builder = BatchBuilder(compression=self._compression)
         builder.append_rows(rows)
         return builder.build()
+
+
+def _size_max(changes: list[EncodedChange]) -> int:
+    """Return the size of changes as if each had a tombstone."""
+    values = sum(map(len, map(attrgetter("value"), changes)))
+    keys = sum(map(len, filter(None, map(attrgetter("record_key"), changes))))
+    return values + 2 * (keys + ROW_BYTES * len(changes))
 
 
 def _ends_transaction(bad: BadChange, batch: SourceBatch) -> bool:

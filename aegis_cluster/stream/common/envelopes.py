@@ -7,8 +7,11 @@ unfinished.
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from functools import partial
+from itertools import repeat
+from operator import itemgetter
 from typing import Any, ClassVar, Final
 
 import msgspec
@@ -57,7 +60,25 @@ class RawEnvelope(msgspec.Struct, gc=False):
     incomplete: Any = None
 
 
-ENVELOPES: Final = (Envelope, RawEnvelope)
+class SnapshotRows(msgspec.Struct, gc=False):
+    """Stands for each of some consecutive records of a snapshot, which differ only in their rows
+    and sequence numbers.
+
+    offset: that of the first record.
+    """
+
+    source: Origin
+    types: RawTags
+    offset: int
+    rows: list[bytes]
+    op: ClassVar[str] = "r"
+    incomplete: ClassVar[None] = None
+
+
+ENVELOPES: Final = (Envelope, RawEnvelope, SnapshotRows)
+SNAPSHOT_ROWS_MIN: Final = 32
+_BEFORE_ROW: Final = b'{"before":null,"after":'
+_AFTER_ROW: Final = re.compile(rb'(,"source":\{.*?"sequence":)(\d+)(.*)', re.DOTALL)
 
 
 class Changes(MessageBatch[Any]):
@@ -73,9 +94,8 @@ class Changes(MessageBatch[Any]):
         if type(batch) is cls:
             return batch
         stored = batch.columns
-        read = cls._decoder.decode
         try:
-            values = [value and read(value) for value in stored.values]
+            values = cls._decoded(stored)
         except (ValueError, RecursionError):
             values = [*map(partial(_envelope, cls._decoder), stored.values, stored.headers)]
         return cls(
@@ -88,12 +108,53 @@ class Changes(MessageBatch[Any]):
             stored,
         )
 
+    @classmethod
+    def _decoded(cls, stored: Any) -> list[Any]:
+        read = cls._decoder.decode
+        return [value and read(value) for value in stored.values]
+
 
 class RawChanges(Changes):
-    """A batch of `Changes` with a `RawEnvelope` for each change."""
+    """A batch of `Changes` with a `RawEnvelope` for each change, or the same `SnapshotRows` for
+    all but the last, which marks the end of its chunk."""
 
     __slots__ = ()
     _decoder = msgspec.json.Decoder(RawEnvelope)
+
+    @classmethod
+    def _decoded(cls, stored: Any) -> list[Any]:
+        values = stored.values
+        if len(values) >= SNAPSHOT_ROWS_MIN and all(values):
+            offset = stored.offsets[0]
+            first = cls._decoder.decode(values[0])
+            has_gaps = stored.offsets[-1] >= offset + len(values)
+            is_plain = first.op == "r" and first.incomplete is None and not has_gaps
+            if is_plain and (rows := _rows_in(values[:-1], bytes(first.after))):
+                shared = SnapshotRows(first.source, first.types, offset, rows)
+                return [*repeat(shared, len(rows)), cls._decoder.decode(values[-1])]
+        return super()._decoded(stored)
+
+
+def _rows_in(envelopes: list[bytes], first_row: bytes) -> list[bytes] | None:
+    """Cut the rows out of envelopes without parsing them. Returns None unless all the rest equals
+    that of the first, except for the sequence numbers, which count up."""
+    rest = _AFTER_ROW.fullmatch(envelopes[0], len(_BEFORE_ROW) + len(first_row))
+    if rest is None:
+        return None
+    source, sequence, end = rest.groups()
+    rows: list[bytes] = []
+    while len(rows) < len(envelopes):
+        digits = len(str(int(sequence) + len(rows)))
+        some = envelopes[len(rows) : 10**digits - int(sequence)]
+        row_end = -(len(source) + digits + len(end))
+        if not (
+            all(map(bytes.startswith, some, repeat(source), repeat(row_end)))
+            and all(map(bytes.startswith, some, repeat(_BEFORE_ROW)))
+            and all(map(bytes.endswith, some, repeat(end)))
+        ):
+            return None
+        rows += map(itemgetter(slice(len(_BEFORE_ROW), row_end)), some)
+    return rows
 
 
 def _envelope(decoder: Any, value: bytes | None, headers: Any) -> Any:

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 from aegis_cluster.cdc.envelope import encode_row_key
 from aegis_cluster.cdc.values import JsonText, decode_row, encode_row, with_exact_json
 from aegis_cluster.schemas.key_changes import is_key_change
-from aegis_cluster.stream.common.envelopes import RawChanges, RawEnvelope
+from aegis_cluster.stream.common.envelopes import RawChanges, RawEnvelope, SnapshotRows
 from aegis_cluster.stream.sinks.table_sink import as_json
 from aegis_cluster.wire.types import UNCHANGED, TypedText
 
@@ -51,11 +51,40 @@ def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
     offset and the error of each record that is no change."""
     values = RawChanges.of(records).values
     keys = records.columns.keys
+    if not values or type(shared := values[0]) is not SnapshotRows:
+        changes, failures = _of_envelopes(values, keys, records.offsets)
+    else:
+        count = len(values) - (values[-1] is not shared)
+        first = records.offsets[0] - shared.offset
+        last, failures = _of_envelopes(values[count:], keys[count:], records.offsets[count:])
+        rows = _of_snapshot(shared, keys[:count], shared.rows[first : first + count])
+        changes = pa.concat_tables([rows, last]).combine_chunks()
+    if changes["key"].null_count:  # a table without a key has no rows in a view
+        changes = changes.filter(pc.or_(changes["key"].is_valid(), pc.equal(changes["op"], "t")))
+    return changes, failures
+
+
+def _of_snapshot(shared: SnapshotRows, keys: Sequence[Any], rows: Sequence[bytes]) -> Any:
+    part = ".".join(filter(None, (shared.source.schema, shared.source.table)))
+    columns = {
+        "part": pa.repeat(part, len(rows)),
+        "key": pa.array(keys, pa.string()),
+        "row": pa.array(rows, pa.string()),
+        "types": pa.repeat(_documents([shared.types.after])[0], len(rows)),
+        "op": pa.repeat(shared.op, len(rows)),
+        "position": pa.nulls(len(rows), pa.binary()),
+    }
+    return pa.table(columns)
+
+
+def _of_envelopes(
+    values: Sequence[Any], keys: Sequence[Any], offsets: Sequence[int]
+) -> tuple[Any, list[tuple[int, Exception]]]:
     envelopes = [value for value in values if type(value) is RawEnvelope]
     failures = []
     if len(envelopes) < len(values):
         keys = [key for key, value in zip(keys, values, strict=True) if type(value) is RawEnvelope]
-        pairs = zip(records.offsets, values, strict=True)
+        pairs = zip(offsets, values, strict=True)
         failures = [(offset, value) for offset, value in pairs if isinstance(value, Exception)]
     operations = [change.op for change in envelopes]
     columns = {
@@ -66,10 +95,7 @@ def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
         "op": _texts(operations),
         "position": _positions(envelopes, operations),
     }
-    changes = pa.table(columns)
-    if changes["key"].null_count:  # a table without a key has no rows in a view
-        changes = changes.filter(pc.or_(changes["key"].is_valid(), pc.equal(changes["op"], "t")))
-    return changes, failures
+    return pa.table(columns), failures
 
 
 def _table_names(envelopes: Sequence[RawEnvelope]) -> Any:

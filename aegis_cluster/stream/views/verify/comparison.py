@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from decimal import Decimal
+from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import duckdb
@@ -75,10 +76,7 @@ class RowComparison:
         """Return rows in which equal values have the same text."""
         if not (columns := [*zip(*rows, strict=True)]):
             return []
-        with closing(duckdb.connect(config={**SETTINGS, "threads": 1})) as connection:
-            connection.execute("SET TimeZone = 'UTC'; SET enable_external_access = false")
-            pairs = zip(columns, self._kinds, strict=True)
-            return [*zip(*(_normalized(connection, *pair) for pair in pairs), strict=True)]
+        return [*zip(*starmap(_normalized, zip(columns, self._kinds, strict=True)), strict=True)]
 
     def difference(self, wanted: Iterable[TextRow], found: Iterable[TextRow]) -> RowDifference:
         difference = self._difference(wanted, found)
@@ -166,16 +164,18 @@ def _is_close(first: str | None, second: str | None, tolerance: float) -> bool:
     return math.isclose(float(first or 0), float(second or 0), rel_tol=tolerance, abs_tol=tolerance)
 
 
-def _normalized(connection: Any, texts: Sequence[str | None], kind: str) -> Sequence[str | None]:
+def _normalized(texts: Sequence[str | None], kind: str) -> Sequence[str | None]:
     if kind == "VARCHAR":
         return texts
     if kind == "JSON":
         return [text and _document(text) for text in texts]
     if kind.removeprefix("U").startswith(_NUMBERS) and not kind.endswith("]"):
         return [text and _number(text) for text in texts]
-    column = connection.from_arrow(pa.table({"x": pa.array(texts, pa.string())}))
-    cast = f"coalesce(TRY_CAST(x AS {connection.sqltype(kind)})::VARCHAR, x)"
-    return [text for (text,) in column.select(cast).fetchall()]
+    with closing(duckdb.connect(config={**SETTINGS, "threads": 1})) as connection:
+        connection.execute("SET TimeZone = 'UTC'; SET enable_external_access = false")
+        column = connection.from_arrow(pa.table({"x": pa.array(texts, pa.string())}))
+        cast = f"coalesce(TRY_CAST(x AS {connection.sqltype(kind)})::VARCHAR, x)"
+        return [text for (text,) in column.select(cast).fetchall()]
 
 
 def _number(text: str) -> str:

@@ -659,7 +659,11 @@ def _sorted_by(select: ParsedSelect, other: Callable[[Any], Term], expression: A
 
 def _name_of(node: Any) -> str:
     """Return the name of a called function; empty for other nodes."""
-    return str(node.name.lower().removeprefix(FUNCTION_PREFIX)) if isinstance(node, exp.Anonymous) else ""
+    return (
+        str(node.name.lower().removeprefix(FUNCTION_PREFIX))
+        if isinstance(node, exp.Anonymous)
+        else ""
+    )
 
 
 def _renamed(select: ParsedSelect, node: Any) -> ParsedSelect:
