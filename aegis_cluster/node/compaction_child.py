@@ -19,7 +19,7 @@ import msgspec
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.host import children, system
-from aegis_cluster.limits import KIB
+from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.storage.compaction.job import (
     CompactionJob,
     CompactionResult,
@@ -39,7 +39,8 @@ give it a hundredth, and a busy node would then write faster than it frees space
 """
 ERROR_CHARS_MAX: Final = 500
 SMALL_BYTES: Final = 512 * KIB
-"""A job up to this size takes less time than the start of a process, so it runs in the caller."""
+FEW_RECORDS: Final = 2_000
+FEW_RECORDS_BYTES: Final = 16 * MIB
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ class ChildCompactor:
 
     def __call__(self, _: ShardStore, job: CompactionJob) -> CompactionResult | None:
         """Run one compaction and wait for it. Returns None if it failed."""
-        if job.hidden is None and sum(spec.end for spec in job.segments) <= SMALL_BYTES:
+        if _is_small(job):
             return None if self._stopped else _compact_small(job)
         with self._lock:
             if self._stopped:
@@ -81,6 +82,14 @@ class ChildCompactor:
             self._stopped = True
             if self._child is not None:
                 self._child.kill()
+
+
+def _is_small(job: CompactionJob) -> bool:
+    """Whether a job takes less time than the start of a process."""
+    size = sum(spec.end for spec in job.segments)
+    records = sum(spec.after.offset - spec.header.before.offset for spec in job.segments)
+    size_max = FEW_RECORDS_BYTES if records <= FEW_RECORDS else SMALL_BYTES
+    return job.hidden is None and size <= size_max
 
 
 def _compact_small(job: CompactionJob) -> CompactionResult | None:

@@ -17,7 +17,7 @@ def test_a_small_compaction_starts_no_process(is_small, tmp_path, monkeypatch):
     monkeypatch.setattr(compaction, "EVERY_MS", 50)
     monkeypatch.setattr(compaction, "SEGMENT_BYTES", 1_000)
     if not is_small:
-        monkeypatch.setattr(compaction_child, "SMALL_BYTES", 100)
+        monkeypatch.setattr(compaction_child, "FEW_RECORDS_BYTES", 100)
     modules = []
     command = compaction_child.children.python_command
     monkeypatch.setattr(

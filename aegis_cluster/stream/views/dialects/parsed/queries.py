@@ -147,7 +147,7 @@ class ParsedQuery(ParsedExpressions):
         self._translation = translation
         self.outer = outer
         self.named: dict[str, Callable[[bool], ParsedSelect]] = {**outer.named} if outer else {}
-        """What translates each query of WITH, with its order or without. All readers of one get
+        """The translator of each query of WITH, with its order or without. All readers of one get
         the same text, which is computed once."""
         self.aliases: Mapping[str, Any] = {}
         self._items: list[_FromItem] = []
