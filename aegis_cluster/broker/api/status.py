@@ -108,7 +108,7 @@ class StatusRequests:
     def _reports(self, partitions: Iterable[Partition]) -> Iterator[ReplicaReport]:
         tail_bytes = 0
         for partition in partitions:
-            report = _replica_status(partition)
+            report = _replica_status(partition, self.env.now_ms)
             report.compaction = self.compaction.report(partition)
             timeline = partition.applier.timeline
             state = partition.state
@@ -129,6 +129,9 @@ class StatusRequests:
             yield report
 
 
+WRITERS_KEPT_MS = 24 * 3_600_000
+
+
 def _unlinked(env: Environment) -> list[NodeId]:
     """Return the nodes with a shard that this one needs and does not reach."""
     nodes = env.metadata.nodes
@@ -136,8 +139,9 @@ def _unlinked(env: Environment) -> list[NodeId]:
     return sorted({key.node for key in down if key.shard < nodes[key.node].shards})
 
 
-def _replica_status(partition: Partition) -> ReplicaReport:
+def _replica_status(partition: Partition, now_ms: int) -> ReplicaReport:
     replica = partition.replica
+    written = partition.unfenced_writers.items()
     return ReplicaReport(
         group=partition.log_id,
         topic=partition.name.topic,
@@ -157,6 +161,8 @@ def _replica_status(partition: Partition) -> ReplicaReport:
         in_sync=_in_sync(partition),
         lagging=_lagging(partition),
         limits=_limits(partition),
+        unfenced_writers=[kind for kind, at_ms in written if now_ms - at_ms < WRITERS_KEPT_MS]
+        or None,
     )
 
 

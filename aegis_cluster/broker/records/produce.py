@@ -15,6 +15,9 @@ from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import UNSET
+
+from aegis_cluster import versions
 from aegis_cluster.basics.topic_roles import NAMED
 from aegis_cluster.broker.network.exchange import ResultCollector
 from aegis_cluster.broker.records.fencing import check_partition_count
@@ -205,9 +208,12 @@ class Produce:
         call.joins = request.joins
         call.take_later = self._take_later
         call.check_new = partial(self._check_hashing, request.batches)
+        unfenced = _unfenced_kind(exchange.client, request)
         for slot, item in enumerate(request.batches):
             try:
                 partition = self._env.replica(item.log_id)
+                if unfenced:
+                    partition.unfenced_writers[unfenced] = self._env.now_ms
                 batch = bytes(parts[slot])
                 settings = self._settings(partition)
                 header = check_batch(batch, settings.max_message_bytes)
@@ -260,6 +266,13 @@ class Produce:
         if partition.name.topic in NAMED and not partition.is_internal:
             check_takes_messages(self._env.metadata.topics[partition.name.topic])
         return settings
+
+
+def _unfenced_kind(client: Client, request: messages.Produce) -> str:
+    """Name a client whose batches do not say by how many partitions they were hashed."""
+    if request.any_sequence is not UNSET:  # only gateways send it
+        return "kafka"
+    return "" if client.release >= versions.GROWTH.since else "earlier release"
 
 
 def _is_oldest(partition: Partition, header: BatchHeader) -> bool:

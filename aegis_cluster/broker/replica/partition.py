@@ -174,6 +174,8 @@ class Partition:
         self.copying: dict[Member, LogIndex] = {}
         """The next index of the new members that copy this log by themselves; see `repair`."""
         self.highest_requested_offset = 0
+        self.unfenced_writers: dict[str, int] = {}
+        """When each kind of client that a growth cannot stop has last written here."""
         self._frames = PendingFrames(log, self.time)
         self._waiters = Waiters()
         self._offers = SnapshotOffers(replica, log, send)

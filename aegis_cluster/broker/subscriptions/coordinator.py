@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId, ProducerId
+    from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages import subscription_admin
 
 DRIFT_MS: Final = 10_000
@@ -90,8 +91,10 @@ class SubscriptionCoordinator(LiveSubscriptions):
         consumers_are_dead: bool = False,
         is_deleted: Callable[[LogId], bool] = lambda _: False,
         release: Callable[[], int] = lambda: versions.NEWEST,
+        topic_of: Callable[[LogId], TopicInfo | None] = lambda _: None,
     ) -> None:
         super().__init__(partition, logs_of, release, now_ms)
+        self.topic_of = topic_of
         if consumers_are_dead:
             # Unknown consumers may hold messages that were delivered before `forgot_ms`.
             self.forgot_ms -= ACK_TIMEOUT_MS_MAX

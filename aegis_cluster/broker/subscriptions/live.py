@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from aegis_cluster import versions
 from aegis_cluster.basics.deadlines import Deadlines
@@ -45,6 +46,7 @@ from aegis_cluster.broker.subscriptions.commands import (
 from aegis_cluster.broker.subscriptions.consumers import Consumers, QueueConsumer
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.subscriptions.readers import Batches, PartitionReaders, WaitingReport
+from aegis_cluster.broker.subscriptions.scan import runs_below
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
@@ -73,6 +75,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.tasks.effects import Effects
     from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
+    from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Message
 
     LogsOf = Callable[[str], dict[LogId, int]]
@@ -325,6 +328,10 @@ class LiveSubscription:
             keys = list(map(key_in, keys))
         elif manager is not None and request.names:
             fits &= lookup is not None and lookup.is_complete(manager.table)
+        limit = self._report_limit(request)
+        if limit is not None and request.end > limit and request.runs:
+            names = tuple(named for named in request.names if named[0] < limit)
+            request = replace(request, end=limit, runs=runs_below(request.runs, limit), names=names)
         if request.end > request.first and self.has_capacity and fits:
             if manager and lookup and request.first == self.dispatcher.scan.next_offset(log):
                 machine = manager.machine(self.deliveries, lookup)
@@ -344,6 +351,7 @@ class LiveSubscription:
             self._answer_polls()
         is_reader = self.readers.reader_of(partition) == request.consumer
         scan_from = self.dispatcher.scan.next_offset(log)
+        limit = self._report_limit(request)
         exchange.reply(
             messages.ReportReply(
                 next_offset=scan_from,
@@ -352,8 +360,15 @@ class LiveSubscription:
                 keyed=keyed,
                 has_tasks=bool(manager),
                 needs_digests=self.needs_digests,
+                is_at_boundary=limit is not None and scan_from >= limit,
             )
         )
+
+    def _report_limit(self, request: messages.ReportMessages) -> int | None:
+        topic = self.coordinator.topic_of(request.log)
+        if topic is None:
+            return None
+        return self.dispatcher.scan.limit_of(request.log, topic, request.fence)
 
     def settle(
         self,
@@ -685,6 +700,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
     ) -> None:
         super().__init__(partition, partition.state.of(SubscriptionStateMachine))
         self.logs_of, self.release = logs_of, release
+        self.topic_of: Callable[[LogId], TopicInfo | None] = lambda _: None
         self.forgot_ms = now_ms
         """Unknown consumers may hold messages that were delivered before this time."""
         self._clock_ms = now_ms

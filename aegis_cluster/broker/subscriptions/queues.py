@@ -12,7 +12,6 @@ With pinned consumers, each queue belongs to the bucket of its key, and each buc
 from __future__ import annotations
 
 import hashlib
-from bisect import insort
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -151,7 +150,7 @@ QueueId = tuple[int, int]
 class _KeyQueue:
     """The messages that are delivered one after the other.
 
-    waiting: the lowest offset first.
+    waiting: in the order of their reports, which for each log is that of the offsets.
     out: the number of messages that are delivered or held.
     queued: whether its bucket lists it as ready.
     """
@@ -243,7 +242,7 @@ class KeyQueues:
     def _wait(self, log: LogId, offset: int, key: int | None, *, at_front: bool) -> None:
         queue_id = self._queue_id(log, offset, key)
         queue = self._queue(log, offset, key)
-        insort(queue.waiting, (log, offset, key), key=lambda message: message[:2])
+        _insert(queue.waiting, (log, offset, key), at_front=at_front)
         self._waiting += 1
         self._offer(queue_id, queue, at_front=at_front)
 
@@ -258,6 +257,18 @@ class KeyQueues:
             ready.appendleft(queue_id)
         else:
             ready.append(queue_id)
+
+
+def _insert(waiting: list[_Waiting], message: _Waiting, *, at_front: bool) -> None:
+    """Add a message at one end, but in the order of offsets among its neighbours of the same log.
+    A key has several logs if its topic has grown."""
+    log, offset, _ = message
+    index = 0 if at_front else len(waiting)
+    while at_front and index < len(waiting) and (log, -1) < waiting[index][:2] < (log, offset):
+        index += 1
+    while not at_front and index and (log, offset) < waiting[index - 1][:2] < (log + 1, 0):
+        index -= 1
+    waiting.insert(index, message)
 
 
 class BucketOwners:

@@ -97,6 +97,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             now_ms=self._env.now_ms,
             consumers_are_dead=clients_are_gone,
             is_deleted=self._is_deleted,
+            topic_of=self._env.topic_of,
             release=lambda: self._env.metadata.release,
         )
 

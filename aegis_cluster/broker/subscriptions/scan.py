@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING
 from aegis_cluster.broker.subscriptions.commands import (
     OffsetRun,
 )
+from aegis_cluster.wire.growth import end_of
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.queues import ReadyQueue
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.descriptions import TopicInfo
 
 
 class LogScan:
@@ -33,6 +35,24 @@ class LogScan:
     def next_offset(self, log: LogId) -> int:
         """Return the next offset that consumers should report for a log."""
         return self._scanned.setdefault(log, self._state.of(log).position)
+
+    def limit_of(self, log: LogId, topic: TopicInfo, fence: int) -> int | None:
+        """Return the offset at which the reports of a log have to wait for those of other logs.
+
+        An ordered queue takes one generation of a grown topic after the other, so that each key's
+        messages wait in their order.
+
+        fence: the newest one that the reporting consumer has seen in this log.
+        """
+        if not self._state.rules.ordered:
+            return None
+        if not topic.growth.knows_outcome(fence):
+            return 0
+        logs = (
+            [partition.log_id for partition in topic.partitions] if topic.growth.boundaries else []
+        )
+        boundary = topic.growth.next_boundary(lambda number: self.next_offset(logs[number]))
+        return None if boundary is None else end_of(boundary, logs.index(log))
 
     def skip_reports(self, log: LogId, end: int) -> None:
         """Note that all messages below an offset are settled or open, so that none is reported."""
@@ -87,6 +107,10 @@ class LogScan:
             if not (is_delivered or progress.is_settled(offset)):
                 key = None if keys is None else (keys[index],)
                 self._ready.add(log, offset, offset + 1, key)
+
+
+def runs_below(runs: Iterable[tuple[int, int]], end: int) -> list[tuple[int, int]]:
+    return [(start, min(stop, end)) for start, stop in runs if start < end]
 
 
 def _without(runs: Iterable[OffsetRun], offsets: Iterable[int]) -> list[OffsetRun]:

@@ -19,7 +19,7 @@ from aegis_cluster.cli.topics.topic_report import (
     show_topics,
 )
 from aegis_cluster.errors import NotReady
-from aegis_cluster.topic_options import OPTIONS, TopicOption, Unit, settings_in_words
+from aegis_cluster.topic_options import OPTIONS, TOPIC_KIND, TopicOption, Unit, settings_in_words
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -156,12 +156,13 @@ async def describe(engine: StreamingEngine, name: str) -> Output:
 @topic.command()
 @click.argument("name")
 @_topic_options(shows_defaults=False)
+@click.option("--dry-run", is_flag=True, help="Only say which readers are affected.")
 @cluster_command()
-async def alter(engine: StreamingEngine, name: str, **settings: Any) -> Output:
+async def alter(engine: StreamingEngine, name: str, dry_run: bool, **settings: Any) -> Output:
     """Change settings of the topic NAME immediately; the others stay as they are.
 
-    If you add partitions, new messages of a key may go to another partition than its older ones,
-    and messages are ordered within a partition only.
+    More partitions move most keys. Native readers still get each key in order: they finish the
+    present messages first. The command first says what that means for each reader.
 
     \b
     Examples:
@@ -174,8 +175,25 @@ async def alter(engine: StreamingEngine, name: str, **settings: Any) -> Output:
     config = TopicConfig(**settings)
     if config == TopicConfig():
         raise click.UsageError("Name a setting to change, for example --retention 1d.")
-    await engine.alter_topic(name, config)
-    return _done(name, "altered")
+    effects = await _effects(engine, name, config.partitions)
+    for effect in effects:
+        note(effect)
+    if not dry_run:
+        await engine.alter_topic(name, config)
+    result, text = _done(name, "unchanged" if dry_run else "altered")
+    return {**result, "effects": effects} if effects else result, text
+
+
+async def _effects(engine: StreamingEngine, name: str, partitions: int | None) -> list[str]:
+    from aegis_cluster.monitoring.growth_effects import effects_of_growth
+
+    if partitions is None:
+        return []
+    await engine.cluster.refresh([name], engine.deadline(None))
+    info = engine.cluster.metadata.topics.get(name)
+    if info is None or info.settings.kind != TOPIC_KIND or partitions <= len(info.partitions):
+        return []
+    return await effects_of_growth(engine, name, partitions)
 
 
 def _confirm(context: click.Context, _option: click.Parameter, yes: bool) -> None:

@@ -104,6 +104,8 @@ class Fetcher:
         """By topic, the length of the last boundary that was passed."""
         self._blocked: dict[TopicPartition, FetchCursor] = {}
         """The partitions that were fetched up to a boundary."""
+        self.fences: dict[LogId, int] = {}
+        """The fences that fetched frames have come with."""
         self.on_growth: Callable[[], None] = lambda: None
         self._cluster = cluster
         self._required = frozenset(required)
@@ -475,6 +477,8 @@ class Fetcher:
             self._refused(cursor, outcome)
             return
         cursor.failures = 0
+        if outcome.fence:
+            self.fences[cursor.log_id] = outcome.fence
         if cursor.log_start != outcome.log_start:
             cursor.log_start = self._log_starts[cursor.partition] = outcome.log_start
             self.on_log_start()

@@ -41,6 +41,9 @@ COORDINATOR_TIMEOUT_S: Final = 60.0
 """Reading ahead starts over if the coordinator does not answer for this time."""
 REPORT_RETRY_S: Final = 0.05
 """Pause before a report is sent again. Coordinators up to release 0.2 do not wait for capacity."""
+BOUNDARY_S: Final = 0.2
+"""Pause before a partition at the boundary of a grown topic is tried again."""
+BOUNDARY_REPORTS_PER_S: Final = 100
 FETCH_S: Final = 1.0
 IDLE_FETCHES: Final = Backoff(FETCH_S, 20.0, jitter=0)
 """The wait of a fetch grows while no message comes."""
@@ -87,7 +90,7 @@ class AheadReader:
         """Set while the partitions that are read may not be the right ones."""
         self._restarts = False
         self._again_at: dict[int, float] = {}
-        """Partitions that stop at lost messages, with the time of the next attempt."""
+        """Partitions that stop at lost messages or a boundary, with the time of the next try."""
         self._starts: dict[int, int] = {}
         """The first offset of each partition, up to which the losses are known."""
         self._loss_check_at = 0.0
@@ -146,6 +149,8 @@ class AheadReader:
                 continue
             self._logs[partition] = info.partitions[partition].log_id
             next_offset, _ = await self._report(partition, 0, 0, [], b"")
+            if partition in self._again_at:  # it is at a boundary
+                continue
             self._fetcher.add(info, {partition: next_offset})
             self._reported[partition] = next_offset
         if missing and self._has_tasks:
@@ -187,7 +192,9 @@ class AheadReader:
         end = self._fetcher.position(partition)
         reported_to = await self._report_batches(partition.partition, end, batches)
         self._reported[partition.partition] = reported_to
-        if reported_to != end:
+        if partition.partition in self._again_at:
+            self._give_up({partition.partition})
+        elif reported_to != end:
             self._fetcher.seek(partition, reported_to)
 
     async def _handle_loss(self, error: OffsetOutOfRange) -> None:
@@ -265,6 +272,8 @@ class AheadReader:
             reported_to, has_capacity = await self._report(
                 partition, first, stop, _runs(part), packed, tasks=of_part, digests=digests
             )
+            if partition in self._again_at:
+                return reported_to
             if reported_to != stop and (has_capacity or reported_to != first):
                 return (
                     reported_to  # another consumer has reported, or the coordinator now needs keys
@@ -313,11 +322,15 @@ class AheadReader:
             tuple([(at, task.terms.name) for at, task in tasks if task and task.terms.name]),
             log_end,
             digests=digests,
+            fence=self._fetcher.fences.get(self._logs[partition], 0),
         )
         reply = await self._calls.ask(report, self._deadline())
         self._keyed = reply.keyed
         self._needs_digests = reply.needs_digests
         self._has_tasks = reply.has_tasks
+        if reply.is_at_boundary and not lost and log_end is None:
+            pause_s = max(BOUNDARY_S, len(self._again_at) / BOUNDARY_REPORTS_PER_S)
+            self._again_at[partition] = self._loop.time() + pause_s
         return reply.next_offset, reply.has_capacity
 
     def _deadline(self) -> float:

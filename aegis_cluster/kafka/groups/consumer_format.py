@@ -1,6 +1,7 @@
 """The bytes in which the classic protocol's consumers put subscriptions and assignments.
 
-They are read only to describe a group. Bytes that make no sense say nothing, and harm nothing.
+They are read to describe a group, and to withhold added partitions.
+Bytes that make no sense say nothing, and harm nothing.
 """
 
 from __future__ import annotations

@@ -9,12 +9,16 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup, ClassicMember
 from aegis_cluster.kafka.groups.consumer import JOIN_EPOCH, ConsumerGroup, check_heartbeat
+from aegis_cluster.kafka.groups.growth import GroupGrowth, GrownTopics
 from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S, GroupHost, GroupHosts
 from aegis_cluster.kafka.groups.protocol import Client, check_name
 from aegis_cluster.kafka.groups.topics import Topics
@@ -47,6 +51,7 @@ if TYPE_CHECKING:
 
 _NO_MEMBER: Final = (ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 NAMES_KEPT: Final = 10_000
+TOPICS_S: Final = 0.5
 CLIENT_CHARS_MAX: Final = 200
 """The length of a client's id, which becomes a part of its member's name."""
 
@@ -108,14 +113,22 @@ async def join_group(
 async def sync_group(
     gateway: Gateway, caller: Caller, request: SyncGroupRequest
 ) -> SyncGroupResponse:
+    groups: list[ClassicGroup] = []
+
     def sync(host: GroupHost, ticket: object) -> SyncGroupResponse | None:
-        return _classic(host).sync(ticket, request, host.now_ms)
+        groups.append(_classic(host))
+        return groups[0].sync(ticket, request, host.now_ms)
 
     try:
         access_of(gateway, caller, request).require(Kind.GROUP, request.group_id)
         check_name(request.group_id)
         _check_size(row.assignment for row in request.assignments)
-        return await gateway.state(GroupHosts).ask(request.group_id, sync)
+        await _growth_of(gateway, request.group_id, is_urgent=bool(request.assignments))
+        synced = await gateway.state(GroupHosts).ask(request.group_id, sync)
+        growth = await _growth_of(gateway, request.group_id)
+        return replace(
+            synced, assignment=growth.assignment(groups[0], request.member_id, synced.assignment)
+        )
     except Refusal as refusal:
         return SyncGroupResponse(error_code=refusal.code)
 
@@ -124,11 +137,16 @@ async def heartbeat(
     gateway: Gateway, caller: Caller, request: HeartbeatRequest
 ) -> HeartbeatResponse:
     def beat(host: GroupHost, _: object) -> ErrorCode:
-        return _classic(host).heartbeat(request, host.now_ms)
+        group = _classic(host)
+        code = group.heartbeat(request, host.now_ms)
+        if not code and growth.must_rejoin(group, request.member_id):
+            return ErrorCode.REBALANCE_IN_PROGRESS
+        return code
 
     try:
         access_of(gateway, caller, request).require(Kind.GROUP, request.group_id)
         check_name(request.group_id)
+        growth = await _growth_of(gateway, request.group_id)
         code = await gateway.state(GroupHosts).ask(request.group_id, beat)
     except Refusal as refusal:
         is_for_another = refusal.code == ErrorCode.GROUP_MAX_SIZE_REACHED
@@ -156,6 +174,16 @@ async def leave_group(
     except Refusal as refusal:
         return LeaveGroupResponse(error_code=refusal.code)
     return LeaveGroupResponse(error_code=0 if has_list else rows[0].error_code, members=rows)
+
+
+async def _growth_of(gateway: Gateway, group: str, *, is_urgent: bool = False) -> GroupGrowth:
+    """Return the limits of a classic group.
+
+    is_urgent: a leader has assigned partitions, which may have been added just now.
+    """
+    with suppress(AegisError):  # a classic group works without the controller
+        await gateway.state(Topics).renew(gateway.cluster.now() + TOPICS_S, now=is_urgent)
+    return await gateway.state(GrownTopics).of(group)
 
 
 def _classic(host: GroupHost) -> ClassicGroup:
@@ -214,7 +242,8 @@ async def consumer_group_heartbeat(
     def beat(host: GroupHost, _: object) -> ConsumerGroupHeartbeatResponse:
         otherwise = ErrorCode.GROUP_ID_NOT_FOUND if joins else ErrorCode.UNKNOWN_MEMBER_ID
         group = host.require_protocol(ConsumerGroup, otherwise)
-        return group.heartbeat(request, client_of(caller), topics.known, host.now_ms, access.view)
+        sizes = growth.sizes(known)
+        return group.heartbeat(request, client_of(caller), sizes, host.now_ms, access.view)
 
     try:
         access.require(Kind.GROUP, request.group_id)
@@ -223,6 +252,8 @@ async def consumer_group_heartbeat(
         check_heartbeat(request)
         check_name(request.group_id)
         await topics.renew(gateway.cluster.now() + COORDINATOR_TIMEOUT_S, now=joins)
+        known = topics.known
+        growth = await gateway.state(GrownTopics).of(request.group_id)
         return await gateway.state(GroupHosts).ask(request.group_id, beat)
     except (Refusal, AegisError) as error:
         code = error.code if isinstance(error, Refusal) else ErrorCode.NOT_COORDINATOR

@@ -27,10 +27,12 @@ class Topics:
     """The topics of groups.
 
     known: the id and the number of partitions of each topic. It is replaced when they change.
+    grown: those with boundaries. It is replaced when one gets another.
     """
 
     def __init__(self, gateway: Gateway) -> None:
         self.known: Mapping[str, tuple[bytes, int]] = {}
+        self.grown: Mapping[str, TopicInfo] = {}
         self._infos: dict[str, TopicInfo] = {}
         self._cluster = gateway.cluster
         self._index = -1
@@ -79,3 +81,6 @@ class Topics:
                 known[name] = (topic_id(info), len(info.partitions))
         if not is_same:
             self.known = known
+            grown = {name: info for name, info in self._infos.items() if info.growth.boundaries}
+            if grown != self.grown:
+                self.grown = grown

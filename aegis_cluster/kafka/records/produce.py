@@ -72,6 +72,8 @@ _ACKS: Final = (-1, _NO_ACKS, 1)
 _QUORUM: Final = Acks.QUORUM
 _REFUSED: Final = AegisError("The batch is rejected here.")
 _BEHIND: Final = NotReady("An earlier batch for this partition is missing; send both again.")
+_GROWN: Final = NotReady("The topic has more partitions now. Fetch its metadata.")
+"""Without this, a client would hash by the old number for minutes."""
 _WOULD_REORDER: Final = (
     "A write has failed, and later ones would overtake it. The client connects again; with"
     " enable.idempotence, it could stay."
@@ -141,6 +143,7 @@ class ProduceWriter:
         # These keep the order of batches with and without a producer id after a failure.
         self._firsts = FirstBatches()
         self._plain = PlainBatches(gateway.cluster.now)
+        self._grown_to: dict[str, int] = {}
         self._writes = 0
         self._was_unknown = False
         """Whether a partition has not known a producer of this connection."""
@@ -227,6 +230,10 @@ class ProduceWriter:
             if isinstance(route, AegisError):
                 _fail(item, route)
                 continue
+            if self._has_grown(topic) and self._retries(write, item):
+                _fail(item, _GROWN)
+                write.routes[-1] = _REFUSED
+                continue
             rules = self._rules.of(route.topic)
             try:
                 item.batch, item.header, unpacked = check(item.batch, rules, write.version, release)
@@ -239,6 +246,20 @@ class ProduceWriter:
                     CHECKED_BYTES_MAX  # a few bytes may have taken long to unpack
                 )
         return True
+
+    def _has_grown(self, topic: str) -> bool:
+        """Whether a topic has got more partitions since this connection last wrote to it."""
+        info = self._gateway.cluster.metadata.topics.get(topic)
+        count = len(info.partitions) if info is not None and info.growth.boundaries else 0
+        before = self._grown_to.get(topic, count)
+        self._grown_to[topic] = count
+        return count > before
+
+    def _retries(self, write: Write, item: Item) -> bool:
+        """Whether the client is certain to fetch the metadata and retry after a refusal."""
+        if write.request.acks == _NO_ACKS or len(item.given) < BATCH_HEADER_BYTES:
+            return False
+        return self._peer.is_librdkafka or batch_header(item.given).producer_id >= 0
 
     def _send(self, write: Write) -> None:
         self._writes = write.number = self._writes + 1

@@ -13,6 +13,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
@@ -257,7 +258,11 @@ async def group(
         )
     watched_ms = max(1, round((time.monotonic() - begun) * 1000))
     observed = observed_group((before, after), (first, second), watched_ms)
-    return explanation("group", name, explain_group(observed))
+    with suppress(AegisError):  # the other findings need no controller
+        await engine.cluster.catch_up(second.topics, engine.deadline(ANSWER_S))
+    known = engine.cluster.metadata.topics
+    growths = {topic: known[topic].growth for topic in second.topics if topic in known}
+    return explanation("group", name, explain_group(replace(observed, growths=growths)))
 
 
 async def _share_group(

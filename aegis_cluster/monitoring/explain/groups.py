@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
@@ -16,11 +17,13 @@ from aegis_cluster.monitoring.explain.findings import (
     seconds,
 )
 from aegis_cluster.monitoring.explain.partitions import behind_transaction, without_leader
+from aegis_cluster.wire.growth import end_of
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.consumer_group import GroupDescription, MemberDescription
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.monitoring.explain.partitions import ObservedPartition
+    from aegis_cluster.wire.growth import Boundary, Growth
 
 REBALANCE_MINUTES: Final = 5
 """As `limits.REBALANCE_TIMEOUT_MS`: a member that keeps a partition for longer is removed."""
@@ -67,12 +70,13 @@ class ObservedProgress:
         return not self.moved and self.lag > self.grew
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ObservedGroup:
     """A group at the second look.
 
     topics: all that exist.
     unknown: why the lag is not fully known.
+    growths: of its topics.
     """
 
     group: GroupDescription
@@ -80,6 +84,7 @@ class ObservedGroup:
     topics: Collection[str]
     watched_ms: int
     unknown: str | None = None
+    growths: Mapping[str, Growth] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
@@ -96,6 +101,23 @@ class ObservedGroup:
     @property
     def holders(self) -> dict[TopicPartition, MemberDescription]:
         return {p: member for member in self.members for p in {*member.assigned, *member.revoking}}
+
+    @cached_property
+    def boundaries(self) -> dict[str, Boundary]:
+        """By topic, the next boundary that the group has to reach in every partition."""
+        starts: defaultdict[str, Counter[int]] = defaultdict(Counter)
+        for read in self.progress:
+            starts[read.source.topic][read.source.partition] = read.start
+        found = {
+            topic: growth.next_boundary(starts[topic].__getitem__)
+            for topic, growth in self.growths.items()
+        }
+        return {topic: boundary for topic, boundary in found.items() if boundary is not None}
+
+    def is_held(self, read: ObservedProgress) -> bool:
+        """Whether a partition is read up to a boundary, and waits for others."""
+        boundary = self.boundaries.get(read.source.topic)
+        return boundary is not None and read.start == end_of(boundary, read.source.partition)
 
 
 def _described(member: MemberDescription) -> str:
@@ -118,6 +140,7 @@ def explain_group(observed: ObservedGroup) -> list[Finding]:
         *_dying_members(observed),
         *_moving(observed),
         *_unheld(observed),
+        *_before_boundaries(observed),
         *_stuck(observed),
         *_trend(observed),
         *_idle(observed),
@@ -300,13 +323,37 @@ def _unheld(observed: ObservedGroup) -> Iterator[Finding]:
         )
 
 
+def _before_boundaries(observed: ObservedGroup) -> Iterator[Finding]:
+    """The members for which others wait, because their topic has grown."""
+    holders = observed.holders
+    for topic, boundary in sorted(observed.boundaries.items()):
+        reads = [read for read in observed.progress if read.source.topic == topic]
+        held = [read for read in reads if read.lag and observed.is_held(read)]
+        behind = [read for read in reads if read.start < end_of(boundary, read.source.partition)]
+        members = {holders[read.source].member_id for read in behind if read.source in holders}
+        if not (held and members):
+            continue
+        left = sum(boundary[read.source.partition] - read.start for read in behind)
+        yield Finding(
+            "before_boundary",
+            f"{topic} has got more partitions. To keep each key's order, {_waiting(held)} in"
+            f" {join_names(str(read.source) for read in held)} until {join_names(sorted(members))}"
+            f" {'has' if len(members) == 1 else 'have'} committed {pluralize(left, 'older offset')}"
+            f" in {join_names(str(read.source) for read in behind)}.",
+            "Have those messages acknowledged. If the order does not matter, subscribe with"
+            " ordered=False.",
+            blocks=not all(read.moved for read in behind),
+            who=tuple(sorted(members)),
+        )
+
+
 def _stuck(observed: ObservedGroup) -> Iterator[Finding]:
     stuck: defaultdict[str, list[ObservedProgress]] = defaultdict(list)
     members = {member.member_id: member for member in observed.members}
     for read in observed.progress:
         holder = observed.holders.get(read.source)
         partition = read.partition
-        if holder is None or partition is None or not read.is_stuck:
+        if holder is None or partition is None or not read.is_stuck or observed.is_held(read):
             continue
         is_readable = read.start >= (partition.log_start or 0)
         if partition.last_stable is not None and read.start >= partition.last_stable:

@@ -217,6 +217,7 @@ class ReplicaReport(Struct):
         that it lacks.
     limits: those at which it rejects some writes.
     records_end: the offset after the last record, if only markers or aborted records follow.
+    unfenced_writers: the kinds of clients that have written lately, and that a growth cannot stop.
     """
 
     group: Log
@@ -239,6 +240,7 @@ class ReplicaReport(Struct):
     limits: list[str] | None = None
     compaction: Any = None
     records_end: int | None = None
+    unfenced_writers: list[str] | None = None
 
 
 class Status(Message):

@@ -363,6 +363,7 @@ class ReportReply(Message):
     keyed: whether it needs the keys of messages.
     has_tasks: see `PollReply`.
     needs_digests: whether it needs the digests of keys, too.
+    is_at_boundary: whether further reports of this log have to wait for those of others.
     """
 
     next_offset: Number
@@ -371,6 +372,7 @@ class ReportReply(Message):
     keyed: bool
     has_tasks: bool = False
     needs_digests: bool = False
+    is_at_boundary: bool = False
 
 
 class ReportMessages(ConsumerRequest[ReportReply]):
@@ -384,6 +386,7 @@ class ReportMessages(ConsumerRequest[ReportReply]):
     log_end: where the log ends, in a report without messages.
     renews: the report only has the names of delivered tasks, which have to stay known.
     digests: one for each message's key, if the coordinator needs them; see `task_header`.
+    fence: that of the log, when its messages were read; see `wire.growth`.
     """
 
     api = Api.SUBSCRIPTION_REPORT
@@ -402,6 +405,7 @@ class ReportMessages(ConsumerRequest[ReportReply]):
     log_end: Number | None = None
     renews: bool = False
     digests: bytes = b""
+    fence: Number = 0
 
 
 NO_RESULT: Final = (
