@@ -8,7 +8,7 @@ A group that stops committing gets the partitions anyway: Kafka's clients cannot
 
 from __future__ import annotations
 
-import logging
+import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.client.connection.coordinators import ask_coordinator, positions_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.kafka.errors import Refusal
+from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups import consumer_format
 from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S, GroupHost, GroupHosts
 from aegis_cluster.kafka.groups.topics import Topics
@@ -37,8 +37,6 @@ PATIENCE_S: Final = 20.0
 PLAIN_ASSIGNORS: Final = ("range", "roundrobin", "sticky", "cooperative-sticky")
 """Others, such as that of Kafka Streams, describe their partitions in data of their own too."""
 
-_log = logging.getLogger(__name__)
-
 
 @dataclass(slots=True)
 class GroupGrowth:
@@ -51,6 +49,7 @@ class GroupGrowth:
     seen: Mapping[str, TopicInfo] | None = None
     limits: dict[str, int] = field(default_factory=dict)
     checked_at: float = 0.0
+    checking: asyncio.Lock = field(default_factory=asyncio.Lock)
     unread: set[TopicPartition] = field(default_factory=set)
     """The added partitions in which the group has made no progress."""
     _progress: dict[str, tuple[int, float]] = field(default_factory=dict)
@@ -139,7 +138,7 @@ class GrownTopics:
         self._groups: dict[str, GroupGrowth] = {}
 
     async def of(self, group: str) -> GroupGrowth:
-        """Return the present limits of a group, or the last known ones if nobody answers."""
+        """Return the present limits of a group. Raises `Refusal` if they cannot be found out."""
         growth = self._groups[group] = self._groups.pop(group, GroupGrowth())
         if len(self._groups) > KAFKA_GROUPS_MAX:
             del self._groups[next(iter(self._groups))]
@@ -147,11 +146,13 @@ class GrownTopics:
         if not grown:
             growth.seen, growth.limits = grown, {}
         elif growth.is_due(grown, self._gateway.cluster.now()):
-            growth.checked_at = self._gateway.cluster.now()
             try:
-                await self._check(group, growth, grown)
-            except (AegisError, Refusal) as error:
-                _log.debug("The offsets of group %r are unknown: %s", group, error)
+                async with growth.checking:  # a second commit of 0 could move the group back
+                    grown = self._topics.grown
+                    if growth.is_due(grown, self._gateway.cluster.now()):
+                        await self._check(group, growth, grown)
+            except AegisError as error:
+                raise Refusal(ErrorCode.NOT_COORDINATOR, str(error)) from error
         return growth
 
     async def _check(self, group: str, growth: GroupGrowth, grown: Mapping[str, TopicInfo]) -> None:
@@ -167,27 +168,22 @@ class GrownTopics:
             info = grown[topic]
             added = range(len(info.growth.boundaries[0]), len(info.partitions))
             growth.unread |= {TopicPartition(topic, n) for n in added if not positions.get(n)}
-            limit = growth.limit(info, positions, cluster.now())
-            lacking = growth.lacks_start(info, positions)
-            if lacking and not await self._commit_starts(group, info, lacking):
-                limit = min(limit or lacking[0], lacking[0])
-            if limit is not None:
+            if lacking := growth.lacks_start(info, positions):
+                await self._commit_starts(group, info, lacking)
+            if (limit := growth.limit(info, positions, cluster.now())) is not None:
                 limits[topic] = limit
-        growth.seen, growth.limits = grown, limits
+        growth.seen, growth.limits, growth.checked_at = grown, limits, cluster.now()
 
-    async def _commit_starts(self, group: str, info: TopicInfo, numbers: list[int]) -> bool:
-        """Commit the offset 0. Returns False if that fails, as it does before the first join."""
+    async def _commit_starts(self, group: str, info: TopicInfo, numbers: list[int]) -> None:
         rows = tuple(
             OffsetWithMetadata(info.name, n, info.partitions[n].log_id, 0) for n in numbers
         )
 
         def commit_of(host: GroupHost, _: object) -> CommitHosted:
+            if not host.group.members:
+                return CommitHosted(group, "", "", 0, 0, rows)
             return CommitHosted(group, host.token, "", 0, next(host.numbers), rows)
 
         cluster = self._gateway.cluster
-        try:
-            commit = await self._gateway.state(GroupHosts).ask(group, commit_of)
-            await ask_coordinator(cluster, commit, cluster.now() + COORDINATOR_TIMEOUT_S)
-        except (AegisError, Refusal):
-            return False
-        return True
+        commit = await self._gateway.state(GroupHosts).ask(group, commit_of)
+        await ask_coordinator(cluster, commit, cluster.now() + COORDINATOR_TIMEOUT_S)
