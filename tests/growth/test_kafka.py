@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from aegis_cluster.kafka.groups.growth import PATIENCE_S, GroupGrowth
+from aegis_cluster.kafka.groups.growth import COMMIT_TIMEOUT_S, GroupGrowth
 from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
 from aegis_cluster.wire.growth import Growth
 from tests.growth.rig import KEYS, in_order, round_of
@@ -34,7 +34,7 @@ def test_a_group_gets_the_partitions_of_its_generation(positions, limit, lacking
 
 def test_a_group_that_stops_committing_gets_all_partitions_in_the_end():
     growth = GroupGrowth()
-    limits = [growth.limit(GROWN, {0: 5, 1: 4}, n * PATIENCE_S) for n in (0, 0.9, 1, 1.9, 2)]
+    limits = [growth.limit(GROWN, {0: 5, 1: 4}, n * COMMIT_TIMEOUT_S) for n in (0, 0.9, 1, 1.9, 2)]
     assert limits == [2, 2, 4, 4, None]
 
 

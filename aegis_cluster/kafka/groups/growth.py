@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     Sizes = Mapping[str, tuple[bytes, int]]
 
 POLL_S: Final = 0.5
-PATIENCE_S: Final = 20.0
+COMMIT_TIMEOUT_S: Final = 20.0
 """Four of the clients' usual commit intervals."""
 PLAIN_ASSIGNORS: Final = ("range", "roundrobin", "sticky", "cooperative-sticky")
 """Others, such as that of Kafka Streams, describe their partitions in data of their own too."""
@@ -88,7 +88,7 @@ class GroupGrowth:
         if left != before:
             self._progress[key] = left, now
             return True
-        return now - since < PATIENCE_S
+        return now - since < COMMIT_TIMEOUT_S
 
     def sizes(self, known: Sizes) -> Sizes:
         """Return the topics for a KIP-848 group, as the same object while they stay the same."""
