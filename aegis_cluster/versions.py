@@ -664,6 +664,11 @@ GROWTH: Final = FormatFeature(
     "the boundaries and fences of topics that have grown",
     7,
 )
+HANDOVERS: Final = FormatFeature(
+    "a processor's changelogs, offsets and topology",
+    "the state that moves with its keys at such a boundary",
+    7,
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

@@ -115,6 +115,13 @@ def guessed_role(name: str, settings: Any) -> Role:
     return PROCESSOR if has_state and settings.max_message_bytes == MESSAGE_BYTES_MAX else USER
 
 
+def is_changelog(info: Any) -> bool:
+    """Whether a `TopicInfo` is that of a topic with the state of a processor."""
+    if info is None or info.settings.cleanup != "compact":
+        return False
+    return guessed_role(info.name, info.settings) is PROCESSOR and ".changelog" in info.name
+
+
 def is_internal_topic(name: str) -> bool:
     """Whether this topic holds commands of the shards, and so does not exist for clients."""
     return name in NAMED and not NAMED[name].is_readable

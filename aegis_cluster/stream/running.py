@@ -15,7 +15,7 @@ from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.service import Service
 from aegis_cluster.host import system
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
-from aegis_cluster.stream.admin.deploy import deployed
+from aegis_cluster.stream.admin.deploy import deployed, redeployed
 from aegis_cluster.stream.common.pool import check_program
 from aegis_cluster.stream.runtime.reporting import report_of, subject_of
 from aegis_cluster.stream.runtime.worker import StreamWorker
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.health import Health
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.changelog import Progress
     from aegis_cluster.stream.topology import Topology
@@ -45,6 +46,9 @@ class Running(StreamWorker):
 
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
+
+    async def _redeploy(self) -> TopicLayout:
+        return await redeployed(self._tasks.engine, self._tasks.layout, self._tasks.settings)
 
     @copies_args(key=copy_value)
     async def query(

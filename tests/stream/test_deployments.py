@@ -303,12 +303,11 @@ def test_a_deleted_changelog_is_not_begun_again_in_silence(shop):
 
 
 @pytest.mark.release
-def test_a_grown_source_is_read_again_after_a_reset(shop):
+def test_a_grown_source_keeps_its_state(shop):
     shop.process(shop.totals())
     shop.run(shop.engine.alter_topic("orders", partitions=3))
     shop.order(1)
-    shop.follow(shop.refusal(shop.totals(), r"Add a key_by\(\)", ConfigError))
-    assert shop.process(shop.totals(rekeyed=True)) == {"totals": {"ann": 301}}
+    assert shop.process(shop.totals()) == {"totals": {"ann": 301}}
 
 
 @pytest.mark.parametrize("wrong", [{"revision": -1}, {"drop": [1]}, {"drop": 1}, {"partial": None}])

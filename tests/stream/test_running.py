@@ -390,7 +390,8 @@ def test_a_processor_that_cannot_start_says_why(run: Run, tmp_path: Path) -> Non
         await running.stop()
         with pytest.raises(TopologyChanged, match=r"another application_id"):
             await new_processor(2 * MINUTE).start()
-        await engine.alter_topic("in", partitions=2)
+        await engine.delete_topic("in")
+        await engine.create_topic("in", partitions=2)
         with pytest.raises(ConfigError, match="had 1 partitions"):
             await new_processor(MINUTE).start()
         with pytest.raises(Misuse, match="no engine"):
@@ -636,22 +637,6 @@ def test_a_cancelled_restore_releases_its_file_first(
             await restoring
         assert ended.is_set()
         store.close()
-
-    run(work)
-
-
-def test_a_processor_with_state_stops_when_its_topic_gets_more_partitions(
-    run: Run, tmp_path: Path
-) -> None:
-    async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic("in")
-        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
-        counts = processor.source("in").aggregate(Count())
-        running = await counts.sink(print).start()
-        await engine.alter_topic("in", partitions=2)
-        with pytest.raises(ConfigError, match=r"had 1 partitions .* and has 2 now"):
-            async with asyncio.timeout(WAIT_MAX_S):
-                await running.wait()
 
     run(work)
 

@@ -20,6 +20,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.basics.names import is_pattern
+from aegis_cluster.basics.topic_roles import is_changelog
 from aegis_cluster.broker.acl.audit_text import changes_of
 from aegis_cluster.broker.acl.permissions import (
     OPERATING,
@@ -192,11 +193,19 @@ class Authorization:
             self._report_if_existing(caller, request.name, needs[0])
         if declared.is_node_operation and decide(table.acls.rules, caller, ADMINISTER).rule is None:
             needs = OPERATING
+        if isinstance(request, AlterTopic) and self._only_grows_changelog(request):
+            # A processor's changelog follows its source, and its ACLs only let it create topics.
+            create = Permission(Operation.CREATE, Kind.TOPIC, request.name)
+            needs = tuple(need._replace(alternatives=(create,)) for need in needs)
         self._check(client, request, needs, request)
         if isinstance(request, AlterTopic):
             self._guard_records(caller, request)
         if declared.producer is not None and table.acls.mode is Mode.ENFORCE:
             self._require_producer_access(caller, request.api.name, declared.producer(request))
+
+    def _only_grows_changelog(self, request: AlterTopic) -> bool:
+        has_other_changes = bool(request.settings) or isinstance(request.replicas, int)
+        return not has_other_changes and is_changelog(self._env.metadata.topics.get(request.name))
 
     def _guard_records(self, caller: Caller, request: AlterTopic) -> None:
         """Reducing retention needs `delete`. Only the controller knows pending changes."""

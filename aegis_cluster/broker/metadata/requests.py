@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
+from aegis_cluster.basics.topic_roles import is_changelog
 from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.metadata.growth import GrowthAttempts
 from aegis_cluster.broker.network.exchange import OwnExchange, ResultCollector, error_result
@@ -252,6 +253,8 @@ class MetadataRequests:
                 must_keep=request.must_keep is True,
             )
             keeps_order = versions.supports_feature(versions.GROWTH, table.release)
+            # A processor chooses the partitions of its changelogs, and moves their keys itself.
+            keeps_order &= not is_changelog(table.topics.get(name))
             has_to_grow = keeps_order and command is not None and bool(command.added)
             return None if has_to_grow else command
 

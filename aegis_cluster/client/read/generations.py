@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -51,6 +52,8 @@ class GenerationGate:
     def __init__(self, cluster: ClusterClient, buffer: GatedReader) -> None:
         self._cluster = cluster
         self._buffer = buffer
+        self.is_finished: Callable[[str, Boundary], bool] = lambda _topic, _boundary: True
+        """Whether the program has done its own work before a boundary, for one that has some."""
         self._committed: dict[LogId, int] = {}
         """The last known positions of the group."""
         self._waiting_since: dict[str, float] = {}
@@ -63,6 +66,8 @@ class GenerationGate:
         fetcher = self._buffer.reader()
         for info in fetcher.blocked_topics():
             while (boundary := fetcher.next_boundary(info)) is not None:
+                if not self.is_finished(info.name, boundary):
+                    break
                 if (unfinished := self._first_unfinished(info, boundary)) is not None:
                     self._wait(info, boundary, unfinished)
                     break

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -34,7 +35,12 @@ from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.conversion import unconverted
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
-from aegis_cluster.stream.deployments.deployment import Deployment, sink_name, sink_names
+from aegis_cluster.stream.deployments.deployment import (
+    Deployment,
+    sink_name,
+    sink_names,
+    superseded,
+)
 from aegis_cluster.stream.deployments.gaps import gap_of
 from aegis_cluster.stream.deployments.layout import (
     check_topics,
@@ -94,12 +100,27 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         steps = (_with_way(step, ways.get(step.name)) for step in plan.steps)
         warnings = [*plan.warnings, *catalogs.warnings]
         warnings += topology_warnings(topology, compacted_sinks(engine, topology))
+        moves = await _moves(engine, comparison.topology)
+        steps = (_with_way(step, moves.get(step.name)) for step in steps)
+        plan = replace(plan, changes=(*plan.changes, *dict.fromkeys(moves.values())))
         reread = await inspection.reread(comparison)
         plan = replace(plan, steps=tuple(steps), warnings=tuple(warnings), reread=reread)
         refusals = await losses(app, comparison.topology, comparison.deployment)
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
         refusals = [str(error)]
     return replace(plan, refusals=(*plan.refusals, *refusals))
+
+
+async def _moves(engine: StreamingEngine, topology: Topology) -> dict[str, str]:
+    """Describe, by step, the state that no worker has begun to move since its topic grew."""
+    moves: dict[str, str] = {}
+    for topic, count in (await sources_of(engine, topology)).items():
+        if steps := topology.stateful(topic):
+            with suppress(TopicNotFound):
+                kept = (await engine.describe_topic(topology.changelog_topic(topic))).partitions
+                text = f"state moves with its keys from {kept} to {count} partitions of {topic}"
+                moves |= {step.name: text for step in steps if kept < count}
+    return moves
 
 
 async def _prepare_event_sources(engine: StreamingEngine, topology: Topology) -> None:
@@ -169,13 +190,30 @@ async def _deployed(
     return layout
 
 
+async def redeployed(
+    engine: StreamingEngine, running: TopicLayout, settings: ProcessorSettings
+) -> TopicLayout:
+    """Plan the topology of a running worker again, for the present partitions of its sources.
+    Raises `TopologyChanged` if another version has replaced it."""
+    topology = running.declared or running.topology
+    app = Application(engine, topology.application_id)
+    while (layout := await _deploy(app, topology, settings, running.deployment)) is None:
+        LOG.debug("Another process has deployed %s meanwhile.", app.id)
+    return layout
+
+
 async def _deploy(
-    app: Application, topology: Topology, settings: ProcessorSettings
+    app: Application,
+    topology: Topology,
+    settings: ProcessorSettings,
+    running: Deployment | None = None,
 ) -> TopicLayout | None:
     """Plan and store a deployment. Return None if another process has stored a deployment
     meanwhile."""
     stored = await app.deployment()
     comparison = await _Inspection(app, topology, settings, stored).compare()
+    if running and stored.generation not in (running.generation, comparison.deployment.generation):
+        raise superseded(app.id)
     if refusals := comparison.plan.refusals:
         if await app.deployment() != stored:
             return None
@@ -198,7 +236,7 @@ async def _deploy(
         await app.make_topology_topic()  # before the changelogs: see `adoption`
     layout = await ensure_layout(app.engine, comparison.topology, settings)
     if comparison.deployment == stored:
-        return replace(layout, deployment=stored)
+        return replace(layout, deployment=stored, declared=topology)
     if (deployment := await app.store(comparison.deployment)) is None:
         return None
     await app.remove_views(but=comparison.topology)
@@ -206,7 +244,7 @@ async def _deploy(
         level = logging.WARNING if step.action in ("partial", "dropped") else logging.INFO
         detail = f" ({step.detail})" if step.detail else ""
         LOG.log(level, "%s: the state of %s is %s%s.", app.id, step.name, step.action, detail)
-    return replace(layout, deployment=deployment)
+    return replace(layout, deployment=deployment, declared=topology)
 
 
 class _Inspection:

@@ -15,13 +15,22 @@ from aegis_cluster.stream.admin.deploy import planned
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment
-from aegis_cluster.stream.deployments.plan import DeploymentComparison, Plan, require_revision
+from aegis_cluster.stream.deployments.plan import (
+    DeploymentComparison,
+    Plan,
+    StepPlan,
+    require_revision,
+)
 from aegis_cluster.stream.tables.planner import with_repartitions
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
+
+
+def _is_changed(step: StepPlan) -> bool:
+    return step.detail.startswith("becomes") or "state moves" in step.detail
 
 
 class ProcessorPlanner(Planner):
@@ -80,9 +89,7 @@ class ProcessorPlanner(Planner):
         outcome: Outcome = "kept"
         if actions & {"filled", "partial"} and not plan.is_new:
             outcome = "recomputed"
-        elif actions & {"migrated", "dropped"} or any(
-            step.detail.startswith("becomes") for step in plan.steps
-        ):
+        elif actions & {"migrated", "dropped"} or any(_is_changed(step) for step in plan.steps):
             outcome = "migrated"
         return PartPlan(
             self.kind,
@@ -93,7 +100,7 @@ class ProcessorPlanner(Planner):
             tuple(
                 f"{step.name}: {step.action}" + (f" ({step.detail})" if step.detail else "")
                 for step in plan.steps
-                if step.action != "kept" or step.detail.startswith("becomes")
+                if step.action != "kept" or _is_changed(step)
             ),
             plan.reread,
             plan.losses,

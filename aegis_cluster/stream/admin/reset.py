@@ -250,6 +250,9 @@ class _Stopped(Application):
         partitions. A table sink replaces all its rows instead."""
         counts = {topic: len(self.logs([topic])) for topic in self.sources}
         most = max(counts.values(), default=0)
+        known = self.engine.cluster.metadata.topics
+        # Their tasks begin again with the keys of the first generation.
+        counts |= {topic: 0 for topic in self.sources if known[topic].growth.boundaries}
         for topic, name in self.names.possible_repartitions.items():
             if name.startswith(SINGLE_PARTITION):
                 counts[topic] = 1

@@ -106,6 +106,8 @@ class Application:
         if now.unfinished:
             raise TopologyChanged(self.unfinished(now))
         if (now.generation, now.places) != (deployment.generation, deployment.places):
+            # The caller has to see it if the growth of a source has caused the new deployment.
+            await self.engine.cluster.catch_up(deployment.sources, self.engine.deadline(None))
             raise superseded(self.id)
 
     async def watch(self, deployment: Deployment) -> None:

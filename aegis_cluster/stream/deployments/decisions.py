@@ -147,6 +147,8 @@ def _obstacle_of_output(diff: Diff, status: DeploymentStatus, output: Node) -> s
                 " StreamProcessor."
             )
     old = diff.old.get(output.name)
+    if old and old.topic in diff.distributed:  # its rebuild begins with the rows that were sent
+        return None
     used = [sink for sink in (old.behind if old else ()) if sink.startswith("topic ")]
     used = [sink for sink in used if sink.removeprefix("topic ") not in status.empty]
     if used and output.name not in diff.settings.drop:

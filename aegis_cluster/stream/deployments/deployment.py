@@ -119,6 +119,7 @@ class Deployment(Struct, frozen=True):
     floors: by log id, an offset before which nothing is left to process.
     histories: for each table sink, the generation in which its state began.
     rebuilt: the generation in which the live tables were last computed again.
+    distributed: that in which they last left the only task of a source, which had grown.
     reset: that of the last reset which has left the state of outputs.
     resent: the generation in which each output sends all rows.
     is_guarded: some task may have yet to rebuild its tables, which release 0.4 would not do.
@@ -169,6 +170,7 @@ class Deployment(Struct, frozen=True):
     may_replace_rows: bool = False
     logs: dict[str, int] = field(default_factory=dict)
     read_again: dict[str, int] = field(default_factory=dict)
+    distributed: int = 0
 
     def next_generation(self, now_ms: int) -> int:
         """A generation follows the clock, so that none repeats if stored deployments are lost."""

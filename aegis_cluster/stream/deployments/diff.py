@@ -18,9 +18,11 @@ from aegis_cluster.stream.aggregates import Together
 from aegis_cluster.stream.deployments import functions
 from aegis_cluster.stream.deployments.conversion import form_in, kept_fields, with_form_of
 from aegis_cluster.stream.deployments.deployment import (
+    captured_feeds,
     sink_names,
     stored_steps,
 )
+from aegis_cluster.stream.deployments.growth import needs_repartitions
 from aegis_cluster.stream.deployments.migration import can_become
 from aegis_cluster.stream.tables.specs import TableOutput, is_derived
 from aegis_cluster.stream.topology import NodeOutput, Topology
@@ -56,6 +58,8 @@ class Diff:
     """Whether the live tables are computed again from their current rows."""
     recomputed: frozenset[str] = frozenset()
     """The steps of streams that give up their state because of an edit."""
+    distributed: frozenset[str] = frozenset()
+    """The sources whose live tables have run in their only task, and that have grown."""
 
     @property
     def new_outputs(self) -> tuple[str, ...]:
@@ -183,11 +187,16 @@ def diff(
         if name in old and nodes[name].number in topology.before_tables
     )
 
+    distributed = _distributed(old, new, topology)
+
     # Each of these three reasons to give up state follows from those before it.
     removed = [
         name
         for name in old
-        if name in recomputed or _is_removed(old[name], new.get(name), is_revised=is_revised)
+        if name in recomputed
+        or _is_removed(
+            old[name], new.get(name), is_revised=is_revised or old[name].topic in distributed
+        )
     ]
     replaced = _fed_by_results([old[name] for name in removed])
     remaining = old.keys() - removed
@@ -228,6 +237,7 @@ def diff(
         is_revised=is_revised,
         is_rebuilt=has_tables and (has_changed_tables or has_lost_table),
         recomputed=recomputed,
+        distributed=distributed,
     )
 
 
@@ -249,6 +259,19 @@ def mismatch(old: StoredStep, new: StoredStep) -> str | None:
 def feeds_live_tables(topology: Topology, step: Node) -> bool:
     # A derived step computes from other tables. `NodeOutput(n)` is the main output of node n.
     return any(is_derived(node.spec) for node in topology.fed_by(NodeOutput(step.number)))
+
+
+def _distributed(
+    old: Mapping[str, StoredStep], new: Mapping[str, StoredStep], topology: Topology
+) -> frozenset[str]:
+    """Only the number of its source's partitions moves such a step without changing its shape."""
+    sources = {*topology.source_topics} - captured_feeds(topology)
+    return frozenset(
+        step.topic
+        for name, step in old.items()
+        if step.topic in sources and needs_repartitions([step.shape]) and name in new
+        if new[name].shape == step.shape and new[name].topic in topology.repartitions
+    )
 
 
 def _is_edited(old: StoredStep, node: Node) -> bool:

@@ -10,26 +10,35 @@ are named like changelogs, so that nodes of all releases treat them so.
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.topic_roles import PROCESSOR
 from aegis_cluster.client.topics import TopicConfig, create_topic
-from aegis_cluster.errors import ConfigError, TopicNotFound
+from aegis_cluster.errors import InvalidTopic, TopicNotFound, TopologyChanged
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
-from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.deployments.deployment import Deployment
+from aegis_cluster.stream.deployments.growth import (
+    cannot_move,
+    first_count,
+    has_unmovable,
+    keys_have_moved,
+    needs_repartitions,
+)
 from aegis_cluster.stream.node_specs import TableLookup
 from aegis_cluster.stream.tables.planner import with_feed_waits
+from aegis_cluster.wire.growth import end_of
 
 if TYPE_CHECKING:
     from aegis_cluster.client.topic_description import TopicDescription
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.growth import Boundary
 
 _REPARTITION: Final = "7d"
 """The retention time of repartitioned records. An application may be stopped for this time."""
@@ -58,6 +67,25 @@ class TopicLayout:
     deployment: Deployment = field(default_factory=lambda: Deployment(0))
     compacted: frozenset[str] = frozenset()
     """The sinks that are compacted."""
+    boundaries: dict[str, tuple[Boundary, ...]] = field(default_factory=dict)
+    """Those of each source."""
+    declared: Topology | None = None
+    """The topology as the program has built it, without the steps that a deployment adds."""
+
+    def counts_of(self, topic: str) -> list[int]:
+        """Return the number of partitions in each generation of a source."""
+        return [*map(len, self.boundaries.get(topic, ())), self.partitions[topic]]
+
+    def end_before(self, source: TopicPartition, count: int) -> int:
+        """Return where a partition ended while its topic had this many. If that boundary was
+        dropped, no record before it is left."""
+        found = (each for each in self.boundaries[source.topic] if len(each) == count)
+        return end_of(next(found, ()), source.partition)
+
+    def queried_name(self, task: TopicPartition) -> str:
+        """Return a task's name in answers, which differs before and after its keys have moved."""
+        has_grown = self.boundaries.get(task.topic)
+        return f"{task} of {self.partitions[task.topic]}" if has_grown else str(task)
 
     @property
     def sources(self) -> list[tuple[str, int]]:
@@ -96,10 +124,10 @@ async def ensure_layout(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
 ) -> TopicLayout:
     """Check all topics, and create the internal ones. Raises `TopicNotFound` for a source or sink
-    that does not exist, `ConfigError` if a topic with state has another number of partitions than
-    when its state began."""
+    that does not exist, `ConfigError` if state cannot follow the partitions of its topic."""
     await _require_release(engine, topology, is_preview=False)
     partitions = await sources_of(engine, topology)
+    boundaries = {topic: _boundaries(engine, topic, count) for topic, count in partitions.items()}
     message_bytes = {}
     for topic in topology.sink_topics:
         sink = await _existing(engine, topic, "writes to")
@@ -121,7 +149,7 @@ async def ensure_layout(
         if topology.stateful(topic):
             changelog = topology.changelog_topic(topic)
             await create_internal(engine, changelog, compacted(count))
-            await _check_partitions(engine, topology, topic, count)
+            await _grow_changelog(engine, topology, topic, count)
     ordered = topology.ordered
     deadline = engine.cluster.deadline(engine.request_timeout)
     # A newer format may be written only once the cluster's upgrade is finalized.
@@ -134,7 +162,9 @@ async def ensure_layout(
     ):
         topology = waiting
     keyed = compacted_sinks(engine, topology)
-    layout = TopicLayout(topology, partitions, message_bytes, dead, ordered, compacted=keyed)
+    layout = TopicLayout(
+        topology, partitions, message_bytes, dead, ordered, compacted=keyed, boundaries=boundaries
+    )
     if layout.shares_progress:
         await make_progress_topic(engine, topology)
     if layout.stateful_tasks:  # needed even for one task, since workers without it send queries
@@ -145,6 +175,34 @@ async def ensure_layout(
         for topic in (topology.shown_topic, *map(topology.view_topic, topology.views)):
             await create_internal(engine, topic, compacted(1))
     return layout
+
+
+async def grown(engine: StreamingEngine, layout: TopicLayout, source: TopicInfo) -> TopicLayout:
+    """Return the layout with the added partitions of a source, and give these their changelog.
+
+    Raises `ConfigError` if its state cannot follow, and `TopologyChanged` if `is_outgrown`.
+    """
+    topic = source.name
+    count = len(source.partitions)
+    if is_outgrown(engine, layout):
+        raise TopologyChanged(f"Topic {topic} has got more partitions, which need repartitions.")
+    if layout.topology.stateful(topic):
+        await _grow_changelog(engine, layout.topology, topic, count)
+    return replace(
+        layout,
+        partitions=layout.partitions | {topic: count},
+        boundaries=layout.boundaries | {topic: source.growth.boundaries},
+    )
+
+
+def is_outgrown(engine: StreamingEngine, layout: TopicLayout) -> bool:
+    """Whether live tables were planned for one partition of a source that has more now."""
+    known = engine.cluster.metadata.topics
+    return any(
+        needs_repartitions(step.shape for step in layout.topology.stateful(topic))
+        for topic in layout.topology.source_topics
+        if topic in known and len(known[topic].partitions) > layout.partitions[topic]
+    )
 
 
 def compacted_sinks(engine: StreamingEngine, topology: Topology) -> frozenset[str]:
@@ -247,22 +305,36 @@ def compacted(partitions: int) -> TopicConfig:
     )
 
 
+def _boundaries(engine: StreamingEngine, topic: str, count: int) -> tuple[Boundary, ...]:
+    """Return the boundaries that a topic had with this number of partitions."""
+    info = engine.cluster.metadata.topics.get(topic)
+    return tuple(each for each in info.growth.boundaries if len(each) < count) if info else ()
+
+
 async def _check_partitions(
     engine: StreamingEngine, topology: Topology, topic: str, count: int
-) -> None:
+) -> int:
+    """Return the number of partitions of a topic's changelog. Raises `ConfigError` unless its state
+    can come to `count` partitions."""
+    name = topology.application_id
+    boundaries = _boundaries(engine, topic, count)
+    if boundaries and has_unmovable(node.shape for node in topology.stateful(topic)):
+        raise cannot_move(name, topic)
     kept = (await engine.describe_topic(topology.changelog_topic(topic))).partitions
-    if kept != count:
-        raise keys_have_moved(topology, topic, kept, count)
+    # Another worker may have seen it grow again.
+    is_too_large = kept > count and kept > (await engine.describe_topic(topic)).partitions
+    if is_too_large or kept < first_count(boundaries, count):
+        raise keys_have_moved(name, topic, kept, count)
+    return kept
 
 
-def keys_have_moved(topology: Topology, topic: str, kept: int, count: int) -> ConfigError:
-    """Return the error for a topic with state that had `kept` partitions, and now has `count`."""
-    return ConfigError(
-        f"Topic {topic} had {kept} partitions when the state of {topology.application_id} began,"
-        f" and has {count} now: keys have moved to other partitions, and their state has not. To"
-        f" start without state, run `aegis stream reset {topology.application_id}` as a user who"
-        " may delete its topics, or give it another application_id. Add a key_by() before"
-        " its steps with state, too, or a key whose records are in two partitions has two states."
-        f" {RESET_CAVEAT}",
-        key="application_id",
-    )
+async def _grow_changelog(
+    engine: StreamingEngine, topology: Topology, topic: str, count: int
+) -> None:
+    changelog = topology.changelog_topic(topic)
+    if await _check_partitions(engine, topology, topic, count) < count:
+        try:
+            await engine.alter_topic(changelog, partitions=count)
+        except InvalidTopic:  # unless another worker has added more
+            if (await engine.describe_topic(changelog)).partitions < count:
+                raise

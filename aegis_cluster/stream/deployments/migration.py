@@ -205,6 +205,8 @@ def _begun(
         # A row that finds its partner at once is joined only once.
         bases=sorted(filled & sides.keys(), key=lambda name: (-sides[name], name)),
         resent=[name for name, since in deployment.resent.items() if since > before.epoch],
+        is_distributed=deployment.distributed > before.epoch
+        or (before.is_active and before.is_distributed),
     )
     progress.reload([name for name in captured if name not in kept or name in loading])
     return progress

@@ -214,6 +214,8 @@ def _changes(diff: Diff) -> Iterator[str]:
         yield f"revision was {stored.revision} and is {diff.settings.revision}"
     if (sources := tuple(diff.topology.source_topics)) != stored.sources:
         yield f"the sources were {listed(stored.sources)} and are {listed(sources)}"
+    for topic in sorted(diff.distributed):
+        yield f"the live tables of {topic} are distributed over its partitions"
     for name, step in {**diff.old, **diff.new}.items():
         if name not in diff.old or name not in diff.new:
             if not step.is_automatic:
@@ -332,6 +334,7 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         logs={**status.logs},
         read_again=stored.read_again | dict.fromkeys(fill.topics, generation),
         rebuilt=generation if diff.is_rebuilt else stored.rebuilt,
+        distributed=generation if diff.distributed else stored.distributed,
         resent=stored.resent | dict.fromkeys(_resent(diff, status), generation),
         is_guarded=stored.is_guarded or diff.is_rebuilt,
     )

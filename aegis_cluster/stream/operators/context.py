@@ -75,6 +75,17 @@ class FailedRecord(NamedTuple):
     time_ms: int | None = None
 
 
+class Placement(NamedTuple):
+    """How the keys of a source's task are placed.
+
+    partitions: the number by which they are hashed; 0 if that is not known yet.
+    is_checked: whether state has moved by that hash, so that records have to follow it.
+    """
+
+    partitions: int = 0
+    is_checked: bool = False
+
+
 @dataclass(slots=True)
 class Output:
     """The results of a task since the last `take`.
@@ -154,6 +165,7 @@ class Context:
     may_write_pages: bool = False
     """Whether views store their inputs in batches ("pages"), which release 0.5 cannot read."""
     workspace: Workspace | None = None
+    placement: Placement = field(default_factory=Placement)
     rebuild: Rebuild = field(init=False)
     consistency: ConsistencyTracker = field(init=False)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.stream.stores.state import TIME_BYTES, sortable_bytes, time_of
 from aegis_cluster.wire.values import pack_record, unpack
@@ -11,9 +11,23 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
 
 
+_NUMBER_BYTES: Final = 4
+
+
 def origin_in(position: bytes) -> int:
     """Return the origin of the value at a position."""
     return time_of(position[TIME_BYTES : 2 * TIME_BYTES])
+
+
+def moved_position(name: bytes, end: int) -> bytes:
+    """Return a name that ends with a position, for another partition. Its origin becomes negative,
+    so that it sorts before all records of that partition, and replaces none.
+
+    end: the offset after the last record of its old partition.
+    """
+    origin_at = len(name) - TIME_BYTES - _NUMBER_BYTES
+    origin = time_of(name[origin_at:-_NUMBER_BYTES]) - end
+    return name[:origin_at] + sortable_bytes(origin) + name[-_NUMBER_BYTES:]
 
 
 class Values:
@@ -29,7 +43,8 @@ class Values:
         """Return a name for a new value. Names sort by event time, then by order of arrival."""
         self._number = self._number + 1 if origin == self._origin else 0
         self._origin = origin
-        return sortable_bytes(time) + sortable_bytes(origin) + self._number.to_bytes(4, "big")
+        number = self._number.to_bytes(_NUMBER_BYTES, "big")
+        return sortable_bytes(time) + sortable_bytes(origin) + number
 
     def put(self, key: bytes, position: bytes, value: Any) -> None:
         """Add a value. Raises `UnsupportedPayload`."""

@@ -7,13 +7,16 @@ number of the one before it with the same key, so neither a row nor a timeout sc
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.stream.stores.state import NEVER, key_bytes, sortable_bytes
+from aegis_cluster.stream.stores.state import NEVER, key_bytes, prefix_end, sortable_bytes
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state import TaskState
+
+
+PARKED_TAG: Final = b"W"
 
 
 class WaitingRecord(NamedTuple):
@@ -38,6 +41,7 @@ class WaitingLookups:
         self._state = state
         self._records = state.prefix_of(node, b"w")
         self._newest = state.prefix_of(node, b"k")
+        self._parked = state.prefix_of(node, PARKED_TAG)
         self._bounds = state.prefix_of(node, b"n")
         self._first, self._end, self.last_due = unpack(
             state.get(self._bounds) or pack([0, 0, NEVER])
@@ -79,6 +83,24 @@ class WaitingLookups:
                 self._state.delete(newest)
             self._save()
             yield record
+
+    def park(self) -> None:
+        """Store the records by their keys, so that they can move to other tasks."""
+        while self._first < self._end:
+            due = self.first_due
+            number = self._first
+            *fields, metadata = record = next(self.take_until(due))
+            name = self._parked + key_bytes(record.key) + sortable_bytes(number)
+            self._state.put(name, pack_record([due, *fields, *metadata]))
+
+    def unpark(self) -> None:
+        """Let the parked records wait again, in the order of their timeouts."""
+        rows = self._state.scan(self._parked, prefix_end(self._parked))
+        parked = sorted(((unpack(data), name) for name, data in rows), key=lambda row: row[0][0])
+        for (due, key, value, time, mark, origin, *metadata), name in parked:
+            self._state.delete(name)
+            record = WaitingRecord(key, value, time, mark, origin, tuple(metadata))
+            self.add(key_bytes(key), due, record)
 
     def _key(self, number: int) -> bytes:
         return self._records + sortable_bytes(number)

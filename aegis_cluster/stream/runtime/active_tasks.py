@@ -16,13 +16,14 @@ from aegis_cluster import versions
 from aegis_cluster.client.message import Message, now_ms
 from aegis_cluster.client.read.bad_records import readable_message
 from aegis_cluster.client.read.checkpoint import Point
-from aegis_cluster.errors import Corruption, CorruptRecord, MemberFenced
+from aegis_cluster.errors import Corruption, CorruptRecord, MemberFenced, TransactionAborted
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_STORE_ROWS_WAITING
 from aegis_cluster.schemas.for_models import ModelDecoder
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.deployments.layout import keys_have_moved
+from aegis_cluster.stream.deployments.growth import keys_have_moved
+from aegis_cluster.stream.deployments.layout import grown
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.source_step import part_of
 from aegis_cluster.stream.runtime.catalogs import Catalogs
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.sqlite_store import SqliteStore
     from aegis_cluster.stream.stores.state_queries import StateQuery
+    from aegis_cluster.wire.growth import Boundary
 
 GATHERED_RECORDS_MIN: Final = 1_000
 GATHER_MS: Final = 2_000
@@ -97,6 +99,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
         store: SqliteStore | None = None
         try:
             await self.offsets.look_up()
+            async with self.lock:
+                await self.follow_growth()
             if self.layout.topology.stateful(partition.topic):
                 store = await self.files.open(partition)
             task = self._task(partition, store)
@@ -105,6 +109,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             self.touch(partition)
             async with self.lock:
                 self[partition] = task
+                self.set_limit(task)
                 if store is not None:
                     self.stores |= {partition: store}
         except BaseException:  # also if it is cancelled, so that the file is closed
@@ -134,6 +139,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
                 versions.VIEW_PAGES, self.engine.cluster.metadata.release
             ),
         )
+        self.set_limit(task)
         task.is_loading = partition.topic in self._loaded_first
         if partition.topic in self.layout.deployment.record_versions:
             task.replace_outdated = OutdatedRecords(self.engine, self.layout, task.context).replace
@@ -208,6 +214,47 @@ class ActiveTasks(dict[TopicPartition, Task]):
             )
         }
 
+    # ---- sources that grow
+
+    async def follow_growth(self) -> None:
+        """Use the added partitions that the metadata shows. Raises the errors of `grown`."""
+        known = self.engine.cluster.metadata.topics
+        layout = self.layout
+        for topic in layout.topology.source_topics:
+            if topic in known and len(known[topic].partitions) > layout.partitions[topic]:
+                layout = await grown(self.engine, layout, known[topic])
+        if layout is not self.layout:
+            self.layout = self.files.layout = self._key_checks.layout = layout
+            for task in self.values():
+                self.set_limit(task)
+
+    def set_limit(self, task: Task) -> None:
+        """Let the task of a source stop at the first boundary that it has not crossed."""
+        if task.is_behind_repartition:
+            return
+        counts = self.layout.counts_of(task.source.topic)
+        placement = task.context.placement
+        count = max(placement.partitions, counts[0])
+        task.context.placement = placement._replace(partitions=count)
+        if count >= counts[-1]:
+            task.limit = None
+        elif not isinstance(task, BackfillTask):
+            task.limit = self.layout.end_before(task.source, count)
+        elif not task.is_done:
+            task.limit = 0  # until it is known whether the fill goes that far
+
+    def have_crossed(self, topic: str, boundary: Boundary) -> bool:
+        """Whether all tasks of a topic have committed that they are past a boundary."""
+        return all(
+            task.context.placement.partitions > len(boundary)
+            and not isinstance(task, BackfillTask)
+            and source not in self.commit_cycle.changed
+            for source, task in self.items()
+            if source.topic == topic
+        )
+
+    # ---- their work
+
     async def have_rebuilt(self, sources: Iterable[TopicPartition]) -> bool:
         """Whether these tasks, of any worker, have committed the end of the last rebuild."""
         epoch = self.layout.deployment.rebuilt
@@ -223,8 +270,6 @@ class ActiveTasks(dict[TopicPartition, Task]):
                     return False
                 self._rebuilt.add(source)
         return True
-
-    # ---- their work
 
     def now_ms(self) -> int:
         """The time of processing."""
@@ -253,6 +298,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
         if (done := bisect_left(batch.offsets, task.position)) == len(batch):
             return
         new = part_of(batch, done, len(batch)) if done else batch
+        if task.limit is not None and new.offsets[-1] >= task.limit:
+            raise TransactionAborted(f"{partition} has grown, and its keys have yet to move.")
         self.touch(partition)
         self.read_at[partition] = self.active_at[partition]
         await self.catalogs.give_for(task, new.offsets[-1] + 1, fetched)
@@ -299,7 +346,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         info = self.engine.cluster.metadata.topics.get(topic)
         kept = self.layout.partitions[topic]
         if info is not None and len(info.partitions) < kept:
-            raise keys_have_moved(self.layout.topology, topic, kept, len(info.partitions))
+            raise keys_have_moved(self.application_id, topic, kept, len(info.partitions))
 
     async def skip(self, subscriber: Subscriber, error: Corruption) -> None:
         """Skip a record that cannot be decoded, and count it as a failure of the source step."""
@@ -348,7 +395,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
                     subscriber.consumer.buffer.resume(partition)
             elif self.offsets.to_fill(partition) is None:
                 self[partition] = self._task(partition, self.stores.get(partition))
-            elif not task.is_done:
+            elif not task.is_done and task.due is not None:
                 fills.append(task)
         return min(fills, key=lambda fill: (fill.context.stamp, fill.time.watermark), default=None)
 
@@ -356,6 +403,12 @@ class ActiveTasks(dict[TopicPartition, Task]):
         """Answer a query from the state of these tasks."""
         results: dict[str, Any] = {}
         tasks = [task for task in self.values() if _can_answer(task, query.step)]
+        # The keys of any other task are not where the worker that asks expects them.
+        tasks = [
+            task
+            for task in tasks
+            if task.context.placement.partitions in (0, self.layout.partitions[task.source.topic])
+        ]
         for task in tasks:
             if query.kind == "key":
                 (key,) = query.arguments
@@ -364,7 +417,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             low, high = query.arguments
             for step, rows in task.range(low, high, query.step).items():
                 results.setdefault(step, []).extend([key, value] for key, value in rows.items())
-        return Answer([task.name for task in tasks], results)
+        return Answer([self.layout.queried_name(task.source) for task in tasks], results)
 
 
 def _can_answer(task: Task, step: str | None) -> bool:

@@ -11,7 +11,7 @@ back to sort them by stamp.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from dataclasses import replace
 from functools import lru_cache
@@ -137,6 +137,9 @@ class CommitCycle:
         """The last watermark, by topic and writer."""
         self._stamps: dict[tuple[str, str], int] = {}
         self._changes: list[Outgoing] = []
+        self._notes: defaultdict[TopicPartition, tuple[list[bytes], list[bytes]]] = defaultdict(
+            lambda: ([], [])
+        )
         self._keyless: defaultdict[str, list[Message]] = defaultdict(list)
 
     def add(self, task: Task, records: Records | Message | None = None) -> None:
@@ -175,7 +178,15 @@ class CommitCycle:
 
     def note(self, partition: TopicPartition, key: bytes, value: bytes) -> None:
         """Add a record for one of the application's own topics."""
-        self._changes.append(Outgoing(*partition, [], Columns(now_ms(), [key], [value], [])))
+        keys, values = self._notes[partition]
+        keys.append(key)
+        values.append(value)
+
+    def announce(self, task: Task, writers: Iterable[str]) -> None:
+        """Have later tasks wait for new writers, which begin at this task's watermark and stamp."""
+        for writer in writers:
+            for marked in task.repartitions.first_marks():
+                self._mark(writer, marked)
 
     def _encode(
         self,
@@ -369,6 +380,10 @@ class CommitCycle:
             sent, stamps = zip(*stamped, strict=True)
             records = Columns(now, [writer.encode()] * len(sent), sent, [], stamps)
             outgoing.append(Outgoing(topic, partition, [], records))
+        outgoing += [
+            Outgoing(*partition, [], Columns(now, keys, values, []))
+            for partition, (keys, values) in self._notes.items()
+        ]
         return outgoing + self._changes
 
 

@@ -39,7 +39,7 @@ class EndOfInput:
         self, tasks: ActiveTasks, board: WatermarkExchange, time: EventTime, *, closes: bool
     ) -> None:
         self._time = time
-        self._closes = closes
+        self.closes = closes
         self._tasks = tasks
         self._finished = board.finished
         self._cluster = tasks.engine.cluster
@@ -47,23 +47,32 @@ class EndOfInput:
         self._closed: dict[TopicPartition, Task] = {}
         """Closed tasks. A refused commit replaces them, so that they are closed again."""
         self._busy_at = self._cluster.now()
-        topology = tasks.layout.topology
-        counts = tasks.layout.partitions
+        self._list_tasks()
+        board.is_finishing = True
+
+    def _list_tasks(self) -> None:
+        layout = self._tasks.layout
+        topology = layout.topology
+        self._counts = counts = layout.partitions
         inner = [TopicPartition(t, n) for t in topology.repartitions for n in range(counts[t])]
-        self._sources = sorted(tasks.sources())
+        self._sources = sorted(TopicPartition(*source) for source in layout.sources)
         everything = [*self._sources, *inner]
         upstream = {topic: {*topology.upstream(topic)} for topic in counts}
         self._writers = {
             task: {str(writer) for writer in everything if writer.topic in upstream[task.topic]}
             for task in everything
         }
-        board.is_finishing = True
 
     async def advance(self, subscriber: Subscriber, now_ms: int) -> bool:
         """Close the tasks that are at their end. Returns whether all tasks have finished."""
         # After an aborted transaction, the consumer first has to rewind to its committed offsets.
         if subscriber.consumer.transactional.must_rewind:
             return False
+        if self._counts != self._tasks.layout.partitions:  # open windows may move to other tasks
+            self._list_tasks()
+            self._ends.clear()
+            self._closed.clear()
+            self._finished.clear()
         await self._find_ends()
         for source, position in subscriber.consumer.buffer.positions().items():
             task = self._tasks.get(source)
@@ -97,17 +106,17 @@ class EndOfInput:
         if task.name in self._finished:
             return
         if self._closed.get(task.source) is not task:
-            if not (self._closes or task.is_behind_repartition):
+            if not (self.closes or task.is_behind_repartition):
                 # Otherwise a partition without records would keep all windows open for ever.
                 self._finished.add(f"{task.name} read")
                 if any(f"{source} read" not in self._finished for source in self._sources):
                     return
                 await self._time.follow_fastest(task)
-            elif not self._closes:
+            elif not self.closes:
                 # The tasks of the sources may have finished without knowing their event time.
                 task.time.level_writers()
             self._closed[task.source] = task
-            await task.close(now_ms, closes_windows=self._closes)
+            await task.close(now_ms, closes_windows=self.closes)
             self._tasks.commit_cycle.add(task)
         elif task.source not in self._tasks.commit_cycle.changed:
             self._finished.add(task.name)

@@ -40,6 +40,8 @@ class BackfillTask(Task):
     is_done: whether the next commit ends the fill.
     """
 
+    _placement_key = prefix_of(COPY_STEP_NUMBERS[-1], b"p")
+
     def __init__(
         self, left: range, topology: Topology, *args: Any, deployment: Deployment, **options: Any
     ) -> None:
@@ -72,20 +74,27 @@ class BackfillTask(Task):
             elif node.number in repeating:
                 repeating.update(port.node for port in node.inputs)
 
+    @property
+    def due(self) -> range | None:
+        """The offsets to process next; None while it waits for a handover."""
+        if self.limit is None:
+            return self.left
+        return range(self.left.start, min(self.left.stop, self.limit)) or None
+
     async def fill(self, stored: list[RecordColumns], left: range, cycle: CommitCycle) -> None:
         """Process the next records.
 
-        left: the offsets after them.
+        left: those of the `due` offsets that come after them.
         """
         for columns in stored:
             for batch in decodable(Block(self.source, columns)):
                 await self.process(batch, columns.appended_ms or 0, columns.appended_ms)
                 cycle.add(self, batch)
                 cycle.records += len(batch)
-        if not left:
+        self.left = range(left.start, self.left.stop)
+        self.is_done = not self.left and self.limit is None
+        if self.is_done:
             await self._catch_up()
-        self.left = left
-        self.is_done = not left
         cycle.add(self)
 
     async def _catch_up(self) -> None:

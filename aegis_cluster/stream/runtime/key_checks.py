@@ -17,7 +17,9 @@ from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.runtime.join_key_checks import JoinKeyCheck, JoinKeyTypes
+from aegis_cluster.stream.runtime.placement import PlacementCheck
 from aegis_cluster.stream.sinks.shared_keys import keyed_sink
+from aegis_cluster.stream.stores.moving import tags_of
 from aegis_cluster.stream.tables.specs import GroupBy, View
 from aegis_cluster.stream.topology import NodeOutput, changes_keys
 
@@ -47,12 +49,20 @@ class KeyChecks:
 
     def __init__(self, layout: TopicLayout) -> None:
         self.layout = layout
-        self.owners: dict[tuple[int, Any], _Owner] = {}
+        self.owners: dict[tuple[int, int, Any], _Owner] = {}
         self._join_types: dict[int, JoinKeyTypes] = {}
         self._warned: set[int] = set()
 
     def before(self, step: Step) -> Step:
         """Return the step that receives the input of this one: a check, or the step itself."""
+        topology = self.layout.topology
+        entry = self._before(step)
+        is_first = any(port.node not in topology.from_state for port in step.node.inputs)
+        if step.context.placement.is_checked and is_first and tags_of(topology, step.node):
+            return PlacementCheck(entry)
+        return entry
+
+    def _before(self, step: Step) -> Step:
         node = step.node
         topology = self.layout.topology
         topic = step.context.source.topic
@@ -138,10 +148,11 @@ class _KeyCheck(Step):
         """Raise `ProcessingFailed` if two states would share a row. Skipping the record is no
         remedy, since the other state is just as partial."""
         owners = self._checks.owners
+        hashed_by = self.context.placement.partitions
         if len(owners) > KEYS_REMEMBERED:
             owners.clear()
         for _, key in dict.fromkeys(zip(map(type, batch.keys), map(_hashable, batch.keys))):  # noqa: B905
-            row = self.node.number, _as_stored(key) if self._keeps_keys else key
+            row = self.node.number, hashed_by, _as_stored(key) if self._keeps_keys else key
             owner = owners.setdefault(row, _Owner(key, self._partition))
             if self._keeps_keys and repr(owner.key) != repr(key):
                 raise self._conflict(

@@ -24,8 +24,10 @@ from aegis_cluster.errors import (
     MemberFenced,
     OutcomeUnknown,
     ProducerFenced,
+    TopologyChanged,
     TransactionAborted,
 )
+from aegis_cluster.stream.deployments.layout import is_outgrown
 from aegis_cluster.stream.runtime.needed_fields import needed_fields
 from aegis_cluster.stream.runtime.shared_time import LAG_S
 from aegis_cluster.stream.runtime.stalls import StallDetector
@@ -71,6 +73,8 @@ class Membership:
         )
         self.started = asyncio.Event()
         self.is_stopping = False
+        self.is_outgrown = False
+        """Whether it has left, since a grown source needs another topology."""
         self.broken: AegisError | None = None
         """An error that makes everything since the last commit void. The worker raises it."""
         self.failure = FirstError(self._group, LOG, self._engine.session.failures)
@@ -78,7 +82,7 @@ class Membership:
     async def run(self, work: Callable[[Subscriber], Awaitable[None]]) -> None:
         """Call `work` whenever the group was joined."""
         pauses = RetryDelays(BACKOFF)
-        while not self.is_stopping:
+        while not (self.is_stopping or self.is_outgrown):
             commits = self._committer.count
             try:
                 await self._join(work)
@@ -108,7 +112,20 @@ class Membership:
             partition, self._engine.deadline(None)
         )
 
+    def succeed(self, other: Membership) -> None:
+        """Take the place of an outgrown membership for those who wait for the worker."""
+        self.started = other.started
+        self.failure = other.failure
+        self.is_stopping = other.is_stopping
+
     def fail(self, error: BaseException) -> None:
+        if isinstance(error, TopologyChanged) and is_outgrown(self._engine, self._tasks.layout):
+            self.is_outgrown = True
+            self.broken = error
+        else:
+            self.give_up(error)
+
+    def give_up(self, error: BaseException) -> None:
         self.failure.report(error)
         self.is_stopping = True
         self.started.set()
@@ -146,6 +163,7 @@ class Membership:
         subscriber.consumer.buffer.fields = needed_fields(topology)
         # The worker tracks unfinished records by itself.
         subscriber.consumer.delivery.tracks_processing = False
+        subscriber.consumer.buffer.gate.is_finished = tasks.have_crossed
         subscriber.consumer.may_stay = self._may_stay
         subscriber.on_assigned = self._assigned
         subscriber.on_revoked = self._revoked

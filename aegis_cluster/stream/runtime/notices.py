@@ -60,6 +60,9 @@ class WorkerWarnings:
         """The counts of all commits."""
         return Totals(**self._counts)
 
+    def add_totals(self, earlier: WorkerWarnings) -> None:
+        self._counts += earlier._counts
+
     def add(self, cycle: CommitCycle) -> None:
         """Count the records of a commit."""
         self._counts += cycle.counts

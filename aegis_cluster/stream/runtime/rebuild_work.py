@@ -145,6 +145,7 @@ async def end_rebuild(task: Task) -> None:
         progress.stale = progress.numbers
         progress.former = {}
         progress.intact = []
+        progress.is_distributed = False
         while progress.stale:
             delete_stale(task)
             await task.context.spill()

@@ -220,7 +220,8 @@ class Rebuilds:
             if known.end is None:
                 kept = await stored_offsets(self._engine, task.source)
                 known.end = kept.stop if task.rebuild.must_catch_up else 0
-            is_ready = position >= known.end
+            # Its rows cannot move to other tasks before it is ready.
+            is_ready = position >= (known.end if task.limit is None else min(known.end, task.limit))
         if is_ready and work.is_at_consistent_point(task):
             await work.become_ready(task)
             self._tasks.commit_cycle.add(task)

@@ -133,6 +133,16 @@ class Repartitions:
         )
         return [new for new in marks if new.mark > self._marks.get(new.node.number, NO_TIME)]
 
+    def first_marks(self) -> list[SentWatermark]:
+        """Return the watermarks for a new task that takes over keys of this one."""
+        context = self._context
+        return [
+            SentWatermark(
+                step.node, max(context.watermark - step.delay, NO_TIME + 1), context.stamp
+            )
+            for step in self.steps
+        ]
+
     def send_marks(self, steps: list[Step]) -> None:
         for marked in self.new_marks(steps):
             self._marks[marked.node.number] = marked.mark

@@ -22,7 +22,9 @@ from aegis_cluster.stream.deployments.layout import compacted, create_internal
 from aegis_cluster.stream.record import decoded_headers
 from aegis_cluster.stream.runtime.dead_letters import APPLICATION, REACHED, SOURCE, also_reached
 from aegis_cluster.stream.runtime.fill import BackfillTask, decodable
+from aegis_cluster.stream.runtime.placement import placed_keys_id
 from aegis_cluster.stream.topology import own_topic
+from aegis_cluster.wire.partitioner import key_hash
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -56,14 +58,19 @@ class ReplayedLetters:
 class _Letter(NamedTuple):
     """A dead letter.
 
-    origin, time_ms: the offset and the timestamp of its message.
+    source, origin, time_ms: the partition, the offset and the timestamp of its message.
     obstacle: why it is not replayed.
     """
 
     offset: int
+    source: TopicPartition
     origin: int
     time_ms: int
     obstacle: str
+
+
+def _key_of(task: TopicPartition, log: int) -> bytes:
+    return f"{task} replayed from {log}".encode()
 
 
 class Replayer:
@@ -95,8 +102,8 @@ class Replayer:
             while left:
                 batches, left = await read_some(self._engine, partition, left, _LETTERS_PER_COMMIT)
                 for source, letters in self._by_source(batches).items():
-                    key = f"{source} replayed from {logs[partition]}".encode()
-                    await self._committed(partial(self._replay, source, letters, key, kept.start))
+                    log = logs[partition]
+                    await self._committed(partial(self._replay, source, letters, log, kept.start))
         return ReplayedLetters(len(self._replayed), dict(self._left))
 
     def _by_source(self, batches: list[RecordColumns]) -> dict[TopicPartition, list[_Letter]]:
@@ -105,7 +112,7 @@ class Replayer:
         is_own = self._tasks.layout.dead_letter_topic == own_topic(app, ".dead")
         letters = defaultdict(list)
         for batch in batches:
-            for offset, time_ms, _, _, stored in batch.records():
+            for offset, time_ms, key, _, stored in batch.records():
                 headers = defaultdict(str, decoded_headers(stored) or {})
                 if not is_own and headers[APPLICATION] != app:
                     continue
@@ -115,9 +122,22 @@ class Replayer:
                     self._left[NOT_A_RECORD] += 1
                     continue
                 obstacle = self._obstacle(place[1], headers, batch.appended_ms or 0)
-                letter = _Letter(offset, int(place[3]), time_ms, obstacle)
-                letters[TopicPartition(place[1], int(place[2]))].append(letter)
+                source = TopicPartition(place[1], int(place[2]))
+                letter = _Letter(offset, source, int(place[3]), time_ms, obstacle)
+                letters[self._task_of(letter, key)].append(letter)
         return letters
+
+    def _task_of(self, letter: _Letter, key: bytes | None) -> TopicPartition:
+        """Return the task that has the state of a letter's key, since its topic may have grown."""
+        layout = self._tasks.layout
+        topic, partition = letter.source
+        *earlier, count = layout.counts_of(topic)
+        is_moved = (
+            self._topology.stateful(topic) and placed_keys_id(topic) not in layout.deployment.skips
+        )
+        if key is None or not is_moved or all(key_hash(key) % n != partition for n in earlier):
+            return letter.source
+        return TopicPartition(topic, key_hash(key) % count)
 
     def _has_messages(self, topic: str) -> bool:
         """An old change would undo the later ones of its row."""
@@ -139,16 +159,22 @@ class Replayer:
         return ""
 
     async def _replay(
-        self, source: TopicPartition, letters: list[_Letter], key: bytes, first: int
+        self, source: TopicPartition, letters: list[_Letter], log: int, first: int
     ) -> None:
-        """Process the messages of these letters, and note that under a key.
+        """Process the messages of these letters, in a task, and note that under its key.
 
+        log: that of the letters' partition.
         first: the offset of the oldest letter that has not expired.
         """
         tasks = self._tasks
         offsets = TopicPartition(self._topology.offsets_topic, 0)
-        stored = (await last_values(self._engine, offsets, [key])).get(key, b"[]")
-        done = {n for n in msgspec.json.decode(stored, type=list[int]) if n >= first}
+        key = _key_of(source, log)
+        # Another task may have replayed a letter before the topic grew.
+        *earlier, _ = tasks.layout.counts_of(source.topic)
+        others = (source._replace(partition=n) for n in range(max(earlier, default=0)))
+        found = await last_values(self._engine, offsets, {key, *(_key_of(p, log) for p in others)})
+        lists = (msgspec.json.decode(stored, type=list[int]) for stored in found.values())
+        done = {n for numbers in lists for n in numbers if n >= first}
         before = len(done)
         for letter in (letter for letter in letters if letter.offset not in done):
             if obstacle := letter.obstacle or await self._process(source, letter):
@@ -164,6 +190,9 @@ class Replayer:
         task = self._tasks.get(source)
         if task is None or isinstance(task, BackfillTask) or task.rebuild.is_active:
             return ELSEWHERE
+        if task.limit is not None:
+            return ELSEWHERE
+        source = letter.source
         if (source, letter.origin) in self._replayed:  # it has failed in several steps
             return ""
         if letter.origin not in await stored_offsets(self._engine, source):

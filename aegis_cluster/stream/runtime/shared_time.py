@@ -162,18 +162,18 @@ class EventTime:
         self._followed = {t: followed_topics(topology, t) for t in topology.source_topics}
         idle_ms = tasks.settings.close_after_idle_ms
         self._idle_input = None if idle_ms is None else IdleInput(tasks, idle_ms)
+        self._has_topic = tasks.layout.shares_progress
         self.newest_ms = 0
         """The time at which the cluster stored the newest record that this worker has read."""
 
     async def share(self) -> None:
         """Share event time with other workers, once the sources have several partitions."""
-        has_topic = self._tasks.layout.shares_progress
-        while not has_topic:
+        while not self._has_topic:
             await asyncio.sleep(SHARE_S)
             if len(self._tasks.sources()) > 1 or self._exchange.is_finishing or self._idle_input:
                 with suppress(AegisError):  # the next round retries
                     await make_progress_topic(self._tasks.engine, self._tasks.layout.topology)
-                    has_topic = True
+                    self._has_topic = True
         await self._exchange.share(self._times_to_share)
 
     async def advance(self, subscriber: Subscriber, *, is_paused: bool, was_blocked: bool) -> None:
@@ -244,7 +244,7 @@ class EventTime:
                 await self._move(task, end, mark)
 
     async def _move(self, task: Task, end: int | None, mark: int) -> None:
-        if end is not None:
+        if end is not None and task.limit is None:
             task.repartitions.followed[end] = min(mark, task.context.consistency.ceiling)
         await self._move_on(task, mark if end is None else NO_TIME)
 

@@ -13,7 +13,7 @@ from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX, STREAM_VIEW_BEHIND_BYTES
-from aegis_cluster.stream.deployments.layout import keys_have_moved
+from aegis_cluster.stream.deployments.growth import keys_have_moved
 from aegis_cluster.stream.stores.changelog import copied_here, restore, upgrade_state_file
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 
@@ -66,9 +66,13 @@ class StateFiles:
         timeout = self.engine.request_timeout
         changelog = TopicPartition(topology.changelog_topic(partition.topic), partition.partition)
         info = await cluster.topic(changelog.topic, cluster.deadline(timeout))
-        # The topic has got new partitions meanwhile.
+        if len(info.partitions) <= partition.partition:  # another worker may have added some
+            await cluster.catch_up([changelog.topic], cluster.deadline(timeout))
+            info = await cluster.topic(changelog.topic, cluster.deadline(timeout))
         if (kept := len(info.partitions)) <= partition.partition:
-            raise keys_have_moved(topology, partition.topic, kept, partition.partition + 1)
+            raise keys_have_moved(
+                topology.application_id, partition.topic, kept, partition.partition + 1
+            )
         identity = f"{cluster.metadata.cluster_id} {info.partitions[partition.partition].log_id}"
         ending = f"-{partition.partition}{kind}.sqlite"
         path = self.folder.path / bounded_name(

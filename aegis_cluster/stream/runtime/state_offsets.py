@@ -196,6 +196,9 @@ class OwnOffsets:
         if not self._coming:
             return
         await self._app.require(self._deployment)
+        # The previous owner of a task may have seen its topic grow.
+        engine = self._app.engine
+        await engine.cluster.catch_up(self._topology.source_topics, engine.deadline(None))
         if self._sources:
             self._group = await self._app.positions()
             logs = self._app.logs(self._sources)

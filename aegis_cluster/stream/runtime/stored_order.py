@@ -62,8 +62,12 @@ class HeldRuns:
         self._newest, saved = unpack(state.get(JOIN_BUFFER_KEY) or pack([0, {}]))
         self._ranks: dict[str, int] = {writer: saved.get(writer, 0) for writer in writers}
         """For each writer, the earliest rank that it may still send."""
-        self._merge = TimestampMerge(self._records, self._ranks)
         self._topics = {writer.rpartition("/")[0] for writer in self._ranks}
+        # This worker may not know yet that a source has grown.
+        self._ranks |= {
+            w: rank for w, rank in saved.items() if w.rpartition("/")[0] in self._topics
+        }
+        self._merge = TimestampMerge(self._records, self._ranks)
         self.taken: dict[int, tuple[bytes, int]] = {}
         """The records of the last `take`, with their stamps, by offset."""
 

@@ -27,7 +27,7 @@ from aegis_cluster.stream.common.envelopes import Changes, RawChanges
 from aegis_cluster.stream.deployments.migration import migrate
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.operators import join_steps
-from aegis_cluster.stream.operators.context import Context, Output
+from aegis_cluster.stream.operators.context import Context, Output, Placement
 from aegis_cluster.stream.operators.process_step import ProcessStep
 from aegis_cluster.stream.operators.source_step import Records, SourceStep, part_of
 from aegis_cluster.stream.operators.watermarks import TaskTime
@@ -41,7 +41,13 @@ from aegis_cluster.stream.runtime.repartition_input import RepartitionInput, hol
 from aegis_cluster.stream.runtime.stored_order import HeldRuns, is_stamped
 from aegis_cluster.stream.runtime.wiring import StepBuilder
 from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
-from aegis_cluster.stream.stores.state import APPEND_TIME_KEY, CHECKPOINT_KEY, NO_TIME, TaskState
+from aegis_cluster.stream.stores.state import (
+    APPEND_TIME_KEY,
+    CHECKPOINT_KEY,
+    NO_TIME,
+    PLACEMENT_KEY,
+    TaskState,
+)
 from aegis_cluster.stream.stores.step_numbers import labels_of, numbers_of
 from aegis_cluster.stream.tables import logged, snapshots, specs
 from aegis_cluster.stream.tables.base import QueriedStep
@@ -83,6 +89,8 @@ class Task:
     Raises `TopologyChanged` if the state in the store is from another topology.
     """
 
+    _placement_key = PLACEMENT_KEY
+
     def __init__(
         self,
         topology: Topology,
@@ -105,6 +113,8 @@ class Task:
         """The offset of the next record to process."""
         self.last: Point | None = None
         """The checkpoint after its last record, which the worker sets."""
+        self.limit: int | None = None
+        """The offset of the next boundary of its grown topic, where it waits for a handover."""
         self.processed = 0
         self.is_loading = False
         """Whether its records come before all others in joins, until its end is reached."""
@@ -134,6 +144,7 @@ class Task:
         self.context = Context(topology, self.source, state, self.time, on_error)
         self.context.may_write_pages = may_page or state.get(logged.HAS_PAGES) is not None
         self.context.skips = deployment.skips if deployment else ()
+        self.context.placement = Placement(*unpack(state.get(self._placement_key) or pack([])))
         self.rebuild = self.context.rebuild
         self._load()
         self._labels = labels_of(topology, topic, state.numbers)
@@ -353,9 +364,15 @@ class Task:
         """
         if now_ms is not None:
             self._bound(now_ms, now_ms)
-        if watermark > self.time.watermark:
+        if self.limit is None:
+            await self.move_time(watermark)
+
+    async def move_time(self, watermark: int) -> bool:
+        """Move event time forward. Returns False if it is there already."""
+        if is_later := watermark > self.time.watermark:
             self.time.follow(watermark)
             await self._finish()
+        return is_later
 
     async def close(self, now_ms: int | None = None, *, closes_windows: bool = True) -> None:
         """Send all results that wait for event time, because the input has ended; without
@@ -369,8 +386,7 @@ class Task:
 
     def _bound(self, now_ms: int, stored_ms: int) -> None:
         if self.time.bound(now_ms, stored_ms):
-            for step in self._steps.values():
-                step.flush()
+            self.flush()
             self._build()  # steps remember the event time
 
     @property
@@ -386,6 +402,23 @@ class Task:
                 self.join_buffer.forget(writer)
         await self._finish()
 
+    # ---- handovers
+
+    def place(self, placement: Placement) -> None:
+        """Note that the task has crossed a boundary."""
+        self.flush()
+        self.context.placement = placement
+        if self._labels:
+            self.state.put(self._placement_key, pack([*placement]))
+            self.reopen()
+
+    def reopen(self) -> None:
+        """Make the steps again, since their stored state was changed past their caches."""
+        written = [sink.written for sink in self.table_sinks]
+        self._build()
+        for sink, number in zip(self.table_sinks, written, strict=True):
+            sink.written = number
+
     # ---- the order of joins
 
     @property
@@ -395,7 +428,7 @@ class Task:
         if self.is_loading and consistency.captured and not consistency.is_settled:
             return False  # its snapshot has not ended
         return bool(self.repartitions.ordered) and not (
-            self.is_behind_repartition or self.rebuild.is_pausing
+            self.is_behind_repartition or self.rebuild.is_pausing or self.limit is not None
         )
 
     @property
@@ -449,7 +482,7 @@ class Task:
         is_busy = self.rebuild.is_active or (self.join_buffer and self.join_buffer.has_due)
         is_waiting = feed.is_in_snapshot or any(output.keys.is_waiting for output in self.outputs)
         is_waiting |= any(view.is_outdated or view.sinks_to_retry for view in self.views)
-        return bool(is_waiting or is_unsettled or is_busy)
+        return bool(is_waiting or is_unsettled or is_busy or self.limit is not None)
 
     @property
     def has_done_something(self) -> bool:
@@ -458,11 +491,15 @@ class Task:
         ends = self.repartitions
         return bool(output.sent or output.dead or self.state.changes or ends.new_marks(ends.steps))
 
+    def flush(self) -> None:
+        """Write the cached state of the steps to the store."""
+        for step in self._steps.values():
+            step.flush()
+
     def save(self) -> dict[bytes, bytes | None]:
         """Write all state to the store, and return the changes since the last `save`. Values that
         cannot be stored are failures, so a second `take` may be necessary."""
-        for step in self._steps.values():
-            step.flush()
+        self.flush()
         if self.join_buffer is not None:
             self.join_buffer.flush()
         self.context.consistency.flush()

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.running_code import running_code
@@ -43,6 +44,7 @@ from aegis_cluster.stream.runtime.drain import drain
 from aegis_cluster.stream.runtime.end_of_input import EndOfInput
 from aegis_cluster.stream.runtime.feed_ends import FeedEnds
 from aegis_cluster.stream.runtime.fill import BackfillTask
+from aegis_cluster.stream.runtime.handovers import Handovers
 from aegis_cluster.stream.runtime.key_moves import KeyMoves
 from aegis_cluster.stream.runtime.membership import Membership
 from aegis_cluster.stream.runtime.pacing import ViewPacing
@@ -111,20 +113,10 @@ class StreamWorker(BackgroundActivity):
         folder: StateFolder,
         on_restore: Callable[[str, Progress], object] | None = None,
     ) -> None:
-        self._tasks = tasks = ActiveTasks(StateFiles(engine, layout, folder, on_restore), settings)
-        self._committer = Committer(tasks)
-        self._member = Membership(tasks, self._committer)
-        self._board = board = WatermarkExchange(tasks)
-        self._time = EventTime(tasks, board)
-        self._joins = JoinOrder(tasks, board, self._committer.notices)
-        self._feeds = FeedEnds(tasks, board.finished)
-        self._rebuilds = Rebuilds(tasks)
-        self._key_moves = KeyMoves(tasks)
+        self._assemble(ActiveTasks(StateFiles(engine, layout, folder, on_restore), settings))
         self._query_router = QueryRouter(
             engine, layout.topology.questions_topic, folder.identity, self._answer
         )
-        self._table_sinks = TableSinks(tasks, self._committer.notices)
-        self._shown = ProgressPublisher(tasks)
         freshness = settings.view_freshness if layout.topology.views else None
         self._pacing = ViewPacing(0 if freshness is None else arguments.seconds(freshness))
         self._end: EndOfInput | None = None
@@ -133,8 +125,23 @@ class StreamWorker(BackgroundActivity):
         self._paused = self._is_filling = False
         self._ticks = 0
         self._empty_polls = 0
-        self._background = Tasks(self._member.fail)
+        self._background = Tasks(self._member.give_up)
         self._main: asyncio.Task[None] | None = None
+
+    def _assemble(self, tasks: ActiveTasks) -> None:
+        """Make the parts that depend on the topology."""
+        self._tasks = tasks
+        self._committer = Committer(tasks)
+        self._member = Membership(tasks, self._committer)
+        self._board = board = WatermarkExchange(tasks)
+        self._time = EventTime(tasks, board)
+        self._joins = JoinOrder(tasks, board, self._committer.notices)
+        self._feeds = FeedEnds(tasks, board.finished)
+        self._rebuilds = Rebuilds(tasks)
+        self._key_moves = KeyMoves(tasks)
+        self._handovers = Handovers(tasks)
+        self._table_sinks = TableSinks(tasks, self._committer.notices)
+        self._shown = ProgressPublisher(tasks)
 
     def __repr__(self) -> str:
         return f"<{self.label}>"
@@ -262,15 +269,18 @@ class StreamWorker(BackgroundActivity):
 
     async def _ask(self, query: StateQuery, timeout: Timeout) -> list[Any]:
         """Return the answers of all processes. Raises the errors of `Running.query`."""
-        tasks = list(map(str, self._tasks.layout.stateful_tasks))
         limit = (
             self._tasks.engine.request_timeout if timeout is None else arguments.seconds(timeout)
         )
         try:
-            return await self._query_router.ask(query, tasks, limit)
+            return await self._query_router.ask(query, self._queried_tasks, limit)
         except Exception as error:
             self._member.failure.raised(error)
             raise
+
+    def _queried_tasks(self) -> set[str]:
+        layout = self._tasks.layout
+        return {*map(layout.queried_name, layout.stateful_tasks)}
 
     def _answer(self, query: StateQuery) -> Answer:
         if self._main is None or self._main.done():  # also while a query waits for other processes
@@ -354,6 +364,8 @@ class StreamWorker(BackgroundActivity):
             noted = running_code(session, self.label, definition_of(self._tasks.layout.topology))
             with session.work.having(self), reported, noted:
                 await self._member.run(self._work)
+                while self._member.is_outgrown and await self._plan_again():
+                    await self._member.run(self._work)
         except asyncio.CancelledError as error:
             if self._main is None or self._main.cancelling():
                 raise
@@ -362,6 +374,32 @@ class StreamWorker(BackgroundActivity):
             self._committer.notices.log_all()
             self._table_sinks.close()
             self._tasks.files.folder.close()
+
+    async def _redeploy(self) -> TopicLayout:
+        raise NotImplementedError
+
+    async def _plan_again(self) -> bool:
+        """Distribute the live tables of a source that had one partition. Returns False if the
+        worker stops instead."""
+        member = self._member
+        tasks = self._tasks
+        notices = self._committer.notices
+        try:
+            deploying = retry_transient(self._redeploy)
+            if (layout := await member.until_stopped(deploying)) is None:
+                return False
+        except AegisError as error:
+            member.give_up(error)
+            return False
+        self._table_sinks.close()
+        files = StateFiles(tasks.engine, layout, tasks.files.folder, tasks.files.on_restore)
+        self._assemble(ActiveTasks(files, tasks.settings))
+        self._member.succeed(member)
+        self._committer.notices.add_totals(notices)
+        ZONES.set(self._committer.zones)
+        if self._end is not None:
+            self._end = EndOfInput(self._tasks, self._board, self._time, closes=self._end.closes)
+        return True
 
     async def _work(self, subscriber: Subscriber) -> None:
         async with background_tasks(*self._other_work(subscriber), on_failure=self._member.fail):
@@ -463,6 +501,8 @@ class StreamWorker(BackgroundActivity):
         """Process a step of a fill or a rebuild, a batch, and the held records that are due."""
         tasks = self._tasks
         due = self._joins.due() if self._tasks.layout.ordered else []
+        if await self._handovers.advance(subscriber):
+            self._empty_polls = 0
         fill = tasks.next_backfill(subscriber)
         await tasks.finish_conversions(subscriber)
         await self._feeds.maintain(subscriber)
@@ -470,7 +510,7 @@ class StreamWorker(BackgroundActivity):
         is_rebuilding = await self._rebuilds.advance(subscriber)
         self._is_filling = bool(fill or is_rebuilding)
         if fill:
-            reading = read_some(tasks.engine, fill.source, fill.left)
+            reading = read_some(tasks.engine, fill.source, fill.due or fill.left)
             if read := await self._member.until_stopped(reading):
                 await tasks.catalogs.give(fill)
                 await fill.fill(read[0], read[1], tasks.commit_cycle)

@@ -30,6 +30,8 @@ CHECKPOINT_KEY: Final = b"\xff\xffsaved"
 """The key of a task's own progress, after all keys of steps."""
 APPEND_TIME_KEY: Final = b"\xff\xffstored"
 """The key of the time at which the cluster stored its newest record; release 0.1.0 ignores it."""
+PLACEMENT_KEY: Final = b"\xff\xffplacement"
+"""The key of the task's `Placement`, once it has crossed a boundary of its topic."""
 CLOSED_UNTIL_TAG: Final = b"c"
 """The tag of the event time that a step had reached when its topology changed."""
 _RANKS: Final = {type(None): 0, bool: 1, int: 1, float: 1, Decimal: 1, str: 2, bytes: 3}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import uuid
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -85,10 +85,12 @@ class QueryRouter:
         self.listens = asyncio.Event()
         """Set while answers can be received."""
 
-    async def ask(self, query: StateQuery, tasks: Collection[str], timeout_s: float) -> list[Any]:
+    async def ask(
+        self, query: StateQuery, tasks: Callable[[], set[str]], timeout_s: float
+    ) -> list[Any]:
         """Return the answers of all workers.
 
-        tasks: the names of the tasks that have to answer.
+        tasks: returns the names of the tasks that have to answer.
 
         Raises `RequestTimeout`, which names the tasks that did not.
         """
@@ -98,12 +100,16 @@ class QueryRouter:
         chunks: dict[str, list[bytes]] = {}
         theirs: list[Answer] = []
         missing: set[str] = set()
+        wanted = tasks()
         try:
             async with self._engine.cluster.delays.timeout(timeout_s):
                 while True:
                     # This is repeated, because tasks may be moving between workers.
                     mine = self._answer(query)
-                    missing = set(tasks).difference(mine.tasks, *(other.tasks for other in theirs))
+                    if wanted != tasks():  # a source has grown, so keys move between tasks
+                        wanted = tasks()
+                        theirs = []
+                    missing = wanted.difference(mine.tasks, *(other.tasks for other in theirs))
                     if not missing:
                         return [mine.results, *(answer.results for answer in theirs)]
                     if await is_set_within(self.listens, REPEAT_S):

@@ -114,6 +114,8 @@ class OutputStep(LiveStep):
         name = key_bytes(key)
         if self._is_for_topic:
             self._claim(key, name, is_deleted=row is None)
+        if self.context.rebuild.progress.is_distributed and self._is_final:
+            self._state.put(self._sent + name, _UNKNOWN)  # another task may have sent it
         self._fresh[name] = pack_record(row)
 
     def _owner_entry(self, key: Any) -> bytes:

@@ -56,6 +56,8 @@ class Progress(msgspec.Struct):
     writers: the upstream tasks that are ready.
     resent: the outputs that send all rows.
     intact: the steps whose rows are still the old result.
+    is_distributed: whether the outputs have moved to other tasks, and do not know what was sent.
+        The rebuild then begins with exactly the rows of the old result.
     former: for each group-by step, the step number under which its old result is kept.
     """
 
@@ -71,6 +73,7 @@ class Progress(msgspec.Struct):
     resent: list[str] = []
     intact: list[str] = []
     former: dict[str, int] = {}
+    is_distributed: bool = False
 
     @classmethod
     def of(cls, state: TaskState) -> Progress:
@@ -131,6 +134,8 @@ class Rebuild:
     def must_catch_up(self) -> bool:
         """Whether it has to read to the end of its source. A stream that joins a table waits for
         that table's old rows only."""
+        if self.progress.is_distributed:
+            return False
         return self.may_lag or not self.progress.is_repeat
 
     @property

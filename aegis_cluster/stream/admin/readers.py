@@ -1,0 +1,73 @@
+"""Says what the processors that read a topic will do if it gets more partitions."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster import versions
+from aegis_cluster.errors import Forbidden
+from aegis_cluster.stream.deployments.application import Application
+from aegis_cluster.stream.deployments.growth import has_unmovable, needs_repartitions
+from aegis_cluster.stream.topology import Topology
+
+if TYPE_CHECKING:
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.stream.deployments.deployment import Deployment
+
+_TOPOLOGY: Final = ".__topology.changelog"
+
+
+class AffectedProcessor(NamedTuple):
+    """A processor that reads a topic. Its id is also that of its consumer group.
+
+    effect: continues a sentence that begins with the id, and has no full stop.
+    stops: whether it will not go on by itself.
+    """
+
+    application_id: str
+    effect: str
+    stops: bool = False
+
+
+async def affected_processors(engine: StreamingEngine, topic: str) -> list[AffectedProcessor]:
+    """Return the processors with this source whose stored topologies the user may read."""
+    metadata = engine.cluster.metadata
+    names = await engine.list_topics()
+    is_single = len(metadata.nodes) < 2  # the growth finalizes its upgrade
+    has_boundary = is_single or versions.supports_feature(versions.HANDOVERS, metadata.release)
+    affected = []
+    for name in sorted(names):
+        application_id = name.rpartition(_TOPOLOGY)[0]
+        if application_id and Topology(application_id, ()).topology_topic == name:
+            with suppress(Forbidden):
+                stored = await Application(engine, application_id).deployment()
+                if topic in stored.sources:
+                    effect, stops = _effect(stored, topic, has_boundary=has_boundary)
+                    affected.append(AffectedProcessor(application_id, effect, stops))
+    return affected
+
+
+def _effect(stored: Deployment, topic: str, *, has_boundary: bool) -> tuple[str, bool]:
+    steps = [step for step in stored.steps if step.topic == topic]
+    shapes = [step.shape for step in steps]
+    if not has_boundary:
+        if steps:
+            return "stops: its state can only move after `aegis cluster finalize`", True
+        return "goes on, but may process a key's new records before its older ones", False
+    if has_unmovable(shapes):
+        return "stops: the state of tables that it reads from a database cannot move", True
+    if needs_repartitions(shapes):
+        behind = {
+            name for step in steps if needs_repartitions([step.shape]) for name in step.behind
+        }
+        streams = (s for s in steps if not (s.is_live or s.is_table_sink or s.is_automatic))
+        if names := ", ".join(step.name for step in streams if step.name in behind):
+            return f"stops: the state of {names} cannot follow its live table to other tasks", True
+        return "rebuilds its live tables and views from its state, and then goes on", False
+    if names := ", ".join(step.name for step in steps if not step.is_automatic):
+        return f"finishes the earlier records, moves the state of {names}, and goes on", False
+    effect = "finishes the earlier records, and goes on"
+    if stored.steps:
+        effect += "; its state is behind a repartition topic, and stays in place"
+    return effect, False
