@@ -48,7 +48,7 @@ class ScriptedAnswers:
         async def work() -> list[Any]:
             if listens:
                 self.router.listens.set()
-            return await self.router.ask(QUERY, tasks, timeout_s)
+            return await self.router.ask(QUERY, lambda: {*tasks}, timeout_s)
 
         return run_simulated(work())
 

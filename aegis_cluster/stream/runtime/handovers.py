@@ -24,12 +24,12 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_STORE_ROWS_WAITING
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.operators.context import Placement
+from aegis_cluster.stream.runtime import parcels
 from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.handover_notes import MAIN, Handover, HandoverNotes, Note
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 from aegis_cluster.stream.runtime.placement import split_key_error, survey
 from aegis_cluster.stream.runtime.table_sinks import Databases
-from aegis_cluster.stream.stores import moving
 from aegis_cluster.stream.stores.changelog import record_key
 from aegis_cluster.stream.stores.state import prefix_end
 
@@ -173,11 +173,11 @@ class Handovers:
         next_count = _next_count(notes)
         if task.source in self._tasks.stores:
             changelog = self._tasks.layout.topology.changelog_topic(topic)
-            prefix = moving.parcel_prefix(*handover, partition)
+            prefix = parcels.parcel_prefix(*handover, partition)
             end = max(task.position, task.limit or 0)
             moves_keys = not any(note.keeps_keys for note in notes.values())
             task.flush()
-            for owner, name, value in moving.split(
+            for owner, name, value in parcels.split(
                 task.context, self._generation, next_count, end, moves_keys=moves_keys
             ):
                 cycle.note(TopicPartition(changelog, owner), record_key(prefix + name), value)
@@ -212,17 +212,17 @@ class Handovers:
         # The task's own file lacks what others have written to its changelog while it ran.
         async with self._tasks.files.copy_of(task.source) as copy:
             for sender in range(handover.partitions):
-                prefix = moving.parcel_prefix(*handover, sender)
+                prefix = parcels.parcel_prefix(*handover, sender)
                 rows = copy.scan(prefix, prefix_end(prefix))
                 parcel = [(name.removeprefix(prefix), value) for name, value in rows]
                 try:
-                    for _ in moving.merge(task.context, self._tasks.layout.deployment, parcel):
+                    for _ in parcels.merge(task.context, self._tasks.layout.deployment, parcel):
                         await self._spill_if_due(task)
-                except moving.SplitKey as split:
+                except parcels.SplitKey as split:
                     raise split_key_error(task.context, *split.args) from None
                 for name, _ in rows:
                     task.state.delete(name)
-        moving.end_merges(task.context)
+        parcels.end_merges(task.context)
         task.reopen()
 
     async def _spill_if_due(self, task: Task) -> None:

@@ -10,7 +10,7 @@ from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.failure_ids import result_id
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.stores.moving import hash_of, keyed_entries
+from aegis_cluster.stream.runtime.parcels import hash_of, keyed_entries
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
