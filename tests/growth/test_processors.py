@@ -14,11 +14,12 @@ import pytest
 from aegis_cluster import Message
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.message import from_ms
-from aegis_cluster.errors import ConfigError, ProcessingFailed
+from aegis_cluster.errors import ConfigError, ProcessingFailed, StorageFailed, TransactionAborted
 from aegis_cluster.stream import Count, Session, Sliding, StreamProcessor, Sum, TableSink
 from aegis_cluster.stream.admin.readers import affected_processors
 from aegis_cluster.stream.admin.reset import reset_application
 from aegis_cluster.stream.admin.skips import skip_failure
+from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.wire.messages.records import DeleteRecords
 from aegis_cluster.wire.partitioner import partition_for
 from tests.growth.rig import described, in_cluster
@@ -267,6 +268,68 @@ def test_a_backfill_crosses_the_boundaries_again(
                 counts.append(await running.range())
         assert counts[0] == counts[1]
         assert sum(counts[0]["count"].values()) == 31 + 3 * 32
+        await shop.check()
+
+    place.run_with_engine(work)
+
+
+def refuse_commit(patch: pytest.MonkeyPatch, number: int, error: Exception) -> list[int]:
+    """Let one commit of the growing application fail after all its records were sent."""
+    send = Committer._send
+    calls: list[int] = []
+
+    async def failing(self: Committer, transaction: Any) -> Any:
+        points = await send(self, transaction)
+        if self._tasks.application_id == "grown-app":
+            calls.append(len(calls))
+            if calls[-1] == number:
+                raise error
+        return points
+
+    patch.setattr(Committer, "_send", failing)
+    return calls
+
+
+@pytest.mark.parametrize("commit", range(5))
+def test_the_next_version_goes_on_after_a_crash_in_any_step(
+    place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commit: int
+) -> None:
+    """It has another grace, so parcels have to be migrated, and another step to backfill."""
+
+    def first(stream: Any) -> Any:
+        return stream.window(25 * SECOND).aggregate(numbers, name="windows")
+
+    def second(stream: Any) -> Any:
+        stream.aggregate(Count(), name="count").sink(lambda _: None, name="nowhere")
+        return stream.window(25 * SECOND, grace=3 * SECOND).aggregate(numbers, name="windows")
+
+    async def work(engine: StreamingEngine) -> None:
+        shop = await Shop(engine, tmp_path).create()
+        await shop.write(31)
+        await shop.run(first)
+        await shop.grow(3, 5)
+        refuse_commit(monkeypatch, commit, StorageFailed("It crashes."))
+        with pytest.raises(StorageFailed):
+            await shop.run(first)
+        await shop.run(second, closes=True, worker=1)
+        await shop.check()
+        async with await shop.app(second, "grown").start() as running:
+            assert sum((await running.range())["count"].values()) == 31 + 2 * 32
+
+    place.run_with_engine(work)
+
+
+@pytest.mark.parametrize("commit", range(5))
+def test_a_refused_commit_repeats_its_step(
+    place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commit: int
+) -> None:
+    async def work(engine: StreamingEngine) -> None:
+        shop = await Shop(engine, tmp_path).create()
+        await shop.write(31)
+        await shop.grow(3)
+        calls = refuse_commit(monkeypatch, commit, TransactionAborted("It is refused."))
+        await shop.run(STEPS["sessions"], closes=True)
+        assert len(calls) > commit
         await shop.check()
 
     place.run_with_engine(work)

@@ -34,7 +34,8 @@ async def drain(tasks: ActiveTasks, committer: Committer, subscriber: Subscriber
     has_streams = not all(map(topology.carries_rows, topology.repartitions.values()))
     if not (inner and has_streams) or is_loading or consumer.transactional.must_rewind:
         return
-    subscriber.pause([source for source in tasks if source not in inner])
+    read = consumer.buffer.positions()  # without those that are being revoked
+    subscriber.pause([source for source in tasks if source not in inner and source in read])
     now = tasks.engine.cluster.now
     deadline = now() + DRAIN_S
 

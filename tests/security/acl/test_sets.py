@@ -107,6 +107,26 @@ def test_a_processor_with_state_a_repartition_and_dead_letters(tmp_path):
     run_with(sets.processor("count", ["in"], ["out"]), work, ["in", "out"], feed)
 
 
+def test_a_processor_whose_source_grows(tmp_path):
+    keys = [f"room-{number}" for number in range(8)]
+
+    async def work(engine):
+        processor = StreamProcessor(engine, "count", state_dir=tmp_path)
+        processor.source("in").aggregate(Count(), name="totals").sink("out")
+        async with await processor.start() as running:
+            while await running.range() != {"totals": dict.fromkeys(keys, 2)}:  # noqa: ASYNC110
+                await asyncio.sleep(0.2)
+        assert (await engine.describe_topic("count.in.changelog")).partitions == 5
+
+    async def feed(engine):
+        await engine.publish_many("in", [0] * len(keys), keys)
+        await first_of(engine, "out")
+        await engine.alter_topic("in", partitions=5)
+        await engine.publish_many("in", [0] * len(keys), keys)
+
+    run_with(sets.processor("count", ["in"], ["out"]), work, ["in", "out"], feed)
+
+
 def test_a_connector_with_an_outbox_and_debeziums_format(tmp_path):
     with closing(sqlite3.connect(tmp_path / "shop.db")) as shop:
         shop.executescript(
