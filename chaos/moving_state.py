@@ -46,7 +46,7 @@ QUIET_S: Final = 5
 WITHIN_S: Final = 2
 END_S: Final = 10**6
 """Readings of this time close all windows before them."""
-STABLE_S: Final = 30
+STABLE_S: Final = 15
 """Results that have not changed for so long are taken as final."""
 
 

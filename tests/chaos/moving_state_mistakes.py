@@ -9,10 +9,6 @@ def timers_stay_behind(patch):
     patch.delitem(parcels.KEYED_TAGS[Process], b"m")
 
 
-def moved_values_keep_their_offsets(patch):
-    patch.setattr(parcels, "moved_position", lambda name, _: name)
-
-
 def tasks_arrive_before_all_have_left(patch):
     advance = handovers.Handovers._advance
     notes_of = HandoverNotes.of

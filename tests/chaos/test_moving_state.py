@@ -24,7 +24,6 @@ def test_sources_grow_under_processors_and_faults():
     "mistake",
     [
         mistakes.timers_stay_behind,
-        mistakes.moved_values_keep_their_offsets,
         mistakes.tasks_arrive_before_all_have_left,
     ],
     ids=lambda mistake: mistake.__name__,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import sqlite3
+from collections import Counter
 from contextlib import closing
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
@@ -24,7 +25,7 @@ from aegis_cluster.wire.messages.records import DeleteRecords
 from aegis_cluster.wire.partitioner import partition_for
 from tests.growth.rig import described, in_cluster
 from tests.places import place_for
-from tests.stream.test_running import until
+from tests.stream.test_running import read, until
 from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
@@ -210,6 +211,51 @@ def test_running_workers_share_the_added_partitions(
         await finish(workers)
         await finish([await shop.app(STEPS[name], "fixed").start()])
         await shop.check()
+
+    place.run_with_engine(work)
+
+
+def key_from(old: int, new: int) -> str:
+    """Return a key in one partition of two, and in another of three."""
+    keys = (f"k{number}" for number in itertools.count())
+    return next(k for k in keys if [partition_for(k.encode(), n) for n in (2, 3)] == [old, new])
+
+
+def test_a_window_that_moves_to_a_faster_partition_is_not_late(
+    place: Place, tmp_path: Path
+) -> None:
+    async def work(engine: StreamingEngine) -> None:
+        shop = await Shop(engine, tmp_path).create()
+        times = {key_from(0, 1): 0, key_from(1, 0): 100_000}
+        await engine.publish_many(
+            "grown", [Message(k, 0, timestamp=from_ms(times[k])) for k in times]
+        )
+        app = shop.app(STEPS["two stages"], "grown", idle_timeout="1h")
+        running = await app.start()
+        await until(lambda: running.stats.watermarks.get("grown/1") == 100_000)
+        await engine.alter_topic("grown", partitions=3)
+        assert [message.payload for message in await read(engine, "grown-out", 1)] == [1]
+        await finish([running])
+        assert running.totals.late == 0
+
+    place.run_with_engine(work)
+
+
+def test_later_steps_wait_for_the_task_of_an_added_partition(place: Place, tmp_path: Path) -> None:
+    def steps(stream: Any) -> Any:
+        return stream.key_by(lambda _: "all").window(10 * SECOND).aggregate(Count())
+
+    async def work(engine: StreamingEngine) -> None:
+        shop = await Shop(engine, tmp_path).create()
+        running = await shop.app(steps, "grown", idle_timeout="1h").start()
+        await engine.alter_topic("grown", partitions=3)
+        for partition, time in ((0, 100_000), (1, 100_000), (2, 0)):
+            await engine.publish(
+                "grown", Message(key_from(0, partition), 0, timestamp=from_ms(time))
+            )
+            await asyncio.sleep(5)  # of simulated time, in which the watermark could pass
+        await finish([running])
+        assert await shop.results("grown") == {"all": [1, 2]}
 
     place.run_with_engine(work)
 
@@ -450,6 +496,29 @@ def test_a_table_sink_ends_with_the_newest_rows(embedded: Place, tmp_path: Path)
         await finish([await app().start()])
         rows = rows_in(tmp_path / "report.db", "SELECT n, note FROM prices")
         assert rows == [(2, None)] * len(KEYS)
+
+    embedded.run_with_engine(work)
+
+
+def test_the_table_of_a_live_table_is_right_without_the_history(
+    embedded: Place, tmp_path: Path
+) -> None:
+    async def work(engine: StreamingEngine) -> None:
+        shop = await Shop(engine, tmp_path).create(1)
+
+        def app() -> Any:
+            groups = by_age(shop.processor("grown").source("grown"))
+            return groups.sink(TableSink(tmp_path / "report.db", "ages", key="age", value="n"))
+
+        await shop.write(36)
+        await finish([await app().start()])
+        await engine.alter_topic("grown", partitions=3)
+        await expire(engine)
+        assert not (await app().plan()).refusals
+        await shop.write(18)
+        await finish([await app().start()])
+        ages = Counter(n // 7 for n in range(20, 54, 3))
+        assert dict(rows_in(tmp_path / "report.db", "SELECT age, n FROM ages")) == ages
 
     embedded.run_with_engine(work)
 

@@ -146,6 +146,9 @@ class Fetcher:
     ) -> None:
         """Start to read partitions of a topic, each from its position on."""
         self._passed.pop(info.name, None)
+        other = next(iter(self._of(info.name)), None)
+        if other is not None and len(other.info.partitions) < len(info.partitions):
+            self._use(info)
         for number, offset in positions.items():
             partition = TopicPartition(info.name, number)
             self._begin(FetchCursor(partition, info, offset, offset, skip_before_ms))
@@ -621,9 +624,16 @@ class Fetcher:
         """Use the newest replicas and boundaries of the topic."""
         if len(fresh.partitions) > self.partitions_of(fresh.name):
             self.on_growth()
+        self._use(fresh)
+
+    def _use(self, fresh: TopicInfo) -> None:
         for cursor in self._of(fresh.name):
             number = cursor.partition.partition
             if number < len(fresh.partitions) and fresh.partitions[number].log_id == cursor.log_id:
+                # It may wait at a boundary that was dropped since, which nobody would pass.
+                if cursor.info.growth != fresh.growth and cursor.partition in self._blocked:
+                    self._idle[cursor.partition] = self._blocked.pop(cursor.partition)
+                    self._space_freed.set()
                 cursor.info = fresh
 
     def broke_down(self, error: BaseException) -> None:

@@ -245,8 +245,12 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     def have_crossed(self, topic: str, boundary: Boundary) -> bool:
         """Whether all tasks of a topic have committed that they are past a boundary."""
+        # Retention may have dropped the next boundaries, which the tasks have to cross as well.
+        info = self.engine.cluster.metadata.topics.get(topic)
+        counts = [*map(len, info.growth.boundaries), len(info.partitions)] if info else []
+        following = next((n for n in counts if n > len(boundary)), len(boundary) + 1)
         return all(
-            task.context.placement.partitions > len(boundary)
+            task.context.placement.partitions >= following
             and not isinstance(task, BackfillTask)
             and source not in self.commit_cycle.changed
             for source, task in self.items()
