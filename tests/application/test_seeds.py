@@ -46,15 +46,16 @@ def test_a_plan_gives_the_same_run_again(features):
     assert run(plan) == run(plan)
 
 
-@pytest.mark.parametrize(
-    "plan",
-    [Plan(22, ("retention", "restore"), ("mirror",)), Plan(0, ("more_partitions",), ("totals",))],
-    ids=["mirror_of_a_shortened_feed", "keys_in_two_partitions"],
-)
-def test_the_advice_to_start_again_is_complete(plan):
+def test_the_advice_to_start_again_is_complete():
     lines = []
-    assert run(plan, lines.append).findings == []
+    assert run(Plan(22, ("retention", "restore"), ("mirror",)), lines.append).findings == []
     assert any("stops with" in line for line in lines)
+
+
+def test_more_partitions_stop_no_processor():
+    lines = []
+    assert run(Plan(0, ("more_partitions",), ("totals",)), lines.append).findings == []
+    assert not any("stops with" in line for line in lines)
 
 
 @pytest.mark.parametrize(

@@ -38,11 +38,12 @@ def keys_have_moved(application_id: str, topic: str, kept: int, count: int) -> C
     return ConfigError(
         f"Topic {topic} had {kept} partitions when the state of {application_id} began, and has"
         f" {count} now. It was created again, or grew before `aegis cluster finalize`, so the"
-        " cluster does not know where keys have moved, and their state cannot follow. Add a"
-        f" key_by() before its steps with state, and run `aegis stream reset {application_id}` as a"
-        " user who may delete its topics. If the topic has records from before and after it grew,"
-        " those of one key are then read in any order, and an older value may replace a newer one:"
-        f" publish the current values again, or reset with --to latest. {RESET_CAVEAT}",
+        " cluster does not know where keys have moved, and their state cannot follow. To start"
+        f" without state, run `aegis stream reset {application_id}` as a user who may delete its"
+        " topics, or give it another application_id. Add a key_by() before its steps with state,"
+        " too. A key's records from before and after the growth are then read in any order, so an"
+        " older value may replace a newer one: publish the current values again."
+        f" {RESET_CAVEAT}",
         key="application_id",
     )
 

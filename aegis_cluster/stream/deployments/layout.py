@@ -76,6 +76,11 @@ class TopicLayout:
         """Return the number of partitions in each generation of a source."""
         return [*map(len, self.boundaries.get(topic, ())), self.partitions[topic]]
 
+    def describes(self, source: TopicInfo) -> bool:
+        """Whether it has the present partitions and boundaries of a source."""
+        known = self.partitions[source.name], self.boundaries.get(source.name, ())
+        return known == (len(source.partitions), source.growth.boundaries)
+
     def end_before(self, source: TopicPartition, count: int) -> int:
         """Return where a partition ended while its topic had this many. If that boundary was
         dropped, no record before it is left."""

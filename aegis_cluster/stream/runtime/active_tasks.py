@@ -221,7 +221,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
         known = self.engine.cluster.metadata.topics
         layout = self.layout
         for topic in layout.topology.source_topics:
-            if topic in known and len(known[topic].partitions) > layout.partitions[topic]:
+            # It may also have been created again, without its boundaries.
+            if topic in known and not layout.describes(known[topic]):
                 layout = await grown(self.engine, layout, known[topic])
         if layout is not self.layout:
             self.layout = self.files.layout = self._key_checks.layout = layout
