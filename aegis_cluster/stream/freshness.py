@@ -173,6 +173,9 @@ class MaterializedView:
                 awaited.append(f"the worker that reads {topic}")
                 shown = await self._shown(place, logs)
                 await _until_shown(news, logs, ends, shown, place, begun_ms, request)
+        # A source that has grown may have moved the view behind a repartition topic meanwhile.
+        if await self._topics(place) != topics:
+            await self._wait(awaited, seconds)
 
     async def _request_check(
         self, place: _ProgressLocation, logs: Mapping[TopicPartition, int]

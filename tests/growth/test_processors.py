@@ -20,6 +20,7 @@ from aegis_cluster.stream import Count, Session, Sliding, StreamProcessor, Sum, 
 from aegis_cluster.stream.admin.readers import affected_processors
 from aegis_cluster.stream.admin.reset import reset_application
 from aegis_cluster.stream.admin.skips import skip_failure
+from aegis_cluster.stream.freshness import MaterializedView
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.wire.messages.records import DeleteRecords
 from aegis_cluster.wire.partitioner import partition_for
@@ -540,8 +541,9 @@ def test_a_view_keeps_all_messages(embedded: Place, tmp_path: Path, partitions: 
         await engine.alter_topic("grown", partitions=3)
         await expire(engine)
         await shop.grow(3, 4)
-        await finish([running])
+        await MaterializedView(engine, "totals").wait(timeout=WAIT_MAX_S)
         assert rows_in(tmp_path / "report.db", "SELECT c, s FROM totals") == [(94, sum(range(94)))]
+        await finish([running])
 
     embedded.run_with_engine(work)
 
