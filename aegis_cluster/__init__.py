@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from aegis_cluster.background.task_queue.function import TaskFunction as TaskFunction
     from aegis_cluster.background.task_queue.handle import BlockingTaskHandle as BlockingTaskHandle
     from aegis_cluster.background.task_queue.handle import TaskHandle as TaskHandle
+    from aegis_cluster.background.task_queue.job import BlockingTaskJob as BlockingTaskJob
+    from aegis_cluster.background.task_queue.job import TaskJob as TaskJob
     from aegis_cluster.background.task_queue.queue import TaskQueue as TaskQueue
     from aegis_cluster.background.worker import Worker as Worker
     from aegis_cluster.backup.summary import BackupInfo as BackupInfo
@@ -89,8 +91,10 @@ if TYPE_CHECKING:
     from aegis_cluster.client.tasks.status import TaskAttempt as TaskAttempt
     from aegis_cluster.client.tasks.status import TaskStatus as TaskStatus
     from aegis_cluster.client.tasks.task import Task as Task
+    from aegis_cluster.client.tasks.timeline import TaskStep as TaskStep
     from aegis_cluster.client.topic_description import TopicDescription as TopicDescription
     from aegis_cluster.client.topics import TopicConfig as TopicConfig
+    from aegis_cluster.client.workflows.outputs import Step as Step
     from aegis_cluster.engine import Channel as Channel
     from aegis_cluster.engine import EngineStats as EngineStats
     from aegis_cluster.engine import StreamingEngine as StreamingEngine
@@ -108,6 +112,7 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import Refused as Refused
     from aegis_cluster.errors import RequestTimeout as RequestTimeout
     from aegis_cluster.errors import ResultTimeout as ResultTimeout
+    from aegis_cluster.errors import SignalTimeout as SignalTimeout
     from aegis_cluster.errors import TaskCancelled as TaskCancelled
     from aegis_cluster.errors import TaskExpired as TaskExpired
     from aegis_cluster.errors import TaskFailed as TaskFailed
@@ -118,6 +123,7 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import Unauthorized as Unauthorized
     from aegis_cluster.errors import Unavailable as Unavailable
     from aegis_cluster.errors import UnsupportedPayload as UnsupportedPayload
+    from aegis_cluster.errors import WorkflowChanged as WorkflowChanged
     from aegis_cluster.ids import TopicPartition as TopicPartition
     from aegis_cluster.security.keys import ClientKeys as ClientKeys
 
@@ -155,14 +161,17 @@ _names, _find = lazy_imports(
         "errors": "AegisError ConfigError Forbidden GroupNotFound IncompatibleSchema"
         " LockLost MessageTooLarge Misuse"
         " OutcomeUnknown PartlyPublished ProducerFenced Refused RequestTimeout"
-        " ResultTimeout TaskCancelled TaskExpired TaskFailed TaskNotFound"
+        " ResultTimeout SignalTimeout TaskCancelled TaskExpired TaskFailed TaskNotFound"
         " TopicExists TopicNotFound TransactionAborted Unauthorized Unavailable"
-        " UnsupportedPayload",
+        " UnsupportedPayload WorkflowChanged",
         "ids": "TopicPartition",
         "background.scheduling.schedule": "Schedule Scheduler",
         "security.keys": "ClientKeys",
         "background.task_queue.function": "TaskFunction",
         "background.task_queue.handle": "BlockingTaskHandle TaskHandle",
+        "background.task_queue.job": "BlockingTaskJob TaskJob",
+        "client.workflows.outputs": "Step",
+        "client.tasks.timeline": "TaskStep",
         "background.task_queue.queue": "TaskQueue",
         "client.tasks.outbox_task": "OutboxTask",
         "background.worker": "Worker",

@@ -220,6 +220,14 @@ class ResultTimeout(RequestTimeout, TimeoutError):
     """A task has not finished within the timeout. It goes on."""
 
 
+class SignalTimeout(AegisError, TimeoutError):
+    """A workflow has not got a signal within the timeout of its `wait_for`."""
+
+
+class WorkflowChanged(AegisError):
+    """The code of a workflow no longer fits its stored steps, so its run was stopped."""
+
+
 class TaskNotFound(Refused):
     """No task has this ID."""
 

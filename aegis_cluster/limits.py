@@ -200,6 +200,13 @@ TASK_CANCELLED_RUNS_MAX: Final = 100_000
 """The ranges of cancelled tasks that are remembered of one partition."""
 TASKS_WATCHED_MAX: Final = 500_000
 """The tasks of one topic for which clients wait."""
+WORKFLOW_ENTRIES_MAX: Final = 20_000
+"""The entries in the history of one task with durable steps."""
+WORKFLOW_BYTES_MAX: Final = 8 * MIB
+WORKFLOW_WAIT_MS_MAX: Final = 5 * 366 * 24 * 3_600_000
+"""One sleep or timeout, which has to end long before an entry is forgotten."""
+WORKFLOWS_MAX: Final = 1_000_000
+"""The tasks of one topic that have a living history or parent."""
 
 # Received bytes that ZeroMQ may hold before the program takes them
 READ_AHEAD_BYTES_MAX: Final = 128 * MIB

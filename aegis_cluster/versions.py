@@ -648,6 +648,11 @@ TASK_FUNCTIONS: Final = FormatFeature(
     7,
     is_passed_over=True,
 )
+WORKFLOWS: Final = FormatFeature(
+    "commands in `__subscriptions`, its snapshots, rows and requests about tasks",
+    "the histories, suspensions, children and notes of workflows",
+    7,
+)
 REPLACED_VIEWS: Final = FormatFeature(
     "the schema `aegis_views` in PostgreSQL", "the definitions of replaced materialized views", 7
 )

@@ -27,6 +27,7 @@ from chaos import (
     schedules,
     tasks,
     workers,
+    workflows,
 )
 from chaos.age import run as old_age
 from chaos.age.plan import can_lower_limits
@@ -97,6 +98,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "workers": Row(30, workers.run_seed),
     "tasks": Row(30, tasks.run_seed),
     "operated_tasks": Row(20, partial(tasks.run_seed, workload="operated tasks")),
+    "workflows": Row(25, workflows.run_seed),
     "purges": Row(10, purges.run_seed),
     "added_partitions": Row(20, added_partitions.run_seed),
     "moving_state": Row(10, moving_state.run_seed),

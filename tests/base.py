@@ -28,6 +28,7 @@ FEATURES = {
     "consumer groups": "broker/groups/test_coordinator engine/test_commits_of_members",
     "queues": "broker/subscriptions/test_coordinator engine/test_acknowledging_blocking",
     "tasks": "background/test_tasks_in_a_sandbox broker/subscriptions/test_turns",
+    "workflows": "background/workflows/test_steps",
     "workers": "background/worker/test_run",
     "background work, and tests of applications": (
         "background/test_block background/test_crashes background/test_sandbox"

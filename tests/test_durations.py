@@ -25,6 +25,7 @@ from tests.waiting import WAIT_MAX_S
 
 ANNOTATIONS = {
     "Seconds", "Seconds | None", "Timeout", "Seconds | WindowKind", "Seconds | datetime | None",
+    "Seconds | datetime",
 }  # fmt: skip
 MADE_BY_ENGINES = {"Producer", "Subscriber", "ChangeSubscription", "Lease"}
 """Programs never call these classes."""
@@ -190,6 +191,8 @@ NOT_CALLED = {
     "EventStore.snapshot.timeout",
 }
 """These need another state of their object. They use the same checks as its other calls."""
+WITHIN_WORKFLOWS = ("TaskJob", "BlockingTaskJob", "Step")
+"""These exist only within a task; tests/background/workflows gives them each form."""
 ENDS = ("run", "outcome", "release", "delete", "delete_topic", "close")
 """These calls come last, in this order."""
 
@@ -244,10 +247,10 @@ def test_every_duration_takes_a_number_a_text_and_a_timedelta(public, tmp_path):
     for duration in sorted(
         public, key=lambda duration: duration.method in ENDS and 1 + ENDS.index(duration.method)
     ):
-        is_blocking = (
-            duration.owner.__name__ == "BlockingTaskHandle"
-            or duration.owner.__module__.startswith(("aegis_cluster.sync", "aegis_cluster.testing"))
-        )
+        is_blocking = duration.owner.__name__ in (
+            "BlockingTaskHandle",
+            *WITHIN_WORKFLOWS,
+        ) or duration.owner.__module__.startswith(("aegis_cluster.sync", "aegis_cluster.testing"))
         if not is_blocking and duration.method != "healthy" and str(duration) not in NOT_CALLED:
             by_owner.setdefault(duration.owner, []).append(duration)
 

@@ -28,6 +28,13 @@ class Deadlines(Generic[K]):
     def __contains__(self, key: K) -> bool:
         return key in self._entries
 
+    @property
+    def first(self) -> int | None:
+        """The earliest deadline, if there is any."""
+        while self._heap and self._entries.get(self._heap[0][2]) is not self._heap[0]:
+            heappop(self._heap)
+        return self._heap[0][0] if self._heap else None
+
     def schedule(self, key: K, at: int) -> None:
         """Make a key due at this time, unless it is due earlier already."""
         known = self._entries.get(key)

@@ -86,6 +86,7 @@ from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
+from aegis_cluster.broker.subscriptions.workflows.requests import WorkflowRequests
 from aegis_cluster.broker.transactions.admission import TransactionVerifier
 from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionStateMachine
@@ -269,6 +270,7 @@ class Shard:
         self.subscriptions = SubscriptionRequests(env)
         self.later = DelayRequests(env, clock, self.subscriptions)
         self.tasks = TaskRequests(env, self.subscriptions, self.later.outbox_sender)
+        WorkflowRequests(env, self.subscriptions, self.tasks)
         Produce(env, clients, self.admission.admit, self.elections, self.later.take)
         admin.register(env)
         restoring.register(env, clients)

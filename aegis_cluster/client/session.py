@@ -105,6 +105,15 @@ class SandboxState:
         """The real time at which the clock stands during a call of the sandbox."""
         self.failed_jobs: deque[tuple[str, BaseException]] = deque()
         self.opened: list[Session] = []
+        self.crashed: set[object] | None = None
+        """The points at which workflows have crashed, while a test wants them to."""
+
+    def crashes_at(self, point: object) -> bool:
+        """Whether a workflow has to crash now, which it does once at each point."""
+        if self.crashed is None or point in self.crashed:
+            return False
+        self.crashed.add(point)
+        return True
 
     def sessions(self) -> list[Session]:
         """The sessions that are connected to the sandbox."""

@@ -52,6 +52,32 @@ def must_cancel(task: asyncio.Task[Any]) -> bool:
     return getattr(task, "_must_cancel", False)
 
 
+def awaited_by(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]] | None:
+    """Return the futures for which a task or a `gather` waits; none if it waits for a lock or a
+    queue, and None if for anything else, such as a timer or a socket."""
+    if not isinstance(future, asyncio.Task):
+        children = getattr(future, "_children", None)
+        return None if children is None else list(children)
+    waiter = getattr(future, "_fut_waiter", None)
+    if isinstance(waiter, asyncio.Task) or hasattr(waiter, "_children"):
+        return [waiter]  # type: ignore[list-item]
+    coroutine: Any = future.get_coro()
+    while hasattr(getattr(coroutine, "cr_await", None), "cr_frame"):
+        coroutine = coroutine.cr_await
+    if waiter is None or (frame := getattr(coroutine, "cr_frame", None)) is None:
+        return None
+    match _module(frame), frame.f_code.co_name:
+        case "asyncio.tasks", "_wait":
+            return list(frame.f_locals["fs"])
+        case "asyncio.tasks", "wait_for" if "fut" in frame.f_locals:
+            return [frame.f_locals["fut"]]
+        case "asyncio.taskgroups", _:
+            return list(frame.f_locals["self"]._tasks)  # noqa: SLF001
+        case "asyncio.locks" | "asyncio.queues", _:
+            return []
+    return None
+
+
 def can_run_nested(loop: asyncio.AbstractEventLoop) -> bool:
     """Whether `run_nested` works with this kind of loop."""
     return hasattr(loop, "_run_once") and hasattr(loop, "_ready")

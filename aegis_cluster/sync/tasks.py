@@ -15,6 +15,8 @@ class Task(Blocking[task.Task]):
     cancel = blocking(task.Task.cancel)
     retry = blocking(task.Task.retry)
     dismiss = blocking(task.Task.dismiss)
+    signal = blocking(task.Task.signal)
+    steps = blocking(task.Task.steps)
 
     @property
     def id(self) -> str:

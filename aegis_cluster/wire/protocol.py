@@ -211,6 +211,12 @@ class Api(IntEnum):
     TASK_RESOLVE = 164
     TASK_LOG_START = 165
     TASK_REMOVED = 166
+    TASK_OPEN = 167  # read the histories of workflows, for their worker
+    TASK_RECORD = 168
+    TASK_SIGNAL = 169
+    TASK_HISTORY = 178
+    TASK_NOTES = 179
+    TASK_RESTORE = 180
 
 
 class Acks(IntEnum):

@@ -35,6 +35,7 @@ class Slot(IntEnum):
     PLACEMENT = 3
     FIRST_ATTEMPT = 4
     """Failed attempts take `ATTEMPTS_KEPT` slots from here, in turn."""
+    FIRST_ENTRY = FIRST_ATTEMPT
     COUNTER = SUBMISSION
     MEMBER = PLACEMENT
 
@@ -156,7 +157,7 @@ class FailedName(TaskRecord, gc=False):
 class Deferral(TaskRecord, gc=False):
     """A worker has given a task back without using an attempt.
 
-    reason: `POSTPONED`, or one that begins with `DECLINED`.
+    reason: `POSTPONED`, or one that begins with `DECLINED` or `SUSPENDED`.
     """
 
     reason: str
@@ -223,6 +224,30 @@ class Outcome(TaskRecord, gc=False):
         )
 
 
+class HistoryRecord(TaskRecord, gc=False):
+    """An entry in the history of a workflow.
+
+    timer_ms: its timer ends so long after `written_ms`.
+    """
+
+    number: int
+    entry: bytes | None
+    written_ms: int
+    timer_ms: int
+
+    def row(self) -> TaskRow:
+        row = self._row(_FIRST_ENTRY + self.number, self.entry)
+        row.attempt = self.timer_ms
+        row.started_ms = self.written_ms
+        return row
+
+    @classmethod
+    def of(cls, row: TaskRow) -> HistoryRecord:
+        number = row.slot - _FIRST_ENTRY
+        return cls(row.key, row.time_ms, row.keep_ms, number, row.data, row.started_ms, row.attempt)
+
+
+_FIRST_ENTRY: Final = int(Slot.FIRST_ENTRY)
 _OUTCOME: Final = int(Slot.OUTCOME)
 _STATES: Final = {state.value: state for state in State}
 _DEPARTURE: Final = msgspec.msgpack.Decoder(tuple[tuple[int, int], Position | None, bool])

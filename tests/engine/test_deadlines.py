@@ -257,6 +257,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "task functions": ["t"],
     "task show": ["t:name"],
     "task result": ["t:name"],
+    "task signal": ["t:name", "go"],
     "task cancel": ["t:name"],
     "task retry": ["t:name"],
     "task dismiss": ["t:name", "--yes"],

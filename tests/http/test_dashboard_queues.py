@@ -203,3 +203,28 @@ def test_a_viewer_sees_functions_and_the_metrics_count_their_attempts():
         assert sorted(line[-1] for line in attempts if 'function="divide"' in line)[-2:] == [*"12"]
 
     look(test)
+
+
+def test_a_workflow_is_shown_and_gets_a_signal():
+    tasks = TaskQueue("jobs")
+
+    @tasks.task
+    async def approve() -> int:
+        return (await tasks.current_job.wait_for("answer"))["amount"]
+
+    async def test(site, _):
+        user = await site.user("clerk", "read topic jobs", "write topic jobs")
+        async with Background(site.engine, tasks):
+            run = await approve.enqueue()
+            shown = await until(user, f"/tasks/jobs/steps?id={run.id}", lambda body: body["steps"])
+            assert [(step["name"], step["state"]) for step in shown["steps"]] == [
+                ("answer", "waiting")
+            ]
+            body = {"id": run.id, "name": "answer", "value": {"amount": 2**62 + 1}}
+            route = "POST /ui/api/tasks/jobs/signal"
+            assert (await user(route, body)).status == 200
+            assert await run.result() == 2**62 + 1
+            assert (await user(route, body)).status == 409
+            assert (await user(route, body | {"id": "jobs:none"})).status == 404
+
+    look(test)

@@ -38,6 +38,7 @@ TOLD = {
     "progress": f"{limits.TASK_PROGRESS_BYTES_MAX // limits.KIB} KB",
     "functions of a queue with metrics of their own": limits.TASK_FUNCTIONS_COUNTED_MAX,
     "tasks that `aegis task functions` counts": PER_STATE,
+    "the history of a [workflow](workflows.md#limits)": limits.WORKFLOW_ENTRIES_MAX,
     "unique names of a topic with an unfinished task": limits.TASK_UNIQUE_NAMES_MAX,
     "tasks of a topic for which clients wait": limits.TASKS_WATCHED_MAX,
     "tasks of a queue that run, or wait in memory for a retry": limits.SUBSCRIPTION_UNSETTLED_MAX,

@@ -9,10 +9,12 @@ The options of a row say what the call does with the function:
   of work, or "optional" if it does without a function that fails.
 """
 
+import inspect
 import sqlite3
 from contextlib import closing, nullcontext
+from functools import partial
 
-from aegis_cluster import EventFilter, Message, TaskFailed, add_job_hook, remove_job_hook
+from aegis_cluster import EventFilter, Message, TaskFailed, TaskQueue, add_job_hook, remove_job_hook
 from aegis_cluster.cdc import CDCConfig
 from aegis_cluster.event import AggregateRoot, Event, Projection
 from aegis_cluster.stream import (
@@ -255,6 +257,29 @@ def results_of_tasks(form, handler):
 @row("function", "Worker PersistentSubscription.run", awaits=True, result="outcome")
 def handler(form, shape):
     return results_of_tasks(form, shape(lambda job: order(job.payload)))
+
+
+@row("function", "TaskJob.step BlockingTaskJob.step", awaits=True, result="outcome")
+def step(form, shape):
+    topic = form.topic()
+    tasks = TaskQueue(topic, max_deliveries=1, concurrency=len(NUMBERS))
+    function = shape(order)
+
+    async def workflow(number):
+        return await tasks.current_job.step("order", function, number)
+
+    def blocking_workflow(number):
+        return tasks.current_blocking_job.step("order", function, number)
+
+    is_async = inspect.iscoroutinefunction(form.engine.enqueue)
+    tasks.task(workflow if is_async else blocking_workflow, name="run")
+    enqueue = partial(form.call, form.engine.enqueue, topic, headers={"function": "run"})
+    handles = [enqueue({"number": number}) for number in NUMBERS]
+    form.enter(form.Background(form.engine, tasks))
+    try:
+        return [form.call(handle.result) for handle in handles]
+    except TaskFailed as failure:
+        raise RuntimeError(failure.details["error"]) from None
 
 
 @row("function", "add_job_hook", awaits=False, result="value")

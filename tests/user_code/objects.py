@@ -152,6 +152,22 @@ def result(form, value, then):
     return form.call(task.result)
 
 
+@row("value", "Task.signal")
+def signal(form, value, then):
+    task = form.call(form.engine.enqueue, form.topic())
+    form.call(task.signal, "go", value, then=then)
+    return form.call(task.steps)[0].value
+
+
+@row("value", "TaskHandle.signal")
+def signal_by_handle(form, value, then):
+    function = TaskQueue(form.topic(), engine=form.engine).task(lambda: None)
+    is_async = inspect.iscoroutinefunction(form.engine.enqueue)
+    handle = form.call(function.enqueue if is_async else function.enqueue_blocking)
+    form.call(handle.signal, "go", value, then=then)
+    return form.call(handle.steps)[0].value
+
+
 @row("value", "LeasedMessage.progress")
 def progress(form, value, then):
     task = form.call(form.engine.enqueue, topic := form.topic())

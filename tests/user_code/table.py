@@ -40,7 +40,7 @@ EXEMPT = {
         Record Reset Running State Stream StreamingEngine Subscriber SubscriptionDescription
         TableComparison EngineStats BlockingTaskHandle TaskFunction TaskHandle
         Task TaskStatus TopicDescription Topology Transaction TransactionDescription Truncate Update
-        VerifyReport WaitingMessage Window World
+        VerifyReport WaitingMessage Window World BlockingTaskJob Step TaskJob TaskStep
     """,
     "Its function runs only at a deployment; see tests/stream/test_edited_functions.py.": """
         Stream.to_table
@@ -60,7 +60,8 @@ EXEMPT = {
         PersistentSubscription.is_cancelled PersistentSubscription.note_progress
         PersistentSubscription.name_handler
         ProcessorSettings.of Producer.send_row Schedule.enqueue Topology.behind
-        TaskQueue.provide TaskFunction.message_for
+        TaskQueue.provide TaskFunction.message_for TaskFunction.plan_child
+        PersistentSubscription.release
         Topology.carries_rows Topology.fed_by Topology.repartition_topic Topology.view_topic
     """,
     "It is not async, uses its argument before it returns, and keeps nothing of it.": """
@@ -68,8 +69,13 @@ EXEMPT = {
         Sandbox.run_until_idle Scheduler.running Subscriber.pause Subscriber.resume
         TopologyTestDriver.query TopologyTestDriver.range process_span remove_job_hook simulated
         OutboxTask StreamingEngine.task TaskFunction.enqueue_blocking TaskFunction.handle_blocking
-        TaskFunction.outbox_task release_column
+        TaskFunction.outbox_task release_column BlockingTaskHandle.signal Step.enqueue Step.publish
+        Sandbox.run_with_crashes *TaskJob.join *TaskJob.sleep *TaskJob.spawn *TaskJob.wait_for
         MySQLSource.check PostgresSource.check SQLiteSource.check planners_of
+    """,
+    "It passes its arguments to the call of `LeasedMessage`, or runs parts as `advance` does.": """
+        *TaskJob.ack *TaskJob.extend *TaskJob.nack *TaskJob.park *TaskJob.postpone
+        *TaskJob.progress Sandbox.run_with_crashes_async
     """,
     "It takes only a function, and `Worker`'s handler calls that; see test_task_queue.py.": """
         TaskQueue.task

@@ -43,6 +43,7 @@ nav:
       - docs/guides/serialization.md
       - docs/guides/queues.md
       - docs/guides/tasks.md
+      - docs/guides/workflows.md
       - docs/guides/background.md
       - docs/guides/web.md
       - docs/guides/django.md
@@ -85,6 +86,7 @@ nav:
       - docs/reference/messaging.md
       - docs/reference/queues.md
       - docs/reference/tasks.md
+      - docs/reference/workflows.md
       - docs/reference/streams.md
       - docs/reference/views.md
       - docs/reference/tables.md
@@ -134,6 +136,7 @@ nav:
           - docs/internals/design/later.md
           - docs/internals/design/schedules.md
           - docs/internals/design/tasks.md
+          - docs/internals/design/workflows.md
           - docs/internals/design/integrations.md
           - docs/internals/design/links.md
           - docs/internals/design/metadata.md

@@ -82,7 +82,7 @@ class TaskFunction(Generic[P, Returned, Result]):
         """Return the function with other options: `build.using(delay="1h").enqueue(month=5)`.
 
         engine: the engine that enqueues, in place of the queue's.
-        transaction: enqueue within this `Transaction`.
+        transaction: enqueue within this `Transaction`, or with the result of this `Step`.
         options: those of `engine.enqueue`.
 
         Raises `ConfigError`, `Misuse`.
@@ -155,6 +155,18 @@ class TaskFunction(Generic[P, Returned, Result]):
         """Return the payload and the options of a call. It is for this package."""
         call = self.signature.encode_arguments((), arguments)
         return call.payload, self._message_options(call)
+
+    async def plan_child(self, session: Session, call: EncodedCall, name: str) -> PlannedTask:
+        """Return a call as the child of a workflow. It is for this package."""
+        options = self._message_options(call)
+        if options.get("unique") is not None:
+            raise Misuse(
+                f"A child cannot have a unique name, because another task might stand for it. Give"
+                f" {self.name} an id= instead, or enqueue it within a step."
+            )
+        await self._queue.provide(session)
+        options["id"] = options.get("id") or name
+        return PlannedTask.of(self._queue.topic, call.payload, **options)
 
     def _message_options(self, call: EncodedCall) -> dict[str, Any]:
         """Return the options of `engine.enqueue` for a call."""

@@ -5,12 +5,16 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
+from aegis_cluster.client.fixed_arguments import copies_args
+from aegis_cluster.client.fixed_messages import frozen_payload
+
 if TYPE_CHECKING:
     from aegis_cluster.background.task_queue.connection import TaskConnection
     from aegis_cluster.background.task_queue.signature import TaskSignature
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.tasks.status import TaskStatus
     from aegis_cluster.client.tasks.task import Task
+    from aegis_cluster.client.tasks.timeline import TaskStep
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -57,6 +61,18 @@ class TaskHandle(_Handle, Generic[R_co]):
         """See `Task.dismiss`."""
         return await self._connection.call(partial(self._task.dismiss, timeout=timeout))
 
+    @copies_args(value=frozen_payload)
+    async def signal(
+        self, name: str, value: object = None, *, id: str | None = None, timeout: Timeout = None
+    ) -> bool:
+        """See `Task.signal`."""
+        send = partial(self._task.signal, name, value, id=id, timeout=timeout)
+        return await self._connection.call(send)
+
+    async def steps(self, *, timeout: Timeout = None) -> list[TaskStep]:
+        """See `Task.steps`."""
+        return await self._connection.call(partial(self._task.steps, timeout=timeout))
+
 
 class BlockingTaskHandle(_Handle, Generic[R_co]):
     """A `TaskHandle` for code that blocks, made by `function.enqueue_blocking`."""
@@ -85,3 +101,14 @@ class BlockingTaskHandle(_Handle, Generic[R_co]):
     def dismiss(self, *, timeout: Timeout = None) -> bool:
         """See `Task.dismiss`."""
         return self._connection.call_blocking(partial(self._task.dismiss, timeout=timeout))
+
+    def signal(
+        self, name: str, value: object = None, *, id: str | None = None, timeout: Timeout = None
+    ) -> bool:
+        """See `Task.signal`."""
+        send = partial(self._task.signal, name, value, id=id, timeout=timeout)
+        return self._connection.call_blocking(send)
+
+    def steps(self, *, timeout: Timeout = None) -> list[TaskStep]:
+        """See `Task.steps`."""
+        return self._connection.call_blocking(partial(self._task.steps, timeout=timeout))

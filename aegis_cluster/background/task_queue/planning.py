@@ -15,10 +15,13 @@ from aegis_cluster.client.tasks.calls import task_client_for_reading
 from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import DELAYED_TOPIC
+from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.messages.delayed import SCHEDULE
+from aegis_cluster.wire.messages.subscriptions import SUSPENDED
 from aegis_cluster.wire.messages.tasks import UNFINISHED, State, key_at, key_named
 from aegis_cluster.wire.records import Record
-from aegis_cluster.wire.task_header import header_in
+from aegis_cluster.wire.task_header import function_of, header_in
+from aegis_cluster.wire.task_records import TaskRecords
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Mapping
@@ -29,7 +32,9 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
     from aegis_cluster.client.subscriptions.definitions import DeclaredQueue
     from aegis_cluster.client.tasks.calls import TaskClient
+    from aegis_cluster.wire.messages.tasks import TaskView
 
+PLACES_SHOWN = 50
 _WAITING = (State.WAITING, State.RETRYING)
 
 
@@ -73,6 +78,32 @@ class TaskQueuePlanner(QueuePlanner):
                 found.append(f"the parameter {name} has another type")
         return found
 
+    async def describe_backlog(self, engine: Any, calls: SubscriptionCalls) -> list[str]:
+        """Say where the suspended workflows wait."""
+        session = engine.session
+        tasks = await task_client_for_reading(session, calls.topic, session.deadline(None))
+        if tasks is None or not await exists(
+            session.cluster, session.deadline(None), DELAYED_TOPIC
+        ):
+            return []
+        places: Counter[tuple[str | None, str]] = Counter()
+        async with aclosing(_in_topic(session, tasks)) as pages:
+            async for page in pages:
+                for start in range(0, len(page), TASKS_AT_ONCE_MAX):
+                    records = dict(page[start : start + TASKS_AT_ONCE_MAX])
+                    for view in await tasks.views(list(records), session.deadline(None)):
+                        if awaited := _awaited_by(view):
+                            places[function_of(records[view.key].headers), awaited] += 1
+        shown = places.most_common(PLACES_SHOWN)
+        rest = places.total() - sum(count for _, count in shown)
+        return [
+            *(
+                f"Continue {_runs(count)} of {function}, waiting for {awaited}."
+                for (function, awaited), count in shown
+            ),
+            *([f"Continue {_runs(rest)} waiting elsewhere."] if rest else []),
+        ]
+
     async def check_backlog(self, engine: Any, calls: SubscriptionCalls) -> list[str]:
         session = engine.session
         tasks = await task_client_for_reading(session, calls.topic, session.deadline(None))
@@ -107,6 +138,17 @@ class TaskQueuePlanner(QueuePlanner):
             return "the payload cannot be decoded"
 
 
+def _awaited_by(view: TaskView) -> str:
+    deferral = TaskRecords.decode(view.rows).deferral
+    if deferral is None or not deferral.reason.startswith(SUSPENDED):
+        return ""
+    return deferral.reason.removeprefix(SUSPENDED)
+
+
+def _runs(count: int) -> str:
+    return "1 run" if count == 1 else f"{count:,} runs"
+
+
 def _identity(key: str, record: Record) -> str:
     """A delayed task may arrive in its topic during the search, and then has two keys."""
     header = header_in(record.headers)
@@ -126,6 +168,14 @@ async def _unfinished(
             for name, message in stored
         ]
         after = page.last
+    async with aclosing(_in_topic(session, tasks)) as pages:
+        async for records in pages:
+            yield records
+
+
+async def _in_topic(
+    session: Session, tasks: TaskClient
+) -> AsyncGenerator[list[tuple[str, Record]]]:
     scan = TopicScan(tasks, UNFINISHED, 0, session.deadline(None))
     for log, offsets in (await scan.bounds()).items():
         async with aclosing(scan.backwards(log, offsets)) as batches:

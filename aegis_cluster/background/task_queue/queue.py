@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 from contextvars import ContextVar
@@ -13,6 +14,7 @@ from aegis_cluster.background.task_queue.connection import default_engine
 from aegis_cluster.background.task_queue.decorators import hides_function
 from aegis_cluster.background.task_queue.function import TaskFunction
 from aegis_cluster.background.task_queue.names import DeclaredName
+from aegis_cluster.background.task_queue.running import RunningTask
 from aegis_cluster.background.task_queue.signature import TaskSignature
 from aegis_cluster.background.worker import Worker, WorkerOptions
 from aegis_cluster.basics import arguments
@@ -24,23 +26,23 @@ from aegis_cluster.client.subscriptions.providing import ensure_queue
 from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
 from aegis_cluster.client.topics import ensure_topic
 from aegis_cluster.client.user_functions import is_async, is_generator
-from aegis_cluster.errors import CorruptRecord, Misuse, UnsupportedPayload
+from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.wire.task_header import function_in
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
     from contextlib import AsyncExitStack
 
+    from aegis_cluster.background.task_queue.job import BlockingTaskJob, TaskJob
     from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.subscriptions.persistent import LeasedMessage
+    from aegis_cluster.client.workflows.outputs import Step
     from aegis_cluster.engine import StreamingEngine
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_JOB: Final[ContextVar[tuple[StreamingEngine, Any] | None]] = ContextVar("task", default=None)
-"""The engine and the message of the task that runs."""
+_JOB: Final[ContextVar[RunningTask | None]] = ContextVar("task", default=None)
 
 log = logging.getLogger(__name__)
 
@@ -145,20 +147,32 @@ class TaskQueue(Worker[Any]):
         return self._functions[name]
 
     @property
-    def current_job(self) -> LeasedMessage[Any]:
-        """The message of the task that calls this, with `task_id`, `delivery_count` and
-        `progress`. Raises `Misuse` outside of a task."""
-        if (running := _JOB.get()) is None:
-            raise Misuse("current_job is known only within a task that a worker runs.")
-        job: LeasedMessage[Any] = running[1]
-        return job
+    def current_job(self) -> TaskJob:
+        """The message of the task that calls this, with `task_id`, `delivery_count`, `progress`,
+        and durable calls such as `step` and `sleep`. Raises `Misuse` outside of a task."""
+        return _running_task().job
+
+    @property
+    def current_blocking_job(self) -> BlockingTaskJob:
+        """`current_job` with the types that its calls have in a plain function."""
+        return _running_task().blocking_job
+
+    @property
+    def current_step(self) -> Step:
+        """The step whose function calls this, with its `idempotency_key`, `publish` and `enqueue`.
+        Raises `Misuse` outside of a step."""
+        from aegis_cluster.client.workflows.outputs import CURRENT_STEP
+
+        if (step := CURRENT_STEP.get()) is None:
+            raise Misuse("current_step is known only within a function that job.step() runs.")
+        return step
 
     def sending_engine(self) -> Any:
         """Return the engine that enqueues now. It is for this package."""
         if self._engine is not None:
             return self._engine
         running = _JOB.get()
-        for engine in [*([running[0]] if running else []), *reversed(self._running_on)]:
+        for engine in [*([running.engine] if running else []), *reversed(self._running_on)]:
             home = engine.session.home
             if engine.session.is_open and home is not None and not home.is_inherited:
                 return engine
@@ -251,34 +265,37 @@ class TaskQueue(Worker[Any]):
             bound = function.signature.decode_arguments(payload, job.headers)
         except CorruptRecord as error:
             raise Declined(str(error)) from None
-        _JOB.set((engine, job))
-        result = function(*bound.args, **bound.kwargs)
-        if inspect.isawaitable(result):
-            return _finish(engine, job, function, result)
+        running = RunningTask(engine, job, function.signature)
+        _JOB.set(running)
         try:
-            return function.signature.encode_result(result)
-        except UnsupportedPayload as error:
-            return _give_up(job, error)
+            result = function(*bound.args, **bound.kwargs)
+        except BaseException as error:
+            if not running.has_durable_calls:
+                raise
+            return running.end(None, error)
+        if inspect.isawaitable(result):
+            return _finish(running, result)
+        return running.end(result, None)
 
 
-async def _finish(
-    engine: StreamingEngine,
-    job: Any,
-    function: TaskFunction[..., Any, Any],
-    work: Awaitable[object],
-) -> object:
-    _JOB.set((engine, job))
-    result = await work
+async def _finish(running: RunningTask, work: Awaitable[object]) -> object:
+    _JOB.set(running)
+    running.main = asyncio.current_task()
     try:
-        return function.signature.encode_result(result)
-    except UnsupportedPayload as error:
-        return await _give_up(job, error)
+        result = await work
+    except BaseException as error:
+        if not running.has_durable_calls or isinstance(error, GeneratorExit):
+            raise
+        ended = running.end(None, error)
+    else:
+        ended = running.end(result, None)
+    return await ended if inspect.isawaitable(ended) else ended
 
 
-async def _give_up(job: Any, error: UnsupportedPayload) -> object:
-    """Fail a task whose result cannot be stored. Its work is done, and must not be repeated."""
-    await job.nack(retry=False, reason=error)
-    raise error
+def _running_task() -> RunningTask:
+    if (running := _JOB.get()) is None:
+        raise Misuse("current_job is known only within a task that a worker runs.")
+    return running
 
 
 def _arguments_in(job: Any) -> object:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cached_property
+from functools import cached_property, lru_cache
 from inspect import BoundArguments, Signature
 from pathlib import PurePath
 from types import SimpleNamespace
@@ -114,6 +114,10 @@ class TaskSignature:
     def check(self) -> None:
         """Raise `Misuse` for annotations that cannot be stored as JSON."""
         _ = self._forms, self._result
+
+    def check_result(self) -> None:
+        """Like `check`, for the result alone."""
+        _ = self._result
 
     def check_declaration(self) -> None:
         """Like `check`, but wait for the first use if its module may yet define a type."""
@@ -269,6 +273,16 @@ class TaskSignature:
         generics = {item.__name__: item for item in getattr(inner, "__type_params__", ())}
         namespace = getattr(inner, "__globals__", {})
         return typing.get_type_hints(holder, namespace, generics, include_extras=True)[name]
+
+
+def decode_as(kind: Any, stored: object) -> Any:
+    """Convert a decoded payload to a type. Raises `CorruptRecord`, and `Misuse` for the type."""
+    return _fields_of(kind).decode({"value": stored})["value"]
+
+
+@lru_cache(maxsize=256)
+def _fields_of(kind: Any) -> _Fields:
+    return _Fields("signal", {"value": kind})
 
 
 def _is_required(form: Signature, name: str) -> bool:

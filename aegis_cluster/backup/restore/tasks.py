@@ -1,7 +1,7 @@
 """Restores the progress of a topic's tasks beside its records, so that no finished one runs again.
 
 The queue that had the tasks is created paused, before the topic has records. Results stay in the
-backup.
+backup, except those that workflows need.
 """
 
 from __future__ import annotations
@@ -9,10 +9,12 @@ from __future__ import annotations
 import hashlib
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
+from aegis_cluster.backup.restore.workflows import SavedWorkflow, WorkflowRestore, read_workflows
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
@@ -34,6 +36,7 @@ from aegis_cluster.wire.messages.subscriptions import (
     StartOffset,
 )
 from aegis_cluster.wire.messages.tasks import CancelTasks, key_at, key_named
+from aegis_cluster.wire.messages.workflows import MAIL, Enqueue, Publish
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.payload import TASK_HEADER
 from aegis_cluster.wire.task_header import header_in
@@ -70,6 +73,7 @@ class SavedTasks:
     queue: Subscription | None
     delayed: list[tuple[Schedule, int, str]] = field(default_factory=list)
     other_delayed: int = 0
+    workflows: list[SavedWorkflow] = field(default_factory=list)
 
     @property
     def queue_name(self) -> str:
@@ -100,6 +104,9 @@ def _read_delayed(saved: SavedCluster, tables: SubscriptionTable, tasks: SavedTa
     with closing(timetable.file):
         for frames in saved.backup.frames(saved.log(log)):
             timetable.add_frames(frames)
+        tasks.workflows += read_workflows(tasks.table, timetable)
+        mail = map(MAIL.decode, tasks.table.workflows.mail.values())
+        notes = [sent.note for sent in mail if sent.log == source.identity]
         waiting = [
             *_waiting_in(timetable, source.identity),
             *(
@@ -107,6 +114,11 @@ def _read_delayed(saved: SavedCluster, tables: SubscriptionTable, tasks: SavedTa
                 for posted in tables.outbox
                 if posted.target == (source.name, source.identity)
                 for value in decode_columns(posted.batch).values
+            ),
+            *(
+                (note.schedule, saved.backup.manifest.time_ms)
+                for note in notes
+                if isinstance(note, Publish | Enqueue)
             ),
         ]
         for value, stored_ms in waiting:
@@ -249,6 +261,12 @@ class TaskRestore:
             naming = TaskNaming(when, header.terms.name, unique or None)
             row = (time_ms, schedule.key, schedule.value, headers)
             await send_named(session, topic.name, row, header, naming, session.deadline(None))
+        if self._tasks.workflows:
+            calls = await task_client_for_writing(session, topic.name, session.deadline(None))
+            deadline = partial(session.deadline, None)
+            restore = WorkflowRestore(calls, self._tasks.source, topic, deadline)
+            count = await restore.run(self._tasks.workflows)
+            self.notes.append(f"Workflows that are restored with their steps: {count:,}.")
         if count := len(self._tasks.delayed):
             self.notes.append(f"Delayed tasks that are restored with their times: {count:,}.")
         if count := self._tasks.other_delayed:

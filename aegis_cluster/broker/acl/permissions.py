@@ -36,6 +36,7 @@ from aegis_cluster.wire.messages import (
     tokens,
     transactions,
     users,
+    workflows,
 )
 
 if TYPE_CHECKING:
@@ -399,6 +400,13 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     tasks.ListOutcomes: RequestPermissions((_topic(READ, "topic"),)),
     tasks.ListRemoved: RequestPermissions((_topic(READ, "topic"),)),
     tasks.ReportProgress: _CONSUME,
+    workflows.OpenWorkflows: _CONSUME,
+    workflows.RecordSteps: _CONSUME,  # its handler checks the topics that a step writes
+    workflows.SignalTask: RequestPermissions(
+        (_topic(WRITE, "topic"), _topic(READ, "topic")), is_audited=True
+    ),
+    workflows.RestoreWorkflow: RequestPermissions((_topic(WRITE, "topic"), _topic(ALTER, "topic"))),
+    workflows.AskHistory: RequestPermissions((_topic(READ, "topic"),)),
     # ---- transactions
     transactions.BeginProducer: RequestPermissions((_id(WRITE),)),
     transactions.JoinTransaction: RequestPermissions(

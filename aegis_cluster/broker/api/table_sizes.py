@@ -28,6 +28,8 @@ TABLES: Final = (
     "parked_messages",
     "task_results_in_memory",
     "unique_task_names",
+    "workflows",
+    "workflow_notes",
     "topics",
     "event_rows_in_memory",
     "event_rows_on_disk",
@@ -88,3 +90,5 @@ def _count(state: PartitionState, sizes: Counter[str]) -> None:
         for tasks in state_machine.table.task_tables.values():
             sizes["task_results_in_memory"] += len(tasks.rows)
             sizes["unique_task_names"] += len(tasks.claims)
+            sizes["workflows"] += len(tasks.workflows)
+            sizes["workflow_notes"] += len(tasks.workflows.mail)

@@ -414,6 +414,7 @@ class TaskChanges(Command, frozen=True, tag="record"):
 
     claims: replace these entries; see `tasks.claims`.
     cancelled: the tasks that may never begin.
+    workflows, mail: replace these, or remove them if they are empty; see `workflows.table`.
     """
 
     key: Key
@@ -421,7 +422,13 @@ class TaskChanges(Command, frozen=True, tag="record"):
     claims: tuple[tuple[str, tuple[UniqueNameClaim, ...]], ...] = ()
     cancelled: tuple[OffsetRun, ...] = ()
     purge: Purge | None = None
-    omits_empty_end = True
+    workflows: tuple[tuple[str, bytes], ...] = ()
+    mail: tuple[tuple[int, bytes], ...] = ()
+
+    def stored_fields(self) -> tuple[Any, ...]:
+        added = (self.workflows, self.mail) if self.workflows or self.mail else ()
+        purge = (self.purge,) if self.purge or added else ()
+        return self.key, self.rows, self.claims, self.cancelled, *purge, *added
 
 
 class InheritFromQueue(Command, frozen=True, tag="succession"):

@@ -389,9 +389,10 @@ class SubscriptionCoordinator(LiveSubscriptions):
         self.wake(key)
 
     def shorten_delays(self, ms: int) -> None:
-        """Let retries be due, and rate limits end, so much earlier, for an application's test."""
+        """Let retries and workflows be due, and rate limits end, so much earlier, for a test."""
         for live in self.live.values():
             live.dispatcher.shorten_delays(ms)
+        self.timer_clock.skipped_ms += ms
         self.wake_all()
         self._rewrite_delays()
         states = (

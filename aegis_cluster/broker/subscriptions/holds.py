@@ -1,4 +1,4 @@
-"""Computes the offsets that retention must keep (holds) for queues with `keep_unfinished`.
+"""Computes the offsets that retention must keep (holds) for `keep_unfinished` and for workflows.
 
 Nothing is stored for a hold: it follows from the queue's progress. So it ends with the queue or
 the option, and is the same after a failover or a restore. `broker.maintenance.holds` asks about
@@ -8,27 +8,35 @@ each `AgedLog`, a partition with expired records.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster.wire.messages.subscription_admin import AgedLog, RetentionHolds
 from aegis_cluster.wire.messages.subscriptions import StartOffset
 
 if TYPE_CHECKING:
+    from aegis_cluster.broker.subscriptions.commands import Key
     from aegis_cluster.broker.subscriptions.subscription import Subscription
+    from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.ids import LogId
 
 
-def holds_of(queues: Iterable[Subscription], logs: Sequence[AgedLog]) -> RetentionHolds:
+def holds_of(
+    queues: Iterable[Subscription], logs: Sequence[AgedLog], tables: Mapping[Key, TaskTable]
+) -> RetentionHolds:
     """Return the lowest offset that any of the queues needs in each log."""
     by_topic: defaultdict[str, list[AgedLog]] = defaultdict(list)
     for aged in logs:
         by_topic[aged.topic].append(aged)
     lowest: dict[LogId, int] = {}
     for queue in queues:
-        if queue.rules.keep_unfinished:
-            for log, offset in _needed_by(queue, by_topic):
-                lowest[log] = min(offset, lowest.get(log, offset))
+        needed = list(_needed_by(queue, by_topic)) if queue.rules.keep_unfinished else []
+        if (table := tables.get(queue.key)) is not None:
+            firsts = ((log, offsets.first) for log, offsets in table.workflows.needed.items())
+            asked = {aged.log for aged in by_topic[queue.key.topic]}
+            needed += [(log, at) for log, at in firsts if at is not None and log in asked]
+        for log, offset in needed:
+            lowest[log] = min(offset, lowest.get(log, offset))
     return RetentionHolds(lowest=tuple(StartOffset(log, offset) for log, offset in lowest.items()))
 
 

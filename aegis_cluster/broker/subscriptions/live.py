@@ -39,6 +39,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     SetMessageKeys,
     Settle,
     SettleOnCommit,
+    Spill,
     StartCount,
     TaskCommand,
     key_of,
@@ -59,6 +60,8 @@ from aegis_cluster.broker.subscriptions.tasks.deliveries import (
 )
 from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
+from aegis_cluster.broker.subscriptions.workflows import suspending
+from aegis_cluster.broker.subscriptions.workflows.agenda import TimerClock
 from aegis_cluster.errors import AegisError, NotReady, Refused
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX
@@ -389,8 +392,16 @@ class LiveSubscription:
         marks = (
             request.marks if self.manager is None else sparing_replays(self.state, request.marks)
         )
+        answers = ConsumerOutcomes(marks, {(log, at): result for log, at, result in results})
+        if self.manager is not None and self.tasks is not None:
+            workflows = self.manager.table.workflows
+            self.tasks.workflows.to_suspend = suspending.requested(
+                workflows, marks, answers.results
+            )
         self._learn_keys(marks)
         outcome = settle(self.dispatcher, session, marks, now_ms=self.now_ms, log_ms=self.log_ms)
+        if self.tasks is not None:
+            self.tasks.workflows.to_suspend = {}
         if outcome.done or outcome.later or outcome.parked:
             command = Settle(
                 self.state.key,
@@ -402,7 +413,6 @@ class LiveSubscription:
                 tuple(outcome.refused),
                 outcome.lost,
             )
-            answers = ConsumerOutcomes(marks, {(log, at): result for log, at, result in results})
             self._record_outcome(command, outcome.failures, answers)
         self.answer(
             exchange,
@@ -626,12 +636,20 @@ class LiveSubscription:
         tasks = self.tasks
         machine = None
         given_up: Sequence[RecordFailure] = ()
+        spills: Sequence[Spill] = ()
         if manager is not None and tasks is not None:
             deliveries = self.deliveries
             machine = manager.machine(deliveries)
             given_up = finish_deliveries(machine, deliveries, tasks.released, command, answers)
             tasks.released = []
             manager.runs.count(answers.marks, machine.effects.records)
+            spills = suspending.suspend(
+                manager.table.workflows,
+                self.state,
+                tasks.workflows.take_suspended(),
+                manager.agenda.clock,
+                machine.effects,
+            )
         if not versions.supports_feature(versions.DEAD_LETTER_STATES, self.coordinator.release()):
             for failure in failures:  # only this coordinator knows them
                 self.state.apply(failure, 0)
@@ -645,7 +663,7 @@ class LiveSubscription:
             self.append([command, *failures])
         else:
             self.coordinator.apply_effects(
-                manager, machine.effects, [command, *failures, *given_up]
+                manager, machine.effects, [command, *failures, *given_up, *spills]
             )
 
     def _started(self, tasks: TaskDispatcher) -> list[RecordStarts]:
@@ -711,8 +729,9 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         self._delivery_epochs = 0
         self._ending: dict[Key, LogIndex] = {}
         """Discarded subscriptions, with the index to apply before they can be loaded again."""
+        self.timer_clock = TimerClock(partition.time)
         self.managers = {
-            key: TaskManager(task_table.copy(), partition.time, self._answer_for, is_written=True)
+            key: self._manage(task_table.copy(), is_written=True)
             for key, task_table in self.state_machine.table.task_tables.items()
         }
         self.queue_timers: Deadlines[Key] = Deadlines()
@@ -740,14 +759,17 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         for key in (*self.live, *self.managers):
             self.wake(key)
 
+    def _manage(self, table: TaskTable, *, is_written: bool) -> TaskManager:
+        clocks = (self.partition.time, self.timer_clock)
+        return TaskManager(table, *clocks, self._answer_for, is_written=is_written)
+
     def manager_for(self, key: Key, log: LogId) -> TaskManager:
         """Return the manager of a topic's tasks with one queue. log: the first one of the topic."""
         manager = self.managers.get(key)
         if manager is None or manager.table.ownership.log != log:
             if manager is not None:
                 manager.close(NotReady("The topic was created again."))
-            table = TaskTable(key, log)
-            manager = TaskManager(table, self.partition.time, self._answer_for, is_written=False)
+            manager = self._manage(TaskTable(key, log), is_written=False)
             self.managers[key] = manager
         manager.was_asked = True
         self.wake(key)
@@ -798,6 +820,8 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
             del changes[:1]
         for change in changes:
             self.append_for(manager, [change])
+        for key, workflow in effects.workflows.items():
+            manager.workflow_changed(key, workflow, self.now_ms)
         if (tasks := self.dispatcher_of(manager)) is not None:
             for unique in effects.claims.names():
                 if (position := table.claims.next_to_run(unique)) is not None:

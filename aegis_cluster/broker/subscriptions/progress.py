@@ -155,6 +155,17 @@ class LogProgress:
         return max(self.position, self.ahead.end, self.spilled.end, max(self.open, default=-1) + 1)
 
     @property
+    def first_undelivered(self) -> int:
+        """The lowest offset that is neither settled, open nor spilled."""
+        offset = self.position
+        while True:
+            after = self.spilled.next_missing(self.ahead.next_missing(offset))
+            after += after in self.open
+            if after == offset:
+                return offset
+            offset = after
+
+    @property
     def replayed(self) -> int:
         """The number of messages that are open again after they were settled."""
         return sum(offset < self.position or offset in self.ahead for offset in self.open)

@@ -362,6 +362,7 @@ def _revive(
         machine = live.manager.machine(live.deliveries, lookup)
         for position in positions:
             machine.revive(position)
+        live.manager.review_workflows(key_at(*position) for position in positions)
         live.coordinator.apply_effects(live.manager, machine.effects, commands)
     for position in positions:
         live.dispatcher.replayed(*position)

@@ -231,6 +231,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             limits += live.tasks.limits()
         # Spilled messages wait for their retry on disk instead of in memory.
         delayed = known.delayed + state.spilled
+        suspended = 0 if live.manager is None else live.manager.table.workflows.suspended
         return subscription_admin.SubscriptionState(
             token=state.token,
             rules=messages.QueueSettings(*state.rules),
@@ -238,7 +239,11 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             progress=tuple(_progress(live, state, dict(request.log_starts))),
             consumers=tuple(_consumers(live)),
             counts=subscription_admin.Counts(
-                known.ready, known.held, delayed, known.dead_letters, known.postponed()
+                known.ready,
+                known.held,
+                delayed,
+                known.dead_letters,
+                min(delayed, known.postponed() + suspended),
             ),
             skipped=live.state.skipped,
             limits=tuple(limits),
@@ -355,8 +360,9 @@ def _list(
 def _holds(
     coordinator: SubscriptionCoordinator, request: subscription_admin.AskRetentionHolds
 ) -> subscription_admin.RetentionHolds:
-    queues = coordinator.state_machine.table.subscriptions.values()
-    return holds_of(filterfalse(coordinator.is_orphan, queues), request.logs)
+    table = coordinator.state_machine.table
+    queues = filterfalse(coordinator.is_orphan, table.subscriptions.values())
+    return holds_of(queues, request.logs, table.task_tables)
 
 
 def _messages_in(report: messages.ReportMessages | messages.Offer) -> int:

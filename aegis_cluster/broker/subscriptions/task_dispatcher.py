@@ -12,7 +12,7 @@ nor a worker. A cancelled task is never delivered, and uses no limit.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heapify
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -30,6 +30,7 @@ from aegis_cluster.broker.subscriptions.commands import (
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.subscriptions.locks import UNKNOWN_CONSUMER, Lock
 from aegis_cluster.broker.subscriptions.turns import RoundRobinQueue
+from aegis_cluster.broker.subscriptions.workflows.dispatching import DispatchedWorkflows
 from aegis_cluster.limits import (
     SUBSCRIPTION_READY_MAX,
     SUBSCRIPTION_STARTS_MAX,
@@ -114,6 +115,7 @@ class TaskDispatcher(Dispatcher):
         super().__init__(
             state, now_ms=now_ms, log_ms=log_ms, locked_until_ms=locked_until_ms, queue=self._turns
         )
+        self.workflows = DispatchedWorkflows(state, task_table, self._turns, self.scan)
 
     def _take_up(self, log: LogId, offset: int, now_ms: int, log_ms: int, until_ms: int) -> None:
         super()._take_up(log, offset, now_ms, log_ms, until_ms)
@@ -237,6 +239,9 @@ class TaskDispatcher(Dispatcher):
         has_rate = self.whole.rate or self.by_key.rate
         return [replace(run, unseen=True) for run in handed] if has_rate else handed
 
+    def _split(self, run: DeliveredRange) -> Iterator[DeliveredRun]:
+        return self.workflows.without_expiry(super()._split(run))
+
     def max_deliveries_of(self, delivery: Delivery) -> int:
         return max_deliveries_in(delivery.key) or self.state.rules.max_deliveries
 
@@ -311,6 +316,12 @@ class TaskDispatcher(Dispatcher):
         if self._is_cancelled(log, offset):
             self.settled(log, offset)
             return OffsetRun(log, offset, offset + 1)
+        if not counted and (log, offset) in self.workflows.to_suspend:
+            self._unlock(log, offset)
+            self._unanswered.discard((log, offset))
+            self._deferred.pop((log, offset), None)
+            self.workflows.suspend((log, offset))
+            return DelayedRetry(log, offset, log_ms, 1)
         times = {"delay_ms": delay_ms, "now_ms": now_ms, "log_ms": log_ms}
         return super().failed(log, offset, counted=counted, error=error, is_final=is_final, **times)
 
@@ -362,6 +373,7 @@ class TaskDispatcher(Dispatcher):
                 self.stops += 1
                 continue
             self._behind.pop((log, offset), None)
+            self.workflows.free_key((log, offset))
             self._drop(log, offset)  # the ready queue skips it
             if offset in self.state.of(log).open:
                 delivered.add((log, offset))

@@ -1,4 +1,4 @@
-"""`aegis task enqueue | list | functions | show | result | cancel | retry | dismiss`."""
+"""`aegis task enqueue | list | functions | show | result | signal | cancel | retry | dismiss`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import click
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, as_seconds, cluster_command, json_option
-from aegis_cluster.cli.consumers.task_json import status_to_json
+from aegis_cluster.cli.consumers.task_json import status_to_json, steps_to_json
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note, say, write_exact_json
 from aegis_cluster.client.message_json import jsonable, readable
@@ -22,7 +22,7 @@ from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.task_header import FUNCTION_HEADER, PRIORITIES
 
 if TYPE_CHECKING:
-    from aegis_cluster import StreamingEngine, Task, TaskStatus
+    from aegis_cluster import StreamingEngine, Task, TaskStatus, TaskStep
     from aegis_cluster.basics.quantities import Seconds
 
 ERROR_CHARS: Final = 60
@@ -32,7 +32,7 @@ _duration: Final = partial(click.option, callback=as_seconds, metavar="DURATION"
 
 @click.group()
 def task() -> None:
-    """Enqueue, list, inspect, cancel and retry tasks."""
+    """Enqueue, list, inspect, signal, cancel and retry tasks."""
 
 
 @task.command()
@@ -63,10 +63,7 @@ async def enqueue(
       aegis task enqueue reports '{"month": 5}' --function build
       aegis task enqueue reports '{"month": 5}' --priority high --unique may
     """
-    try:
-        value = exact_json.read(payload.encode())
-    except ValueError as error:
-        raise click.UsageError(f"PAYLOAD is not JSON: {error}. Write text as '\"text\"'.") from None
+    value = _json_in(payload, "PAYLOAD")
     if function is not None:
         value = {} if value is None else value
         if not (function and isinstance(value, dict)):
@@ -74,6 +71,13 @@ async def enqueue(
         options["headers"] = {FUNCTION_HEADER: function}
     handle = await engine.enqueue(topic, value, id=id_, **options)
     return {"id": handle.id, "is_new": handle.is_new}, handle.id
+
+
+def _json_in(text: str, what: str) -> Any:
+    try:
+        return exact_json.read(text.encode())
+    except ValueError as error:
+        raise click.UsageError(f"{what} is not JSON: {error}. Write text as '\"text\"'.") from None
 
 
 @task.command("list")
@@ -165,17 +169,20 @@ async def functions(engine: StreamingEngine, topic: str, count: int) -> Output:
 async def show_command(engine: StreamingEngine, task_id: str, as_json: bool) -> None:
     """Show the state, attempts, progress, result and error of a task. It fails for an unknown ID.
 
+    A workflow also has its timeline, and says what it waits for.
+
     \b
     Example:
       aegis task show reports:4.17.d6b2a3f0
     """
     status = await engine.task(task_id).status()
+    steps = await engine.task(task_id).steps()
     if as_json:
-        write_exact_json(status_to_json(status))
+        write_exact_json(status_to_json(status) | {"steps": steps_to_json(steps)})
     if status.state == "unknown":
         raise CommandFailed(f"The task {task_id} is unknown. `aegis task list TOPIC` shows IDs.")
     if not as_json:
-        _show(status)
+        _show(status, steps)
 
 
 @task.command()
@@ -194,6 +201,30 @@ async def result(
     """
     value = jsonable(await engine.task(task_id).result(wait))
     write_exact_json({"id": task_id, "result": value} if as_json else value)
+
+
+@task.command()
+@click.argument("task_id", metavar="ID")
+@click.argument("name")
+@click.argument("value", default="null")
+@click.option("--id", "id_", metavar="KEY", help="Store nothing if a signal NAME had this key.")
+@cluster_command()
+async def signal(
+    engine: StreamingEngine, task_id: str, name: str, value: str, id_: str | None
+) -> Output:
+    """Send the signal NAME with the JSON value VALUE to a workflow. It fails if that has ended.
+
+    The signal is kept until the workflow waits for it.
+
+    \b
+    Example:
+      aegis task signal orders:4.17.d6b2a3f0 address '"Main Street 1"'
+    """
+    handle = engine.task(task_id)
+    if not await handle.signal(name, _json_in(value, "VALUE"), id=id_):
+        state = (await handle.status()).state
+        raise CommandFailed(f"The state of {task_id} is {state}; the signal was not stored.")
+    return {"id": task_id, "signal": name, "stored": True}, f"sent {name} to {task_id}"
 
 
 @task.command()
@@ -266,7 +297,7 @@ async def _not_failed(handle: Task, verb: str) -> CommandFailed:
     return CommandFailed(f"The state of {handle.id} is {state}; only a failed task can be {verb}.")
 
 
-def _show(status: TaskStatus) -> None:
+def _show(status: TaskStatus, steps: list[TaskStep]) -> None:
     values = {name: getattr(status, name) for name in ("key", "payload", "progress", "result")}
     times = {
         "enqueued": status.enqueued_at,
@@ -286,6 +317,10 @@ def _show(status: TaskStatus) -> None:
     if status.error:
         lines |= {"error": status.error}
     say(*(f"{name:<9} {text}" for name, text in lines.items()))
+    if steps:
+        say("")
+        columns = ("started", "kind", "name", "state", "ended", "details")
+        show(columns, list(map(_step_row, steps)))
     if status.history:
         say("")
         rows = [
@@ -301,6 +336,16 @@ def _show(status: TaskStatus) -> None:
         show(("attempt", "worker", "started", "took", "error"), rows)
     if status.traceback:
         say("", *status.traceback.splitlines())
+
+
+def _step_row(step: TaskStep) -> tuple[str, ...]:
+    until = f"until {_time(step.until)}" if step.until and not step.ended_at else ""
+    value = "" if step.value is None else _text(step.value)
+    outcome = step.error or value or until
+    if len(outcome) > ERROR_CHARS:
+        outcome = f"{outcome[:ERROR_CHARS]}…"
+    details = " ".join(filter(None, (step.child, outcome)))
+    return _time(step.started_at), step.kind, step.name, step.state, _time(step.ended_at), details
 
 
 def _text(value: object) -> str:

@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.client.message_json import jsonable
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from aegis_cluster.client.tasks.status import TaskAttempt, TaskStatus
+    from aegis_cluster.client.tasks.timeline import TaskStep
 
 
 def status_to_json(status: TaskStatus) -> dict[str, Any]:
@@ -21,7 +24,11 @@ def status_to_json(status: TaskStatus) -> dict[str, Any]:
     }
 
 
-def _fields_of(item: TaskStatus | TaskAttempt) -> dict[str, Any]:
+def steps_to_json(steps: Iterable[TaskStep]) -> list[dict[str, Any]]:
+    return list(map(_fields_of, steps))
+
+
+def _fields_of(item: TaskStatus | TaskAttempt | TaskStep) -> dict[str, Any]:
     values = {field.name: getattr(item, field.name) for field in fields(item)}
     return {
         name: value.isoformat(timespec="milliseconds")

@@ -22,6 +22,7 @@ class Job:
         "call",
         "due",
         "is_cancelled",
+        "is_interrupted",
         "is_late",
         "is_settled",
         "message",
@@ -44,6 +45,8 @@ class Job:
         self.is_late = False
         """Whether it was interrupted at its time limit, or by a cancellation."""
         self.is_cancelled = False
+        self.is_interrupted = False
+        """Whether it is late, or its worker is aborted."""
         self.result: object = None
         self.is_settled = False
         """Whether the handler has settled it."""

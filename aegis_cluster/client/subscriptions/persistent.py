@@ -53,6 +53,7 @@ from aegis_cluster.client.subscriptions.failures import class_of, in_one_line, t
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.hooks import add_framework_hooks
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
+from aegis_cluster.client.subscriptions.keeping import keep_enqueued
 from aegis_cluster.client.subscriptions.opening import open_queue
 from aegis_cluster.client.subscriptions.parked import each_parked, replay_parked
 from aegis_cluster.client.subscriptions.purge import bound_tasks, purge
@@ -62,6 +63,7 @@ from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import (
     ACK,
     EXTEND,
+    RELEASE,
     Result,
     SettleDecision,
     most_at_once,
@@ -657,6 +659,8 @@ class PersistentSubscription(Generic[ModelT]):
         self, decision: SettleDecision, messages: Several, timeout: Timeout
     ) -> None:
         consumer = self._consumer
+        if isinstance(messages, LeasedMessage):
+            await self._keep_enqueued(messages)
         if decision.delay_ms and consumer and not consumer.opened.rules.keep_unfinished:
             messages = [messages] if isinstance(messages, LeasedMessage) else list(messages)
             locks = [message.lock for message in messages]
@@ -665,6 +669,17 @@ class PersistentSubscription(Generic[ModelT]):
                 consumer.calls, consumer.loader.reader, locks, decision.delay_ms, deadline
             )
         await self._settle(decision, messages, timeout)
+
+    async def _keep_enqueued(self, message: LeasedMessage) -> None:
+        if message.task is not None and message.task.enqueued and self._consumer is not None:
+            queue = (self.topic, self.name, self._consumer.opened.token)
+            await keep_enqueued(self._session, queue, message.task, message.lock)
+
+    async def release(self, message: LeasedMessage, suspension: bytes | None) -> None:
+        """Give a workflow back without using an attempt. It is for this package."""
+        await self._keep_enqueued(message)
+        results = [] if suspension is None else [(*message.lock[:2], suspension)]
+        await asyncio.shield(self._settled(RELEASE, [message.lock], None, results))
 
     @copies_args(messages=shallow_copy)
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:

@@ -85,7 +85,11 @@ class QueuePlanner(Planner):
                 " messages, even finished ones."
             )
             plan = replace(plan, warnings=(*plan.warnings, further))
-        return replace(plan, warnings=(*plan.warnings, *await self.check_backlog(engine, calls)))
+        return replace(
+            plan,
+            actions=(*plan.actions, *await self.describe_backlog(engine, calls)),
+            warnings=(*plan.warnings, *await self.check_backlog(engine, calls)),
+        )
 
     def _compared(self, stored: QueueSettings, before: QueueDefinition) -> PartPlan:
         declared = self.declared
@@ -128,6 +132,10 @@ class QueuePlanner(Planner):
             )
             for end in ends.values()
         )
+
+    async def describe_backlog(self, engine: Any, calls: SubscriptionCalls) -> list[str]:
+        """Return what a start does with work that has begun."""
+        return []
 
     async def check_backlog(self, engine: Any, calls: SubscriptionCalls) -> list[str]:
         """Return warnings about the waiting messages that the new code could not handle."""

@@ -12,7 +12,7 @@ import logging
 import math
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
@@ -43,6 +43,8 @@ class TaskRun:
     id: str
     header: TaskHeader
     is_cancelled: bool = False
+    enqueued: dict[tuple[str, LogId, str], None] = field(default_factory=dict)
+    """The topics, first logs and keys of the tasks that its handler has enqueued by their IDs."""
 
     @classmethod
     def of(cls, topic: str, log: LogId, record: Record) -> TaskRun | None:

@@ -97,6 +97,7 @@ def interrupt_thread(job: Job) -> None:
 
 
 def interrupt(job: Job) -> None:
+    job.is_interrupted = True
     if job.call is None:
         job.task.cancel()
     else:

@@ -48,10 +48,15 @@ class Batcher(Generic[Item, Result]):
         self._calls: deque[_BatchedCall[Item, Result]] = deque()
         self._under_way: list[_BatchedCall[Item, Result]] = []
 
-    async def call(self, item: Item, size: int, deadline: float) -> Result:
+    def submit(self, item: Item, size: int, deadline: float) -> asyncio.Future[Result]:
+        """Like `call`, but earlier requests may delay the result beyond the deadline."""
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self._calls.append(_BatchedCall(item, size, deadline, future))
         self._tasks.once(self, self._run)
+        return future
+
+    async def call(self, item: Item, size: int, deadline: float) -> Result:
+        future = self.submit(item, size, deadline)
         try:
             async with asyncio.timeout_at(deadline + LATE_S):
                 return await future

@@ -85,15 +85,17 @@ class TaskClient:
         """The queue that is known to have the task table."""
         self.cursors: dict[str, Any] = {}
         """By the IDs of the last tasks of recent pages, where the next pages begin."""
-        self._tasks = Tasks()
-        self._views = Batcher(self._describe, RequestTimeout, self._tasks)
-        self._named = Batcher(self._enqueue, OutcomeUnknown, self._tasks)
-        self._values = Batcher(self._change, OutcomeUnknown, self._tasks)
-        self._uses = Batcher(self._use, RequestTimeout, self._tasks)
+        self.histories: dict[tuple[str, str, str], Any] = {}
+        """The `QueueHistories` of workers, by the topic, name and token of their queue."""
+        self.background = Tasks()
+        self._views = Batcher(self._describe, RequestTimeout, self.background)
+        self._named = Batcher(self._enqueue, OutcomeUnknown, self.background)
+        self._values = Batcher(self._change, OutcomeUnknown, self.background)
+        self._uses = Batcher(self._use, RequestTimeout, self.background)
 
     @cached_property
     def watcher(self) -> TaskWatcher:
-        return TaskWatcher(self._watch, self._tasks)
+        return TaskWatcher(self._watch, self.background)
 
     async def ask(
         self, kind: type[TaskRequest[R]], *fields: Any, deadline: float, **options: Any
@@ -115,7 +117,9 @@ class TaskClient:
         error = Misuse("The engine was closed while this call waited for a task.")
         for part in (self._views, self._named, self._values, self._uses, self.watcher):
             part.end(error)
-        await self._tasks.close()
+        for histories in self.histories.values():
+            histories.end(error)
+        await self.background.close()
 
     # ---- calls
 

@@ -22,6 +22,7 @@ from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.delayed import TIMESTAMP_AT_DELIVERY, DeliveryTime
 from aegis_cluster.client.publish.many import all_or_partly
+from aegis_cluster.client.subscriptions.job import CURRENT_JOB
 from aegis_cluster.client.tasks.calls import task_calls, task_client_for_writing
 from aegis_cluster.client.tasks.ids import id_at, id_named, is_position
 from aegis_cluster.client.tasks.options import TaskConfig
@@ -36,7 +37,7 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.kafka_configs import stamps_append_time
 from aegis_cluster.wire.messages.delayed import SCHEDULE, Schedule
-from aegis_cluster.wire.messages.tasks import NamedTask
+from aegis_cluster.wire.messages.tasks import NamedTask, key_named
 from aegis_cluster.wire.payload import TASK_HEADER
 from aegis_cluster.wire.task_header import NAME_CHARS_MAX, TaskHeader
 
@@ -192,6 +193,12 @@ async def send_named(
     except (TopicNotFound, KeyRequired, MessageTooLarge):  # it may be new, or have been altered
         await session.cluster.refresh([topic], deadline)
         stored, is_new = await _store(session, topic, row, header, naming, deadline)
+    if naming.name is not None and (job := CURRENT_JOB.get()) and job.message.task is not None:
+        calls = session.task_calls[topic]
+        if job.message.subscription.calls.cluster.metadata.cluster_id == (
+            calls.cluster.metadata.cluster_id
+        ):
+            job.message.task.enqueued[topic, calls.log, key_named(stored)] = None
     if is_new or (stored == name and naming.name is None):  # the first reply may have been lost
         return Task(session, id_named(topic, name), is_new=True, expires_ms=header.terms.expires_ms)
     return Task(session, id_named(topic, stored))

@@ -14,6 +14,8 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.options import parse_options
 from aegis_cluster.client.connection.retries import retry_transient
+from aegis_cluster.client.fixed_arguments import copies_args
+from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.publish.delayed import TIMESTAMP_AT_DELIVERY, DeliveryTime
 from aegis_cluster.client.tasks.enqueueing import TaskNaming, send_named
@@ -187,13 +189,22 @@ class ExpectedTask(Task):
         return await super().wait(await self._wait_until_stored(timeout))
 
     async def cancel(self, *, timeout: Timeout = None) -> bool:
+        return await super().cancel(timeout=await self._wait_for_a_while(timeout))
+
+    @copies_args(value=frozen_payload)
+    async def signal(
+        self, name: str, value: object = None, *, id: str | None = None, timeout: Timeout = None
+    ) -> bool:
+        timeout = await self._wait_for_a_while(timeout)
+        return await super().signal(name, value, id=id, timeout=timeout)
+
+    async def _wait_for_a_while(self, timeout: Timeout) -> float | None:
         try:
-            timeout = await self._wait_until_stored(
+            return await self._wait_until_stored(
                 self._session.request_timeout if timeout is None else timeout
             )
         except ResultTimeout:
-            timeout = None  # the call below says that there is no such task
-        return await super().cancel(timeout=timeout)
+            return None  # the next call says that there is no such task
 
     async def _wait_until_stored(self, timeout: Timeout) -> float | None:
         """Return what is left of the timeout. Raises `ResultTimeout`."""

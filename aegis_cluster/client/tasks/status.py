@@ -20,12 +20,13 @@ from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.client.tasks.unlinked import is_lost
 from aegis_cluster.errors import CorruptRecord, Forbidden
 from aegis_cluster.wire.messages.delayed import SCHEDULE
-from aegis_cluster.wire.messages.subscriptions import DECLINED
+from aegis_cluster.wire.messages.subscriptions import DECLINED, SUSPENDED
 from aegis_cluster.wire.messages.tasks import (
     FINAL_STATES,
     EndTask,
     State,
     TaskView,
+    key_named,
     position_in,
 )
 from aegis_cluster.wire.records import Record
@@ -92,7 +93,7 @@ class TaskStatus:
     payload, key, headers: those of its message, for as long as the topic keeps that.
     history: the attempts, at most the last hundred.
     function: the name of the function that it calls, if its message has one.
-    waiting_reason: why a worker has given it back without an attempt, while it waits.
+    waiting_reason: what a workflow waits for, or why a worker has given a task back.
     """
 
     id: str
@@ -140,6 +141,12 @@ class TaskLookup(NamedTuple):
     @property
     def header(self) -> TaskHeader:
         return (self.record and header_in(self.record.headers)) or TaskHeader()
+
+    @property
+    def workflow_key(self) -> str:
+        """The key of its history: its name, if it has one."""
+        name = self.header.terms.name
+        return key_named(name) if name else self.view.key
 
     @property
     def due_ms(self) -> int | None:
@@ -285,6 +292,8 @@ def _waiting_reason(view: TaskView, records: TaskRecords) -> str | None:
     deferral = records.deferral
     if deferral is None or view.state not in AWAITING_ATTEMPT:
         return None
+    if deferral.reason.startswith(SUSPENDED):
+        return f"It waits for {deferral.reason.removeprefix(SUSPENDED)}."
     if any(attempt.time_ms > deferral.time_ms for attempt in records.attempts):
         return None
     if not deferral.reason.startswith(DECLINED):

@@ -8,11 +8,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.client.fixed_arguments import copies_args
+from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.tasks import cancelling, delayed, failed
 from aegis_cluster.client.tasks.calls import task_client_for_reading
 from aegis_cluster.client.tasks.ids import parse_id
 from aegis_cluster.client.tasks.results import decode_value
+from aegis_cluster.client.tasks.signals import Signal
 from aegis_cluster.client.tasks.status import (
     TaskLookup,
     TaskStatus,
@@ -22,6 +25,7 @@ from aegis_cluster.client.tasks.status import (
     why_expired,
     with_expiry,
 )
+from aegis_cluster.client.tasks.timeline import TaskStep, timeline
 from aegis_cluster.errors import (
     AegisError,
     OutcomeUnknown,
@@ -145,6 +149,33 @@ class Task:
         Raises `TaskNotFound`, `OutcomeUnknown`.
         """
         return await self._resolve(timeout, dismisses=True)
+
+    @copies_args(value=frozen_payload)
+    async def signal(
+        self, name: str, value: object = None, *, id: str | None = None, timeout: Timeout = None
+    ) -> bool:
+        """Store a signal for the workflow's `wait_for(name)`, which gets it whenever it comes to
+        wait. Returns False if the task has succeeded, expired or been cancelled.
+
+        id: a signal with the same name and ID is stored only once, so that a call can be repeated.
+
+        Raises `TaskNotFound`, `OutcomeUnknown`, `UnsupportedPayload`, `MessageTooLarge`.
+        """
+        signal = Signal(name, value, id)
+        deadline = self._session.deadline(timeout)
+        calls, lookup = await self._look_up_task(deadline)
+        if calls is None or lookup.view.state == State.UNKNOWN:
+            raise self._error_of(lookup.view)
+        return await signal.send(calls, lookup, deadline)
+
+    async def steps(self, *, timeout: Timeout = None) -> list[TaskStep]:
+        """Return the timeline of a workflow: its steps, sleeps, waits, children and signals. It is
+        empty for other tasks."""
+        deadline = self._session.deadline(timeout)
+        calls, lookup = await self._look_up_task(deadline)
+        if calls is None or lookup.view.state == State.UNKNOWN:
+            return []
+        return await timeline(calls, lookup.workflow_key, deadline)
 
     async def _resolve(self, timeout: Timeout, *, dismisses: bool) -> bool:
         deadline = self._session.deadline(timeout)

@@ -202,6 +202,41 @@ class TaskList(Struct):
     tasks: list[TaskRow]
 
 
+class TaskStep(Struct):
+    """A step, sleep, wait, child or signal. `value` is JSON text, which is cut if long."""
+
+    kind: str
+    name: str
+    state: str
+    started_at: datetime
+    ended_at: datetime | None
+    until: datetime | None
+    value: str | None
+    error: str | None
+    child: str | None
+
+
+class TaskSteps(Struct):
+    """The timeline of a workflow, which is empty for another task."""
+
+    steps: list[TaskStep]
+
+
+class Signal(Struct, forbid_unknown_fields=True):
+    """A signal for the task `id`. One with the `signal_id` of an earlier one is stored once."""
+
+    id: str
+    name: str
+    value: Any = None
+    signal_id: str | None = None
+
+
+class Signalled(Struct):
+    """The signal is stored. A task that has ended answers with status 409 instead."""
+
+    stored: bool
+
+
 class TaskFunction(Struct):
     """The tasks of one function by state, and the run times of their attempts."""
 

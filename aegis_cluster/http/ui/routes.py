@@ -237,6 +237,15 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
             "The counts and run times of a topic's tasks, by function.", queue_shapes.TaskFunctions,
         ),
         row(
+            "task_steps", "GET /tasks/{topic}/steps", _READ, tasks.steps,
+            "The timeline of a workflow.", queue_shapes.TaskSteps, ("id",),
+        ),
+        row(
+            "signal_task", "POST /tasks/{topic}/signal", _WRITE, tasks.signal,
+            "Send a signal to a workflow. It also needs `read`.", queue_shapes.Signalled,
+            (), queue_shapes.Signal, stores=True,
+        ),
+        row(
             "cancel_task", "POST /tasks/{topic}/cancel", _WRITE, tasks.cancel,
             "Cancel a task. It also needs `read`.", queue_shapes.Cancelled, (), queue_shapes.Cancel,
         ),

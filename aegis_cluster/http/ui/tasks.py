@@ -1,4 +1,4 @@
-"""The dashboard's routes that list, cancel, retry and dismiss the tasks of a queue.
+"""The dashboard's routes that list, signal, cancel, retry and dismiss the tasks of a queue.
 
 They act with the user's engine, and not through the shared status cache
 (`ClusterMonitor`).
@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.client.message_json import jsonable, readable
 from aegis_cluster.client.tasks.functions import PER_STATE, summarize
 from aegis_cluster.client.tasks.listing import STATES
-from aegis_cluster.errors import AegisError, Misuse
+from aegis_cluster.errors import AegisError, Misuse, TaskNotFound
 from aegis_cluster.http.data.calls import answer, problem_of
+from aegis_cluster.http.responses import Refusal
 from aegis_cluster.http.ui import queue_shapes
 from aegis_cluster.http.ui.administration import affected
 from aegis_cluster.http.ui.parameters import count
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from aegis_cluster.client.tasks.status import TaskStatus
+    from aegis_cluster.client.tasks.timeline import TaskStep
     from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import ClusterMonitor
 
@@ -50,6 +52,26 @@ async def functions(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskF
     found, incomplete = await summarize(call.engine.session, call.topic_name)
     rows = [queue_shapes.TaskFunction(**asdict(summary)) for summary in found]
     return queue_shapes.TaskFunctions(rows, incomplete, PER_STATE)
+
+
+async def steps(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskSteps:
+    task_id = call.request.query_params.get("id", "")
+    _check_id(call, task_id)
+    return queue_shapes.TaskSteps(list(map(_step, await call.engine.task(task_id).steps())))
+
+
+async def signal(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Signalled | Response:
+    (asked,) = await call.parse_body(queue_shapes.Signal)
+    _check_id(call, asked.id)
+    try:
+        if await call.engine.task(asked.id).signal(asked.name, asked.value, id=asked.signal_id):
+            return queue_shapes.Signalled(True)
+        problem = problem_of(Refusal(409, f"The task {asked.id} has ended, so it takes no signal."))
+    except TaskNotFound as error:
+        problem = problem_of(Refusal(404, str(error)))
+    except AegisError as error:
+        problem = problem_of(error, is_write=True)
+    return answer(problem, problem.error_code)
 
 
 async def cancel(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Cancelled | Response:
@@ -103,6 +125,12 @@ def _row(status: TaskStatus) -> queue_shapes.TaskRow:
     copied = set(queue_shapes.TaskRow.__struct_fields__) - {"history", *texts}
     same = {name: getattr(status, name) for name in copied}
     return queue_shapes.TaskRow(**same, **texts, history=attempts)
+
+
+def _step(step: TaskStep) -> queue_shapes.TaskStep:
+    copied = set(queue_shapes.TaskStep.__struct_fields__) - {"value"}
+    same = {name: getattr(step, name) for name in copied}
+    return queue_shapes.TaskStep(**same, value=_text(step.value))
 
 
 def _text(value: object) -> str | None:

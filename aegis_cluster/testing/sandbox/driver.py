@@ -25,6 +25,7 @@ from aegis_cluster.testing.sandbox import engine_state, node_state
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import SandboxState, Session
+    from aegis_cluster.client.tasks.task import Task
     from aegis_cluster.node.in_process import InProcessNode
 
 T = TypeVar("T")
@@ -59,17 +60,40 @@ class Driver:
             self.observer.stopped_ms = None
         return self.failures
 
+    async def finish_with_crashes(self, task: Task, within_ms: int) -> None:
+        """Skip time until a task has finished, while workflows crash. Raises `Misuse`."""
+        self.observer.crashed = set()
+        self.observer.stopped_ms = now_ms()
+        try:
+            await self._settle()
+            while not (status := await task.status()).is_final:
+                if self._due_ms > within_ms:
+                    raise Misuse(
+                        f"The task {task.id} does not finish: it is {status.state}."
+                        f" {status.waiting_reason or 'Give its queue as a part.'} Send its signals"
+                        " first, or raise within=."
+                    )
+                step_ms = math.ceil(self._due_ms)
+                await self._skip(step_ms)
+                within_ms -= step_ms
+        finally:
+            self.observer.crashed = None
+            self.observer.stopped_ms = None
+
     async def _advance(self, left_ms: int, *, jumps: bool) -> None:
         await self._settle()
         if not jumps:
             await self._in_engines(_check_ticks, left_ms)
         while left_ms:
             step_ms = left_ms if jumps else math.ceil(min(left_ms, self._due_ms))
-            await self._in_engines(engine_state.skip, step_ms)
-            await self._in_node(partial(node_state.skip, ms=step_ms))
-            self.observer.skipped_ms += step_ms
+            await self._skip(step_ms)
             left_ms -= step_ms
-            await self._settle()
+
+    async def _skip(self, ms: int) -> None:
+        await self._in_engines(engine_state.skip, ms)
+        await self._in_node(partial(node_state.skip, ms=ms))
+        self.observer.skipped_ms += ms
+        await self._settle()
 
     async def _settle(self) -> None:
         try:

@@ -56,6 +56,7 @@ def state_of(shard: Shard) -> NodeState:
             waits += [0]
         for manager in coordinator.managers.values():
             manager.flush_ms = 0
+            waits.append(manager.workflows_due_in_ms)
             if manager.table.rows:
                 waits += [0]
         for key, live in coordinator.live.items():
@@ -77,6 +78,7 @@ def skip(shard: Shard, ms: int) -> None:
         coordinator.shorten_delays(ms)
     shard.later.tick()
     shard.subscriptions.tick()
+    shard.tasks.tick()
 
 
 def _is_idle(live: LiveSubscription, state: NodeState) -> bool:

@@ -13,12 +13,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, ExitStack, closing
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from unittest.mock import patch
 
 from aegis_cluster import sync
 from aegis_cluster.background import Background
 from aegis_cluster.background.parts import flatten_runnables
+from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.location import BOOTSTRAP_VARIABLE, set_default_location
 from aegis_cluster.client.portal import Blocking, portal_of
@@ -38,6 +39,7 @@ from aegis_cluster.testing.served_directory import served
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
 
+R = TypeVar("R")
 Drive = Callable[[], Coroutine[Any, Any, list[BaseException]]]
 
 TIMEOUT: Final = "60s"
@@ -120,13 +122,62 @@ class Sandbox:
         allow_failures: bool = False,
         timeout: Seconds = TIMEOUT,
     ) -> list[BaseException]:
-        """Skip time for delayed messages, retries, schedules and `PROCESSING_TIME`. It stops at
-        each due time, and at both ends, for `run_until_idle`, whose arguments it takes.
+        """Skip time for delayed messages, retries, sleeps, schedules and `PROCESSING_TIME`. It
+        stops at each due time, and at both ends, for `run_until_idle`, whose arguments it takes.
 
         jump: make one step, as after an outage. `datetime.now()`, timestamps, retention, sessions,
             locks and leases keep real time.
         """
-        drive = self._prepared(time, jump, allow_failures, timeout)
+        return self._run(parts, self._prepared(time, jump, allow_failures, timeout))
+
+    def run_with_crashes(
+        self,
+        task: BlockingTaskHandle[R],
+        *parts: object,
+        within: Seconds = "366d",
+        allow_failures: bool = False,
+        timeout: Seconds = TIMEOUT,
+    ) -> R:
+        """Run an enqueued workflow to its end, and return its result. Its worker crashes before
+        and after each step is stored, so that each step's function runs twice, and the workflow
+        starts from the top each time. So do its children. Send its signals before this call.
+
+        within: the most time to skip for its sleeps and timeouts.
+
+        Takes the further arguments of `run_until_idle`, and raises the errors of `result`.
+        """
+        self._run(parts, self._with_crashes(task, within, allow_failures, timeout))
+        return task.result()
+
+    async def run_with_crashes_async(
+        self,
+        task: TaskHandle[R],
+        *parts: object,
+        within: Seconds = "366d",
+        allow_failures: bool = False,
+        timeout: Seconds = TIMEOUT,
+    ) -> R:
+        """`run_with_crashes` for asyncio. The parts run on the caller's event loop."""
+        await self._beside(parts, self._with_crashes(task, within, allow_failures, timeout))
+        return await task.result()
+
+    def _with_crashes(
+        self, task: object, within: Seconds, allow_failures: bool, timeout: Seconds
+    ) -> Drive:
+        if not isinstance(task, BlockingTaskHandle | TaskHandle):
+            raise Misuse(f"task is {task!r:.60}; give what enqueue_blocking() has returned.")
+        arguments.seconds(within, "within")
+        driver = self._driver(allow_failures, timeout)
+
+        async def drive() -> list[BaseException]:
+            async with StreamingEngine.connect(self.bootstrap) as engine:
+                within_ms = DeliveryTime.of(within, None).delay_ms
+                await driver.finish_with_crashes(engine.task(task.id), within_ms)
+            return driver.failures
+
+        return drive
+
+    def _run(self, parts: tuple[object, ...], drive: Drive) -> list[BaseException]:
         for session in self._observer.sessions():
             is_here = (
                 session.home is not None and session.home.loop is python_internals.running_loop()
@@ -173,6 +224,11 @@ class Sandbox:
             return await drive()
 
     def _prepared(self, time: Seconds, jump: bool, allow_failures: bool, timeout: Seconds) -> Drive:
+        driver = self._driver(allow_failures, timeout)
+        arguments.seconds(time, "time")  # `DeliveryTime` would call it a delay
+        return partial(driver.advance, DeliveryTime.of(time, None).delay_ms, jumps=jump)
+
+    def _driver(self, allow_failures: bool, timeout: Seconds) -> Driver:
         if self._stack is None:
             raise Misuse("The sandbox is not running; use `with Sandbox() as aegis:`.")
         if any(session.is_open for session in self._opened_before):
@@ -181,9 +237,7 @@ class Sandbox:
                 " real data, and the sandbox sees none of its work. Start it afterwards: let its"
                 " fixture take `aegis` as an argument, or use a LazyEngine."
             )
-        arguments.seconds(time, "time")  # `DeliveryTime` would call it a delay
-        driver = Driver(self._node, self._observer, arguments.seconds(timeout), allow_failures)
-        return partial(driver.advance, DeliveryTime.of(time, None).delay_ms, jumps=jump)
+        return Driver(self._node, self._observer, arguments.seconds(timeout), allow_failures)
 
 
 def _point_to(bootstrap: str | None) -> None:

@@ -6,7 +6,8 @@ that has moved refuses a request with `SubscriptionNotFound`, whose detail `hold
 to try.
 
 A *task key* is `LOG.OFFSET` for a task in its topic, or `#NAME` for one that was given a name
-because its position was not known yet. `$ID` is that of a value which a program has stored."""
+because its position was not known yet. `$ID` is that of a value which a program has stored, and
+`@KEY` that of a task's history."""
 
 from enum import StrEnum
 from typing import Annotated, Final, Literal, TypeVar
@@ -43,7 +44,8 @@ R = TypeVar("R", bound=Message)
 T = TypeVar("T")
 
 TaskKey = Annotated[
-    str, Meta(pattern=r"(?s)\A((0|[1-9][0-9]{0,17})\.(0|[1-9][0-9]{0,17})|[#$].{1,255})\Z")
+    str,
+    Meta(pattern=r"(?s)\A((0|[1-9][0-9]{0,17})\.(0|[1-9][0-9]{0,17})|[#$].{1,255}|@.{1,256})\Z"),
 ]
 TaskKeys = Annotated[tuple[TaskKey, ...], Meta(max_length=TASKS_AT_ONCE_MAX)]
 KeptMs = Annotated[int, Meta(ge=0, le=TASK_KEPT_MS_MAX)]
@@ -89,12 +91,21 @@ def key_of_value(value_id: str) -> str:
     return f"${value_id}"
 
 
+def history_key(key: str) -> str:
+    return f"@{key}"
+
+
+def is_history(key: str) -> bool:
+    return key[0] == "@"
+
+
 def is_value(key: str) -> bool:
-    return key[0] == "$"
+    """Whether the rows of a key are data, and not the records of a task."""
+    return key[0] in "$@"
 
 
 def is_position_key(key: str) -> bool:
-    return key[0] not in "#$"
+    return key[0] not in "#$@"
 
 
 def position_in(key: str) -> Position | None:

@@ -1,6 +1,8 @@
 """A backup has the states, results and unique names of tasks."""
 
-from aegis_cluster import Worker, sync
+import pytest
+
+from aegis_cluster import TaskQueue, Worker, sync
 from tests.waiting import WAIT_MAX_S, wait_until
 
 
@@ -53,3 +55,47 @@ def test_tasks_go_on_after_a_restore(orders, monkeypatch):
         "unknown",
     ]
     assert [task.result for task in tasks[:2]] == ["filed", "waiting"]
+
+
+@pytest.mark.parametrize("whole", [True, False])
+def test_a_workflow_repeats_no_step_after_a_restore(orders, whole):
+    ran = []
+
+    def application(topic, engine):
+        tasks = TaskQueue(topic, engine=engine, concurrency=3)
+
+        @tasks.task
+        def label(waits: bool) -> str:
+            tasks.current_blocking_job.step("print", ran.append, "print")
+            return tasks.current_blocking_job.wait_for("go") if waits else "quick"
+
+        @tasks.task
+        def checkout() -> list[str]:
+            job = tasks.current_blocking_job
+            job.step("charge", ran.append, "charge")
+            children = [job.spawn(f"label-{waits}", label, waits) for waits in (False, True)]
+            return [job.wait_for("early"), *job.join(children)]
+
+        return tasks, checkout
+
+    with orders.open(orders.old) as engine:
+        tasks, checkout = application("jobs", engine)
+        run = checkout.using(id="run").enqueue_blocking()
+        run.signal("early", "kept")
+        with sync.Background(engine, tasks):
+            wait_until(lambda: [s.state for s in run.steps()].count("done") == 4, "one child ends")
+            child = run.steps()[3].child
+            wait_until(lambda: engine.task(child).status().waiting_reason, "the other waits")
+        engine.backup(orders.backups)
+    topic = "jobs" if whole else "again"
+    if whole:
+        orders.restore_embedded()
+    else:
+        said = orders.restore("--bootstrap", orders.old, "--topic", "jobs", "--as", topic)
+        assert "restored with their steps: 2" in said
+    with orders.open(orders.new if whole else orders.old) as engine:
+        engine.persistent_subscription(topic, "workers").resume()
+        with sync.Background(engine, application(topic, engine)[0]):
+            assert engine.task(child.replace("jobs", topic)).signal("go", "slow")
+            assert engine.task(f"{topic}:run").result(WAIT_MAX_S) == ["kept", "quick", "slow"]
+    assert ran == ["charge", "print", "print"]

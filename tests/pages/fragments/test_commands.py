@@ -17,6 +17,7 @@ from aegis_cluster.errors import ProcessingFailed
 from aegis_cluster.event import Event
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node_config import own_node_config
+from aegis_cluster.testing import Sandbox
 from chaos.application.cluster import Cluster
 from chaos.cdc import databases
 from tests.background.worker.processes import program
@@ -285,3 +286,13 @@ def test_http_on_a_cluster_that_was_a_directory(tmp_path, monkeypatch):
         assert json.loads(curl(query)) == json.loads(answer.removeprefix("#"))
         curl(download)
         assert Path("orders.parquet").read_bytes().startswith(b"PAR1")
+
+
+def test_a_signal_is_sent_and_shown():
+    with Sandbox() as sandbox:
+        sandbox.engine.create_topic("orders")
+        task = sandbox.engine.enqueue("orders")
+        lines = fragment("guides/workflows", "task signal", {"orders:4.17.d6b2a3f0": task.id})
+        sent, shown = session(lines)
+    assert sent == f"sent address to {task.id}\n"
+    assert shown.split()[-4:] == ["signal", "address", "waiting", '"Oslo"']

@@ -5,12 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sqlite3
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from opentelemetry import baggage, context
 
-from aegis_cluster import Background, StreamingEngine, Worker, remove_job_hook
+from aegis_cluster import (
+    Background,
+    StreamingEngine,
+    TaskFailed,
+    TaskQueue,
+    Worker,
+    remove_job_hook,
+)
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.event import Event, EventStore, Projection, SubjectKeyMissing, SubjectKeys
 from aegis_cluster.integrations.opentelemetry import uninstrument
@@ -56,6 +63,39 @@ def test_tasks_return_results(capsys):
 
     simulate(work, "mails", "orders")
     assert capsys.readouterr().out == "sent to ann\n" * 2
+
+
+def test_a_workflow_charges_refunds_and_renames():
+    tasks = TaskQueue("orders")
+    payments = Mock(charge=AsyncMock(return_value="p-1"))
+    refund = AsyncMock(return_value=None)
+
+    @tasks.task
+    async def send_receipt(order: int) -> None:
+        await payments.charge("receipt")
+
+    async def ship(order):
+        raise LookupError("sold out")
+
+    names = {"tasks": tasks, "payments": payments, "send_receipt": send_receipt}
+    charge = execute(fragment("guides/workflows", "current_step"), **names)["charge"]
+
+    @tasks.task
+    async def checkout(order: int) -> None:
+        known = {"job": tasks.current_job, "order": order, "charge": charge, "ship": ship}
+        await execute_async(fragment("guides/workflows", "renamed_from"), **known)
+        code = fragment("guides/workflows", "OutOfStock")
+        await execute_async(code, **known, refund=refund, OutOfStock=LookupError)
+
+    async def work(engine):
+        async with Background(engine, tasks), engine.subscribe("payments") as paid:
+            with pytest.raises(TaskFailed, match="attempt 1: LookupError"):
+                await (await checkout.enqueue(7)).result()
+            assert (await anext(paid)).payload == {"order": 7, "payment": "p-1"}
+            await asyncio.sleep(5)
+
+    simulate(work, "payments")
+    assert (payments.charge.await_count, refund.await_count) == (2, 1)
 
 
 def test_a_postponed_task_passes_through_a_hook():

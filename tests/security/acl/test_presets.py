@@ -79,15 +79,18 @@ TABLE = [
     Row("hold a lease, which is a group", "lease processor", "LEASE"),
     Row("consume from a queue", "worker owner",
         "SUBSCRIPTION_OPEN SUBSCRIPTION_POLL SUBSCRIPTION_REPORT SUBSCRIPTION_LEAVE"
-        " SUBSCRIPTION_SETTLE SUBSCRIPTION_DEAD_LETTERS TASK_BIND TASK_PROGRESS"),
+        " SUBSCRIPTION_SETTLE SUBSCRIPTION_DEAD_LETTERS TASK_BIND TASK_PROGRESS"
+        " TASK_OPEN TASK_RECORD"),
     Row("pause a queue", "worker owner operator", "SUBSCRIPTION_OPEN:pause", "",
         (f"POST {QUEUE}/pause", f"POST {QUEUE}/resume")),
     Row("drop or repeat one task", "owner", "TASK_END TASK_CANCEL TASK_RESOLVE", "",
         tuple(f"POST {TASKS}/{verb}" for verb in ("cancel", "cancel-key", "retry", "dismiss"))),
+    Row("signal a workflow", "owner", "TASK_SIGNAL", "", (f"POST {TASKS}/signal",)),
     Row("drop or repeat many tasks", "owner",
         "SUBSCRIPTION_PURGE SUBSCRIPTION_REPLAY SUBSCRIPTION_REPLAY_LETTERS SUBSCRIPTION_DISMISS"
         " SUBSCRIPTION_DISMISS_LETTERS SUBSCRIPTION_RESET", "",
         tuple(f"POST {QUEUE}/{verb}" for verb in ("purge", "replay", "dismiss"))),
+    Row("restore a workflow", "", "TASK_RESTORE"),
     Row("delete a queue", "", "SUBSCRIPTION_DELETE"),
     Row("register a schema", "producer owner", "", "", (f"POST {SUBJECT}/versions",)),
     Row("configure or delete a subject", "", "", "",
@@ -110,7 +113,7 @@ NATIVE_WITHOUT_CHANGE = """
     REPORT_LIST SUBSCRIPTION_LIST SUBSCRIPTION_DESCRIBE SUBSCRIPTION_PARKED TASK_DESCRIBE TASK_WATCH
     TASK_LIST TASK_OUTCOMES TASK_REMOVED TRANSACTION_LIST TRANSACTION_DESCRIBE SURVEY GRANT_LIST
     KEY_LIST STANDING RULES_CHECK RULES_LIST MOVES USER_LIST TOKEN_LIST BACKUP_STATE BACKUP_FRAMES
-    QUOTA_LIST QUOTA_USAGE"""
+    QUOTA_LIST QUOTA_USAGE TASK_HISTORY"""
 NATIVE_BOOKKEEPING = "INTERNAL_TOPIC REPORT_SEND QUOTA_BOOK AUDIT_RECORD"
 """The first creates an empty internal topic, the second is a process's own status, and no user may
 send the others."""
@@ -244,6 +247,7 @@ def test_http_routes():
     bodies = route_table.BODIES | {
         "/versions": route_table.SCHEMA,
         "/cancel-key": {"key": "k"},
+        "/signal": {"id": "t:none", "name": "go"},
         "/tasks/": {"id": "t:none"},
         "/later/": {"id": "t:0:0"},
         "/replay": {"all": True},

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import OffsetRun, Purge
     from aegis_cluster.broker.subscriptions.tasks.claims import ClaimChanges
+    from aegis_cluster.broker.subscriptions.workflows.table import Workflow
     from aegis_cluster.wire.messages.tasks import Position
+    from aegis_cluster.wire.messages.workflows import Mail
     from aegis_cluster.wire.task_records import TaskRecord
 
 
@@ -19,6 +21,7 @@ class Effects:
     cancelled: the tasks that may never begin from now on.
     dropped: the tasks that the queue has to settle, or to take from their workers.
     schedules: the delayed messages of new tasks.
+    workflows: the changed ones; None for one that is removed.
     """
 
     claims: ClaimChanges  # of the locks that tasks have on their unique names
@@ -27,3 +30,5 @@ class Effects:
     purge: Purge | None = None
     dropped: list[Position] = field(default_factory=list)
     schedules: list[bytes] = field(default_factory=list)
+    workflows: dict[str, Workflow | None] = field(default_factory=dict)
+    mail: list[Mail] = field(default_factory=list)

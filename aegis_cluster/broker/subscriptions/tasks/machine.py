@@ -39,6 +39,7 @@ from aegis_cluster.limits import (
     TASK_UNIQUE_NAMES_MAX,
 )
 from aegis_cluster.wire.messages.delayed import SCHEDULE
+from aegis_cluster.wire.messages.subscriptions import SUSPENDED
 from aegis_cluster.wire.messages.tasks import (
     FINAL_STATES,
     State,
@@ -76,7 +77,7 @@ class TaskSnapshot(NamedTuple):
     worker, started_ms: of the attempt that runs.
     is_held: a worker has the task, although it may not have begun it.
     is_replay: the task had failed, and an operator has asked for another run.
-    implied: the outcome or placement that follows from other records.
+    implied: the outcome, placement or deferral that follows from other records.
     """
 
     state: State
@@ -85,7 +86,7 @@ class TaskSnapshot(NamedTuple):
     started_ms: int = 0
     is_held: bool = False
     is_replay: bool = False
-    implied: Outcome | Placement | None = None
+    implied: Outcome | Placement | Deferral | None = None
 
 
 NOT_DELIVERED: Final = TaskSnapshot(State.WAITING)
@@ -140,6 +141,10 @@ class TaskMachine:
         self._ended: dict[str, TaskSnapshot] = {}
         self.effects = Effects(self._claims)
 
+    @property
+    def result_ttl_ms(self) -> int:
+        return self._result_ttl_ms
+
     # ---- states
 
     def status(self, key: str) -> TaskSnapshot:
@@ -150,6 +155,11 @@ class TaskMachine:
         if (position := position_in(key)) is None:
             return self._status_of_name(key, records)
         status = self._status_at(position, records.outcome)
+        workflow = self._table.workflows.at(position) if status.state is State.RETRYING else None
+        if workflow is not None and (suspension := workflow.suspension) is not None:
+            why = Deferral(key, self.now_ms, 1, SUSPENDED + suspension.describe())
+            attempts = suspension.count - suspension.not_counted
+            return status._replace(state=State.WAITING, attempts=attempts, implied=why)
         # The queue has no count for a delivery that waits on disk, or that was purged.
         if status.state in (State.RETRYING, State.CANCELLED) and not status.attempts:
             attempts = max((attempt.number for attempt in records.attempts), default=0)
@@ -280,7 +290,8 @@ class TaskMachine:
                 continue
             queued = NOT_DELIVERED if claim.position is None else self._in_queue(claim.position)
             # A sole task is a duplicate even of one that has begun.
-            if task.is_sole or (queued.state is State.WAITING and not queued.is_held):
+            has_begun = queued.is_held or self._table.workflows.has_begun(claim.key)
+            if task.is_sole or (queued.state is State.WAITING and not has_begun):
                 return claim.key
         return None
 
@@ -303,6 +314,13 @@ class TaskMachine:
         longer_ms = max(0, self._result_ttl_ms - TASK_RESULT_MS_DEFAULT)
         return min(usual_ms + longer_ms, TASK_KEPT_MS_MAX)
 
+    def usual_name_ms(self, key: str) -> int:
+        """Return for how much longer the name of a task is kept that has finished now."""
+        keep_ms = self._name_kept_ms(2 * TASK_RESULT_MS_DEFAULT)
+        if (submission := self._records(key).submission) is None:
+            return keep_ms
+        return max(keep_ms, self._name_kept_ms(submission.keep_ms))
+
     def place(self, position: Position, name: str) -> None:
         """Note that the queue has met a named task, for the first time or again."""
         key = key_named(name)
@@ -317,6 +335,10 @@ class TaskMachine:
         if records.placement is None or self._is_republished(records.placement, position):
             usual_ms = TASK_RESULT_MS_DEFAULT if submission is None else submission.keep_ms
             keep_ms = self._name_kept_ms(usual_ms)  # the task may be older than its queue
+            if (workflow := self._table.workflows.get(key)) is not None:
+                workflow.position = position
+                self.effects.workflows[key] = workflow
+                keep_ms = TASK_KEPT_MS_MAX
             self.effects.records.append(Placement(key, self.now_ms, keep_ms, target))
             if records.placement is not None:  # the failure of its first message is resolved
                 earlier = Outcome(records.placement.target, self.now_ms, 1, State.EXPIRED)
@@ -421,11 +443,13 @@ class TaskMachine:
     def end(self, key: str, state: State) -> TaskSnapshot:
         """Cancel a task, or let it expire, and return its status. Raises `Throttled`.
 
-        A finished task stays as it is. A task that a worker has, or that was replayed, does not
-        expire.
+        A finished task stays as it is. A task that a worker has, that was replayed, or that has
+        begun its durable steps does not expire.
         """
         status = self.status(key)
-        is_spared = state is State.EXPIRED and (status.is_held or status.is_replay)
+        is_spared = state is State.EXPIRED and (
+            status.is_held or status.is_replay or self._table.workflows.has_begun(key)
+        )
         if status.state not in UNFINISHED or is_spared:
             return status
         self.check_capacity()
@@ -569,7 +593,7 @@ class TaskMachine:
         has_ended = self._queue is None and self._records(key).outcome is not None
         if has_ended or (position is not None and not self._will_run(position)):
             self._claims.remove(claim.key)
-        elif queued.is_held:
+        elif queued.is_held or self._table.workflows.has_begun(claim.key):
             return
         elif position is not None and self._is_removed(position):
             self._finish(key, queued, State.EXPIRED, REMOVED)  # a worker may have a copy of it

@@ -6,13 +6,28 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.subscriptions.commands import TaskChanges, TaskCommand, TaskTableState
+from aegis_cluster.broker.subscriptions.commands import (
+    Drop,
+    Ownership,
+    Reset,
+    TaskChanges,
+    TaskCommand,
+    TaskTableState,
+)
 from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
 from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
 from aegis_cluster.broker.subscriptions.tasks.run_counts import RunCounts
 from aegis_cluster.broker.subscriptions.tasks.watchers import Watchers
+from aegis_cluster.broker.subscriptions.workflows.agenda import Agenda
 from aegis_cluster.ids import NO_INDEX
-from aegis_cluster.wire.messages.tasks import EndTaskReply, State, TaskView, is_value, position_in
+from aegis_cluster.wire.messages.tasks import (
+    EndTaskReply,
+    State,
+    TaskView,
+    history_key,
+    is_value,
+    position_in,
+)
 from aegis_cluster.wire.task_records import Slot
 
 if TYPE_CHECKING:
@@ -22,6 +37,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
     from aegis_cluster.broker.subscriptions.tasks.machine import QueueView, TaskSnapshot
     from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
+    from aegis_cluster.broker.subscriptions.workflows.agenda import TimerClock
+    from aegis_cluster.broker.subscriptions.workflows.table import Workflow
     from aegis_cluster.errors import AegisError
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.wire.messages.base import Message
@@ -30,7 +47,7 @@ if TYPE_CHECKING:
 class TaskManager:
     """A task table with its uncommitted changes.
 
-    time: the clock of its log.
+    time, timers: the clock of its log, and that of workflows.
     answer: sends a reply once all that was decided so far is committed.
     is_written: false for an empty table that the log does not have yet.
     """
@@ -39,6 +56,7 @@ class TaskManager:
         self,
         table: TaskTable,
         time: LogClock,
+        timers: TimerClock,
         answer: Callable[[TaskManager, Exchange, Message], None],
         *,
         is_written: bool,
@@ -61,6 +79,7 @@ class TaskManager:
         self.log_starts: dict[LogId, int] = {}
         """The first offsets of the topic's logs, as the sweeps have last heard them."""
         self.runs = RunCounts()
+        self.agenda = Agenda(table.workflows, timers)
         self.watchers = Watchers(self.answer)
         self._ending: list[tuple[Exchange, TaskView, int]] = []
         """The requests that wait until a worker has heard of a cancellation, with their time."""
@@ -74,9 +93,25 @@ class TaskManager:
         """When its regular work is due next, unless a request or a command comes first."""
         if self._ending or self.table.rows or self.table.ownership.state == TaskTableState.LEAVING:
             return 0
-        if self.watchers or self.table.claims or self.was_asked or not self.is_written:
+        is_swept = self.watchers or self.table.claims or self.table.workflows
+        if is_swept or self.was_asked or not self.is_written:
             return min(self.sweep_ms, self.watchers.due_ms)
         return math.inf
+
+    @property
+    def workflows_due_in_ms(self) -> float:
+        if not self.is_here:
+            return math.inf
+        return 0 if self.table.workflows.mail else self.agenda.due_in_ms
+
+    def check_workflows(self) -> None:
+        """Have all workflows compared with their queue."""
+        self.agenda.to_check = list(self.table.workflows.encoded)
+
+    def review_workflows(self, task_keys: Iterable[str]) -> None:
+        """Note that the states of these tasks have changed."""
+        for key in filter(None, map(self.table.workflows.key_of, task_keys)):
+            self.agenda.to_review[key] = None
 
     @property
     def log_ms(self) -> int:
@@ -120,12 +155,29 @@ class TaskManager:
         for command in commands:
             if isinstance(command, TaskCommand):
                 self.table.apply(command)
+            if self.table.workflows:
+                self._note_for_workflows(command)
             if isinstance(command, TaskChanges) and (watched := self.watchers.by_key):
                 for row in command.rows:
                     if row.key in watched and row.slot in (Slot.OUTCOME, Slot.PLACEMENT):
                         view = TaskView(row.key, row.state or State.PLACED, (row,), row.attempt)
                         self.watchers.notify(view)
         self.watchers.flush(now_ms)
+
+    def _note_for_workflows(self, command: SubscriptionCommand) -> None:
+        if isinstance(command, TaskChanges):
+            self.review_workflows([row.key for row in command.rows if row.state])
+            if command.purge is not None:
+                self.check_workflows()
+        elif isinstance(command, Reset | Drop | Ownership):
+            self.check_workflows()
+
+    def workflow_changed(self, key: str, workflow: Workflow | None, now_ms: int) -> None:
+        """Set its timer, and tell a worker that waits for its news."""
+        self.agenda.schedule(key, None if workflow is None else workflow.timer)
+        if workflow is not None and workflow.news and history_key(key) in self.watchers.by_key:
+            self.watchers.notify(TaskView(history_key(key), State.UNKNOWN))
+            self.watchers.flush(now_ms)
 
     # ---- cancelling
 

@@ -24,6 +24,7 @@ from aegis_cluster.broker.subscriptions.tasks import listing, transfer, values
 from aegis_cluster.broker.subscriptions.tasks.machine import keys_for_enqueue
 from aegis_cluster.broker.subscriptions.tasks.manager import confirmation_of, view_of
 from aegis_cluster.broker.subscriptions.tasks.sweep import notify_of_ended, sweep
+from aegis_cluster.broker.subscriptions.workflows.keeper import WorkflowKeeper
 from aegis_cluster.errors import (
     CorruptRecord,
     DiskFull,
@@ -74,6 +75,7 @@ class TaskRequests:
         self._subscriptions = subscriptions
         self._rows = subscriptions.store
         self._outbox_sender = outbox_sender
+        self.keeper = WorkflowKeeper(env, self._rows, outbox_sender)
         env.registry.register(
             jobs=[(EVERY_MS, self.tick)],
             handlers={
@@ -113,7 +115,7 @@ class TaskRequests:
             raise _no_topic(request.topic)
         return coordinator, coordinator.manager_for(key_of(request), request.log)
 
-    def _manager(
+    def manager_for(
         self, request: messages.TaskRequest[Any]
     ) -> tuple[SubscriptionCoordinator, TaskManager]:
         """Return the manager of a table that is here."""
@@ -128,13 +130,13 @@ class TaskRequests:
         return coordinator, manager
 
     def _use(self, exchange: Exchange, request: messages.UseTasks) -> None:
-        coordinator, manager = self._manager(request)
+        coordinator, manager = self.manager_for(request)
         if not manager.is_written:
             coordinator.append_for(manager, [])
         manager.answer(exchange, EmptyReply())
 
     def _bind(self, exchange: Exchange, request: messages.BindTasks) -> None:
-        coordinator, manager = self._manager(request)
+        coordinator, manager = self.manager_for(request)
         table = manager.table
         queue = coordinator.queue_of(manager)
         is_known = versions.supports_feature(versions.SUCCESSIONS, coordinator.release())
@@ -176,7 +178,7 @@ class TaskRequests:
 
     # ---- tasks
 
-    def _with_rows(
+    def with_rows(
         self,
         exchange: Exchange,
         coordinator: SubscriptionCoordinator,
@@ -190,18 +192,15 @@ class TaskRequests:
         )
 
     def _enqueue(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
-        self._manager(request)
-        self._check_schedules(request.topic, self._blobs(exchange, len(request.tasks)))
+        self.manager_for(request)
+        self.check_schedules(request.topic, self._blobs(exchange, len(request.tasks)))
         self._store(exchange, request)
 
     def _store(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
         """Store checked tasks. Those of transactions come from `broker.delayed.staged`."""
-        coordinator, manager = self._manager(request)
+        coordinator, manager = self.manager_for(request)
         schedules = self._blobs(exchange, len(request.tasks))
-        outbox = coordinator.state_machine.table.outbox
-        size = sum(len(posted.batch) for posted in outbox)
-        if len(outbox) >= OUTBOX_BATCHES_MAX or size >= OUTBOX_BYTES_MAX:
-            raise Throttled("Tasks come faster than they reach their topics.")
+        self.check_outbox(coordinator)
 
         def enqueue(lookup: Lookup) -> None:
             # The state machine decides one request, and collects the changes in `effects`.
@@ -215,7 +214,13 @@ class TaskRequests:
             coordinator.partition.on_commit(manager.index, send, lambda _: None)
 
         keys = keys_for_enqueue(manager.table, request.tasks)
-        self._with_rows(exchange, coordinator, manager, keys, enqueue)
+        self.with_rows(exchange, coordinator, manager, keys, enqueue)
+
+    def check_outbox(self, coordinator: SubscriptionCoordinator) -> None:
+        outbox = coordinator.state_machine.table.outbox
+        size = sum(len(posted.batch) for posted in outbox)
+        if len(outbox) >= OUTBOX_BATCHES_MAX or size >= OUTBOX_BYTES_MAX:
+            raise Throttled("Tasks come faster than they reach their topics.")
 
     def _blobs(self, exchange: Exchange, count: int) -> list[bytes]:
         """Return the data that a request wants to store. Raises `Refused`."""
@@ -229,7 +234,7 @@ class TaskRequests:
             raise PeerViolation("The request does not have one data part for each of its tasks.")
         return blobs
 
-    def _check_schedules(self, name: str, schedules: Sequence[bytes]) -> None:
+    def check_schedules(self, name: str, schedules: Sequence[bytes]) -> None:
         topic = self._env.metadata.topics[name]
         check_takes_messages(topic)
         try:
@@ -239,7 +244,7 @@ class TaskRequests:
             raise PeerViolation(f"A task is malformed. {error}") from error
 
     def _describe(self, exchange: Exchange, request: messages.AskTasks) -> None:
-        coordinator, manager = self._manager(request)
+        coordinator, manager = self.manager_for(request)
 
         def describe(lookup: Lookup) -> None:
             views = manager.views(coordinator.deliveries_of(manager), request.keys, lookup)
@@ -263,10 +268,10 @@ class TaskRequests:
                 exchange, messages.TaskStates(views=tuple(views), reach=tuple(reach), unsent=unsent)
             )
 
-        self._with_rows(exchange, coordinator, manager, request.keys, describe, REPLY_BYTES)
+        self.with_rows(exchange, coordinator, manager, request.keys, describe, REPLY_BYTES)
 
     def _list(self, exchange: Exchange, request: messages.ListTasks) -> None:
-        coordinator, manager = self._manager(request)
+        coordinator, manager = self.manager_for(request)
 
         def find(_: Lookup) -> None:
             manager.answer(
@@ -274,9 +279,9 @@ class TaskRequests:
                 listing.candidates(manager.table, coordinator.deliveries_of(manager), request),
             )
 
-        self._with_rows(exchange, coordinator, manager, (), find)
+        self.with_rows(exchange, coordinator, manager, (), find)
 
-    def _check_keys(self, request: messages.TaskRequest[Any], keys: Sequence[str]) -> None:
+    def check_keys(self, request: messages.TaskRequest[Any], keys: Sequence[str]) -> None:
         logs = self._subscriptions.of(request).logs_of(request.topic)
         for key in keys:
             if is_value(key):
@@ -285,8 +290,8 @@ class TaskRequests:
                 raise NotReady(f"No partition of {request.topic} has log {position[0]} (yet).")
 
     def _end(self, exchange: Exchange, request: messages.EndTask) -> None:
-        coordinator, manager = self._manager(request)
-        self._check_keys(request, [request.task])
+        coordinator, manager = self.manager_for(request)
+        self.check_keys(request, [request.task])
 
         def end(lookup: Lookup) -> None:
             machine = manager.machine(coordinator.deliveries_of(manager), lookup)
@@ -298,11 +303,11 @@ class TaskRequests:
             manager.answer_ends(coordinator.dispatcher_of(manager), coordinator.now_ms)
             coordinator.wake(manager.key)
 
-        self._with_rows(exchange, coordinator, manager, [request.task], end)
+        self.with_rows(exchange, coordinator, manager, [request.task], end)
 
     def _cancel(self, exchange: Exchange, request: messages.CancelTasks) -> None:
-        coordinator, manager = self._manager(request)
-        self._check_keys(request, request.keys)
+        coordinator, manager = self.manager_for(request)
+        self.check_keys(request, request.keys)
 
         def cancel(lookup: Lookup) -> None:
             machine = manager.machine(coordinator.deliveries_of(manager), lookup)
@@ -331,11 +336,11 @@ class TaskRequests:
                 ),
             )
 
-        self._with_rows(exchange, coordinator, manager, request.keys, cancel)
+        self.with_rows(exchange, coordinator, manager, request.keys, cancel)
 
     def _resolve(self, exchange: Exchange, request: messages.ResolveTask) -> None:
-        coordinator, manager = self._manager(request)
-        self._check_keys(request, [messages.key_at(*request.position)])
+        coordinator, manager = self.manager_for(request)
+        self.check_keys(request, [messages.key_at(*request.position)])
         if (queue := coordinator.queue_of(manager)) is None:
             raise Misuse(
                 f"The queue in which this task of {request.topic} has failed was deleted. Enqueue"
@@ -347,7 +352,7 @@ class TaskRequests:
         exchange.reply(messages.LogStart(offset=self._env.leader(request.log).log_start_offset))
 
     def _watch(self, exchange: Exchange, request: messages.WatchTasks) -> None:
-        coordinator, manager = self._manager(request)
+        coordinator, manager = self.manager_for(request)
         coordinator.queue_of(manager)  # it may refuse, and then nothing has changed
         watcher = manager.watchers.take(exchange, request, coordinator.now_ms)
         if watcher is not None:
@@ -355,7 +360,7 @@ class TaskRequests:
             notify_of_ended(self._rows, coordinator, manager, dict(request.added), otherwise)
 
     def _change_values(self, exchange: Exchange, request: messages.ChangeValues) -> None:
-        coordinator, manager = self._manager(request)
+        coordinator, manager = self.manager_for(request)
         data = self._blobs(exchange, len(request.changes))
 
         def change(lookup: Lookup) -> None:
@@ -366,7 +371,7 @@ class TaskRequests:
             coordinator.apply_effects(manager, machine.effects)
             manager.answer(exchange, messages.Counted(numbers=tuple(numbers)))
 
-        self._with_rows(exchange, coordinator, manager, values.keys_of(request.changes), change)
+        self.with_rows(exchange, coordinator, manager, values.keys_of(request.changes), change)
 
     def _note_progress(self, exchange: Exchange, request: messages.ReportProgress) -> None:
         live = self._subscriptions.of(request).known(key_of(request), request.token)
@@ -397,6 +402,7 @@ class TaskRequests:
         manager.answer_ends(coordinator.dispatcher_of(manager), coordinator.now_ms)
         if manager.is_here:
             self._rows.flush(coordinator, manager)
+            self.keeper.visit(coordinator, manager)
         else:
             transfer.send(self._env, self._rows, coordinator, manager)
         if manager.sweep_ms <= coordinator.now_ms or coordinator.is_deleted(
@@ -408,7 +414,8 @@ class TaskRequests:
                 manager.was_asked = False
             except Refused:
                 coordinator.task_timers.schedule(manager.key, manager.sweep_ms)
-        if (due_ms := manager.due_ms) < math.inf:
+        due_ms = min(manager.due_ms, coordinator.now_ms + manager.workflows_due_in_ms)
+        if due_ms < math.inf:
             coordinator.task_timers.schedule(manager.key, int(due_ms))
 
     def _sweep(self, coordinator: SubscriptionCoordinator, manager: TaskManager) -> None:
@@ -420,8 +427,10 @@ class TaskRequests:
         if is_deleted or not (manager.is_written or manager.watchers or manager.was_asked):
             manager.close(_no_topic(manager.key.topic))
             del coordinator.managers[manager.key]
-        elif manager.is_here and (manager.table.claims or manager.watchers):
-            sweep(self._rows, coordinator, manager)
+        elif manager.is_here:
+            self.keeper.sweep(coordinator, manager)
+            if manager.table.claims or manager.watchers:
+                sweep(self._rows, coordinator, manager)
 
 
 def _no_topic(name: str) -> TopicNotFound:

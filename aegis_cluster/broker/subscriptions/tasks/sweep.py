@@ -20,6 +20,8 @@ from aegis_cluster.wire.messages.tasks import (
     AskLogStart,
     LogStart,
     State,
+    TaskView,
+    is_history,
     is_value,
     key_at,
     position_in,
@@ -32,7 +34,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
     from aegis_cluster.broker.subscriptions.tasks.store import RowStore
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.tasks import TaskView
     from aegis_cluster.wire.protocol import Reply
 
 CLAIMS_AT_ONCE: Final = 250
@@ -105,7 +106,8 @@ def notify_of_ended(
 ) -> None:
     """Notify the watchers of those of these tasks that have ended already.
 
-    seen: by key, the last version that the watcher knows of a stored value.
+    seen: by key, the last version that the watcher knows of a stored value, or the number of
+        news that it knows of a history.
     """
 
     def notify(keys: Sequence[str], lookup: Lookup) -> None:
@@ -119,7 +121,11 @@ def notify_of_ended(
         in_memory = []
         on_disk = []
         for key in seen:
-            if any(row.slot == Slot.OUTCOME for row in manager.table.rows.get(key, ())):
+            if is_history(key):
+                workflow = manager.table.workflows.get(key[1:])
+                if workflow is not None and workflow.news > seen[key]:
+                    manager.watchers.notify(TaskView(key, State.UNKNOWN))
+            elif any(row.slot == Slot.OUTCOME for row in manager.table.rows.get(key, ())):
                 in_memory.append(key)
             elif not machine.is_unfinished(key):
                 on_disk.append(key)

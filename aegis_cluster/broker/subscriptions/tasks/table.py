@@ -5,15 +5,19 @@ A row is a stored record of a task, which replaces the last one in its slot (kin
 one.
 
 The rule it protects: its size does not depend on the number of waiting or finished tasks. Rows
-stay only until they are flushed to the internal topic `__later+`, and claims and cancellations have
-limits.
+stay only until they are flushed to the internal topic `__later+`, and claims, cancellations and
+workflows have limits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import chain
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from itertools import chain, groupby
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.commands import (
     Flushed,
@@ -25,13 +29,24 @@ from aegis_cluster.broker.subscriptions.commands import (
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.broker.subscriptions.tasks import succession
 from aegis_cluster.broker.subscriptions.tasks.claims import Claims
-from aegis_cluster.limits import KIB, MIB, TASK_CANCELLED_RUNS_MAX, TASK_PURGES_KEPT
+from aegis_cluster.broker.subscriptions.workflows.table import Workflows
+from aegis_cluster.limits import (
+    KIB,
+    MIB,
+    TASK_CANCELLED_RUNS_MAX,
+    TASK_KEPT_MS_MAX,
+    TASK_PURGES_KEPT,
+)
+from aegis_cluster.wire.messages.tasks import State, is_history
+from aegis_cluster.wire.task_records import Outcome
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Key, Purge, TaskCommand
     from aegis_cluster.broker.subscriptions.tasks.effects import Effects
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.tasks import TaskRow
+
+K = TypeVar("K")
 
 VERSIONS_PER_MS: Final = 1_000
 """Versions follow the log's clock, so that they rise even if a table was lost."""
@@ -42,6 +57,7 @@ ROW_BYTES: Final = 100
 """About the size of a stored row beside its key and data."""
 PAGE_BYTES = 256 * KIB
 PAGE_ROWS = 500
+_ENCODE: Final = msgspec.msgpack.Encoder().encode
 
 
 def size_of(row: TaskRow) -> int:
@@ -63,6 +79,20 @@ def in_pages(rows: list[TaskRow], size: int) -> Iterator[list[TaskRow]]:
         yield page
 
 
+def _pairs_in_pages(pairs: Iterable[tuple[K, bytes]]) -> Iterator[tuple[tuple[K, bytes], ...]]:
+    page: list[tuple[K, bytes]] = []
+    size = 0
+    for pair in pairs:
+        if page and size + len(pair[1]) > PAGE_BYTES:
+            yield tuple(page)
+            page = []
+            size = 0
+        page.append(pair)
+        size += ROW_BYTES + len(pair[1])
+    if page:
+        yield tuple(page)
+
+
 class TaskTable:
     """The tasks of a topic with one queue."""
 
@@ -79,6 +109,7 @@ class TaskTable:
         self.flushed = 0
         """The rows up to this version have left the table since it was loaded."""
         self.claims = Claims()
+        self.workflows = Workflows()
         self.cancelled: dict[LogId, Ranges] = {}
         """The tasks that may never begin, even after a reset."""
         self.purges: tuple[Purge, ...] = ()
@@ -95,6 +126,7 @@ class TaskTable:
         copied.rows = dict(self.rows)
         copied.size = self.size
         copied.claims = self.claims.copy()
+        copied.workflows = self.workflows.copy()
         copied.cancelled = {log: offsets.copy() for log, offsets in self.cancelled.items()}
         copied.purges = self.purges
         copied.handler = self.handler
@@ -146,9 +178,11 @@ class TaskTable:
         """Return the commands for a decision, each of which fits a frame. Only decisions about
         many thousands of tasks need more than one."""
         key = self.ownership.key
+        if self.workflows:
+            self._keep_outcomes_of_children(effects)
         rows = self.numbered([record.row() for record in effects.records], now_ms)
         entries = list(effects.claims.entries.items())
-        if not (rows or entries or effects.cancelled):
+        if not (rows or entries or effects.cancelled or effects.workflows or effects.mail):
             return []
         first_rows, *more_rows = list(in_pages(rows, FRAME_ROW_BYTES)) or [[]]
         first_entries = tuple(entries[:FRAME_CLAIMS])
@@ -157,13 +191,35 @@ class TaskTable:
         changes += [TaskChanges(key, rows=tuple(page)) for page in more_rows]
         for start in range(FRAME_CLAIMS, len(entries), FRAME_CLAIMS):
             changes.append(TaskChanges(key, claims=tuple(entries[start : start + FRAME_CLAIMS])))
-        return changes
+        if not (effects.workflows or effects.mail):
+            return changes
+        mail = [(self._mail_number(now_ms), _ENCODE(mail)) for mail in effects.mail]
+        size = sum(map(size_of, changes[-1].rows)) + sum([len(data) for _, data in mail])
+        if size > FRAME_ROW_BYTES:  # only the end of a workflow has so much, and can be repeated
+            changes += [TaskChanges(key, mail=page) for page in _pairs_in_pages(mail)]
+            mail = []
+        # Workflows come last, so that none lacks its entries or notes after a crash.
+        changed = [(name, _ENCODE(new) if new else b"") for name, new in effects.workflows.items()]
+        last = changes.pop()
+        return [*changes, replace(last, workflows=tuple(changed), mail=(*last.mail, *mail))]
+
+    def _mail_number(self, now_ms: int) -> int:
+        self.version = max(self.version, next(reversed(self.workflows.mail), 0))
+        return self.next_version(now_ms)
+
+    def _keep_outcomes_of_children(self, effects: Effects) -> None:
+        """Let no `result_ttl` remove an outcome that a parent has yet to get."""
+        for record in effects.records:
+            if isinstance(record, Outcome) and record.state is not State.FAILED:
+                stored = self.workflows.get(record.key)
+                workflow = stored and effects.workflows.get(stored.key, stored)
+                if workflow is not None and workflow.parents:
+                    record.keep_ms = TASK_KEPT_MS_MAX
 
     def apply(self, command: TaskCommand) -> None:
         match command:
             case TaskChanges():
-                for row in command.rows:
-                    self._put(row)
+                self._put_all(command.rows)
                 if command.rows:
                     self.version = max(self.version, command.rows[-1].version)
                 for entry, claims in command.claims:
@@ -174,6 +230,10 @@ class TaskTable:
                     offsets.keep_last(TASK_CANCELLED_RUNS_MAX)
                 if command.purge is not None:
                     self.purges = (*self.purges, command.purge)[-TASK_PURGES_KEPT:]
+                for name, workflow in command.workflows:
+                    self.workflows.put(name, workflow)
+                for number, mail in command.mail:
+                    self.workflows.put_mail(number, mail)
             case InheritFromQueue():
                 self.handler = command.handler
                 self.finished_by = command.queue
@@ -185,8 +245,7 @@ class TaskTable:
                 left = [row for row in self.all_rows() if row.version > command.through]
                 self.rows = {}
                 self.size = 0
-                for row in left:
-                    self._put(row)
+                self._put_all(left)
             case Ownership():
                 is_moved = command.state in (TaskTableState.ARRIVING, TaskTableState.LEFT)
                 if is_moved or command.log != self.ownership.log:
@@ -196,6 +255,24 @@ class TaskTable:
     def forget_claims(self) -> None:
         """Remove all claims, as a reset or a deletion does; see `TaskMachine.restart`."""
         self.claims = Claims()
+
+    def _put_all(self, rows: Iterable[TaskRow]) -> None:
+        for key, of_key in groupby(rows, attrgetter("key")):
+            if is_history(key):
+                self._put_entries(key, tuple(of_key))
+            else:
+                for row in of_key:
+                    self._put(row)
+
+    def _put_entries(self, key: str, rows: tuple[TaskRow, ...]) -> None:
+        """Add rows of a history, of which there may be thousands. Most are added at its end."""
+        known = self.rows.get(key, ())
+        if known and rows[0].slot <= known[-1].slot:
+            slots = {row.slot for row in rows}
+            self.size -= sum([size_of(old) for old in known if old.slot in slots])
+            known = tuple([old for old in known if old.slot not in slots])
+        self.size += sum(map(size_of, rows))
+        self.rows[key] = known + rows
 
     def _put(self, row: TaskRow) -> None:
         self.size += size_of(row)
@@ -219,6 +296,10 @@ class TaskTable:
             yield TaskChanges(key, cancelled=tuple(runs[start : start + PAGE_ROWS]))
         for purge in self.purges:
             yield TaskChanges(key, purge=purge)
+        for workflows in _pairs_in_pages(self.workflows.encoded.items()):
+            yield TaskChanges(key, workflows=workflows)
+        for mail in _pairs_in_pages(self.workflows.mail.items()):
+            yield TaskChanges(key, mail=mail)
         if self.handler:
             finished = succession.runs_in(self.finished)
             yield from succession.commands_for(key, self.handler, self.finished_by, finished)

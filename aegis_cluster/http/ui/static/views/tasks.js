@@ -10,12 +10,22 @@ import {
 
 const PAGE_SIZE = 50;
 const TONES = { delayed: "", waiting: "", running: "good", retrying: "warn", succeeded: "good", failed: "bad", cancelled: "", expired: "warn" };
+const STEP_TONES = { done: "good", waiting: "warn", failed: "bad", expired: "warn" };
 const UNFINISHED = ["delayed", "waiting", "running", "retrying"];
 
 const title = (state) => state[0].toUpperCase() + state.slice(1);
 const line = (text) => text && h("span.mono", text.replace(/\s+/g, " ").slice(0, 200));
 const part = (label, text) => text && h("div", h("p.label", label), block(text));
 const took = (seconds) => (seconds == null ? "" : seconds < 1 ? `${Math.round(seconds * 1000)} ms` : duration(seconds));
+
+/** Keeps the digits of large numbers, where the browser can. */
+function exactJson(text) {
+  try {
+    return JSON.parse(text, (_, value, parsed) => (typeof value === "number" && parsed?.source && JSON.rawJSON ? JSON.rawJSON(parsed.source) : value));
+  } catch {
+    throw new Error('The value is not JSON. Write text as "text".');
+  }
+}
 
 export function tasks(page) {
   const open = (event) => {
@@ -69,12 +79,37 @@ export function taskList(page, topic) {
     });
   };
 
+  const signal = ({ id }, awaited) => {
+    const name = h("input", { required: true, value: awaited ?? "", placeholder: "Name", "aria-label": "Name" });
+    const value = h("textarea", { rows: 4, placeholder: "Value as JSON", "aria-label": "Value as JSON" });
+    dialog("Send a signal", [h("p", `${id} keeps the signal until it waits for one of this name.`), name, value], "Send the signal", async () => {
+      await post(api`/tasks/${topic}/signal`, { id, name: name.value, value: exactJson(value.value.trim() || "null") });
+      list.reload();
+      return "The signal is stored.";
+    });
+  };
+
+  const timeline = (task) =>
+    live(page, withQuery(api`/tasks/${topic}/steps`, { id: task.id }), ({ steps }) => steps.length > 0 && [
+      table("Timeline", [
+        ["Started", (step) => when(step.started_at), "tight.wide"],
+        ["Kind", (step) => title(step.kind), "tight.wide"],
+        ["Name", (step) => (step.child ? link(withQuery(to`/tasks/${step.child.split(":")[0]}`, { q: step.child }), step.name) : step.name), "wrap"],
+        ["State", (step) => badge(title(step.state), STEP_TONES[step.state] ?? ""), "tight"],
+        ["Took", (step) => step.ended_at && took(Math.max(0, new Date(step.ended_at) - new Date(step.started_at)) / 1000), "number.tight.wide"],
+        ["Result or error", (step) => (step.until && !step.ended_at ? h("span", "Until ", when(step.until)) : line(step.error ?? step.value)), "rest"],
+      ], steps),
+      [...UNFINISHED, "failed"].includes(task.state) && h("div.actions",
+        button("Send a signal", () => signal(task, steps.findLast((step) => step.kind === "wait" && step.state === "waiting")?.name))),
+    ]);
+
   const details = (task) => [
     facts([
       ["ID", task.id], ["Function", task.function], ["Key", task.key], ["Priority", task.priority],
       ...["enqueued", "due", "expires", "started", "finished"].filter((name) => task[`${name}_at`]).map((name) => [title(name), h("span", when(task[`${name}_at`]))]),
     ]),
     task.waiting_reason && notice(task.waiting_reason, "warn"),
+    timeline(task),
     part("Payload", task.payload),
     part("Progress", task.progress),
     part("Result", task.result),

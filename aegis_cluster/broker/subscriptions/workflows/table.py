@@ -1,0 +1,160 @@
+"""The part of a task table that knows the living workflows, and the notes that they have to send.
+
+Both are kept encoded, as the log has them, which takes a third of the memory of objects.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from aegis_cluster.broker.subscriptions.ranges import Ranges
+from aegis_cluster.wire.messages.tasks import Position, is_position_key, key_at
+from aegis_cluster.wire.messages.workflows import ANY_SIGNAL, Awaited, Parent
+
+if TYPE_CHECKING:
+    from aegis_cluster.ids import LogId
+
+
+class Timer(NamedTuple):
+    """Ends when `since_ms`, a time on the log's clock, has the age `for_ms`."""
+
+    since_ms: int
+    for_ms: int
+
+
+class Suspension(msgspec.Struct, array_like=True, gc=False):
+    """A workflow waits outside of its queue, with the counts and the label of its last delivery."""
+
+    count: int
+    not_counted: int
+    label: int | None
+    awaited: Awaited
+
+    def describe(self) -> str:
+        awaited = self.awaited
+        parts = [
+            "a signal" if name == ANY_SIGNAL else f"the signal {name!r}" for name in awaited.signals
+        ]
+        parts += ["its children"] if awaited.children else []
+        parts += [f"the end of the sleep {awaited.sleep!r}"] if awaited.sleep else []
+        return " or ".join(parts)
+
+
+class Workflow(msgspec.Struct, array_like=True, gc=False):
+    """A task that has a history or a parent, until it has ended and no parent keeps it.
+
+    position: None until a task with a name is known to have one.
+    has_history: the rows of its history are kept for as long as this is.
+    entries, size, news: of that history.
+    has_begun: it has made a durable call, so it no longer expires.
+    writer, written: its last `HistoryWrite`.
+    timer: wakes it if it is suspended. Otherwise it expires then, or its failure is forgotten.
+    ending: the state in which it has ended or failed, and its attempts, as its parents know them.
+    is_orphaned: its parent was cancelled, so it has to be cancelled too.
+    """
+
+    key: str
+    position: Position | None = None
+    has_history: bool = False
+    entries: int = 0
+    size: int = 0
+    news: int = 0
+    has_begun: bool = False
+    writer: int = 0
+    written: int = 0
+    suspension: Suspension | None = None
+    timer: Timer | None = None
+    parents: tuple[Parent, ...] = ()
+    ending: tuple[str, int] | None = None
+    is_orphaned: bool = False
+
+    @property
+    def task_key(self) -> str:
+        """The key under which the state machine of tasks has its state."""
+        return self.key if self.position is None else key_at(*self.position)
+
+    @property
+    def needs_message(self) -> bool:
+        """Whether retention has to spare its message."""
+        may_run = self.ending is None or self.ending[0] == "failed"
+        return may_run and (self.has_begun or any(parent.joins for parent in self.parents))
+
+
+_DECODE: Final = msgspec.msgpack.Decoder(Workflow).decode
+
+
+class Workflows:
+    """The workflows of one topic. It is true while there are any."""
+
+    def __init__(self) -> None:
+        self.encoded: dict[str, bytes] = {}
+        self._names: dict[str, str] = {}
+        """The keys of those with names, by the keys of their positions."""
+        self.needed: dict[LogId, Ranges] = {}
+        """The messages that retention has to spare."""
+        self.mail: dict[int, bytes] = {}
+        """By rising numbers."""
+        self.mail_size = 0
+        self.suspended = 0
+
+    def __len__(self) -> int:
+        return len(self.encoded)
+
+    def copy(self) -> Workflows:
+        copied = Workflows()
+        copied.encoded = dict(self.encoded)
+        copied._names = dict(self._names)
+        copied.needed = {log: offsets.copy() for log, offsets in self.needed.items()}
+        copied.mail = dict(self.mail)
+        copied.mail_size = self.mail_size
+        copied.suspended = self.suspended
+        return copied
+
+    def key_of(self, task_key: str) -> str | None:
+        """Return the key of a task's workflow, by its name or position; None if it has none."""
+        return task_key if task_key in self.encoded else self._names.get(task_key)
+
+    def get(self, task_key: str) -> Workflow | None:
+        """Return a copy of a task's workflow."""
+        key = self.key_of(task_key)
+        return None if key is None else _DECODE(self.encoded[key])
+
+    def at(self, position: Position) -> Workflow | None:
+        return self.get(key_at(*position)) if self.encoded else None
+
+    def has_begun(self, task_key: str) -> bool:
+        workflow = self.get(task_key)
+        return workflow is not None and workflow.has_begun
+
+    def put(self, key: str, data: bytes) -> None:
+        """Replace a workflow, or remove it if there is no data."""
+        old = _DECODE(self.encoded[key]) if key in self.encoded else Workflow(key)
+        new = _DECODE(data) if data else Workflow(key)
+        if data:
+            self.encoded[key] = data
+        else:
+            self.encoded.pop(key, None)
+        self.suspended += (new.suspension is not None) - (old.suspension is not None)
+        if (old.position, old.needs_message) == (new.position, new.needs_message):
+            return
+        if old.position is not None:
+            self._names.pop(old.task_key, None)
+            if old.needs_message:
+                log, offset = old.position
+                self.needed[log].remove(offset, offset + 1)
+        if new.position is not None:
+            if not is_position_key(key):
+                self._names[new.task_key] = key
+            if new.needs_message:
+                log, offset = new.position
+                self.needed.setdefault(log, Ranges()).add(offset, offset + 1)
+
+    def put_mail(self, number: int, data: bytes) -> None:
+        """Add a note, or remove it if there is no data."""
+        self.mail_size += len(data) - len(self.mail.get(number, b""))
+        if data:
+            self.mail[number] = data
+        else:
+            self.mail.pop(number, None)

@@ -1,0 +1,114 @@
+"""Describes the history of a workflow to its callers and operators."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Literal, cast
+
+from aegis_cluster.client.message import from_ms
+from aegis_cluster.client.tasks.histories import has_workflows
+from aegis_cluster.client.tasks.ids import id_named
+from aegis_cluster.client.tasks.results import decode_value
+from aegis_cluster.wire.messages.tasks import State, name_in
+from aegis_cluster.wire.messages.workflows import (
+    ENTRY,
+    STORED_ERROR,
+    AskHistory,
+    EntryKind,
+    EntryState,
+)
+from aegis_cluster.wire.task_records import Failure
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from datetime import datetime
+
+    from aegis_cluster.client.tasks.calls import TaskClient
+    from aegis_cluster.wire.messages.workflows import Entry, StoredEntry
+
+
+@dataclass(frozen=True, slots=True)
+class TaskStep:
+    """One line in the timeline of a workflow.
+
+    kind: a call of the workflow, or a `"signal"` that was sent to it.
+    state: `"done"`, `"waiting"`, `"failed"`, or `"abandoned"` if the workflow has cancelled the
+        call. A signal is `"waiting"` until a wait receives it. A child may also be `"cancelled"` or
+        `"expired"`.
+    until: when a sleep or a timeout ends.
+    value: a result, or the value of a signal.
+    child: the ID of a spawned task.
+    """
+
+    kind: Literal["step", "sleep", "wait", "spawn", "signal"]
+    name: str
+    state: str
+    started_at: datetime
+    ended_at: datetime | None = None
+    until: datetime | None = None
+    value: Any = None
+    error: str | None = None
+    child: str | None = None
+
+
+async def timeline(calls: TaskClient, key: str, deadline: float) -> list[TaskStep]:
+    if not await has_workflows(calls.cluster, deadline):
+        return []
+    return steps_in((await calls.ask(AskHistory, key, deadline=deadline)).history)
+
+
+def steps_in(history: Sequence[StoredEntry]) -> list[TaskStep]:
+    """Return a line for each call and signal, in the order in which they were first stored."""
+    lines: dict[object, TaskStep] = {}
+    spawns: dict[object, object] = {}
+    for stored in history:
+        entry = ENTRY.decode(stored.data)
+        at = from_ms(stored.time_ms)
+        place: object = (entry.kind, entry.name, entry.occurrence)
+        if entry.kind is EntryKind.SIGNAL:
+            line = TaskStep("signal", entry.name, "waiting", at, value=decode_value(entry.value))
+            lines[entry.name, entry.signal] = line
+        elif entry.kind is EntryKind.REPORT:
+            place = spawns.get(entry.children[0][::2])
+            if place is not None and lines[place].state != EntryState.DONE:
+                lines[place] = _reported(lines[place], entry, at)
+        elif entry.kind not in (EntryKind.JOIN, EntryKind.KEEP):
+            line = _line(entry, stored, lines.get(place))
+            if entry.children:
+                spawns[entry.children[0][::2]] = place
+            if (signal := lines.get((entry.name, entry.signal))) is not None:
+                lines[entry.name, entry.signal] = replace(signal, state="done", ended_at=at)
+                line = replace(line, value=signal.value)
+            lines[place] = line
+    return list(lines.values())
+
+
+def _line(entry: Entry, stored: StoredEntry, earlier: TaskStep | None) -> TaskStep:
+    kind = cast("Any", entry.kind.value)
+    started_at = from_ms(stored.time_ms - entry.took_ms)
+    line = earlier or TaskStep(kind, entry.name, "", started_at)
+    line = replace(line, state=entry.state.value, ended_at=from_ms(stored.time_ms))
+    if entry.state is EntryState.FAILED:
+        return replace(line, error=STORED_ERROR.decode(entry.value).line)
+    if entry.state is EntryState.WAITING:
+        until = None if entry.timer_ms is None else from_ms(stored.time_ms + entry.timer_ms)
+        if entry.kind is EntryKind.SLEEP and not stored.left_ms:
+            return replace(line, state="done", ended_at=until, until=until)
+        return replace(line, ended_at=None, until=until)
+    if entry.children and entry.state is EntryState.DONE:
+        topic, _, key = entry.children[0]
+        return replace(line, state="waiting", ended_at=None, child=id_named(topic, name_in(key)))
+    return replace(line, value=decode_value(entry.value))
+
+
+def _reported(line: TaskStep, report: Entry, at: datetime) -> TaskStep:
+    if report.name == State.WAITING:
+        return replace(line, state="waiting", ended_at=None, error=None)
+    if report.name == State.SUCCEEDED:
+        return replace(
+            line, state="done", ended_at=at, value=decode_value(report.value), error=None
+        )
+    if report.name == State.FAILED or (report.name == State.UNKNOWN and report.value):
+        return replace(line, state="failed", ended_at=at, error=Failure.decode(report.value).error)
+    state = "cancelled" if report.name == State.CANCELLED else "expired"
+    return replace(line, state=state, ended_at=at)
