@@ -11,7 +11,7 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.event.projections.writer import ProjectionWriter
 from aegis_cluster.security.acl import sets
 from aegis_cluster.stream.deployments import layout
-from aegis_cluster.stream.runtime import active_tasks, parcels, state_files
+from aegis_cluster.stream.runtime import active_tasks, exports, state_files
 from chaos.application.__main__ import main
 from chaos.application.known import known_as
 from chaos.application.run import Plan, run
@@ -61,7 +61,7 @@ def queue_skips_in_silence(patch):
 def moved_keys_say(patch, text):
     """Let no state move, as if the topic had grown without a boundary."""
     patch.setattr(layout, "first_count", lambda _, count: count)
-    patch.setattr(parcels, "KEYED_TAGS", {})
+    patch.setattr(exports, "KEYED_TAGS", {})
     for module in (layout, active_tasks, state_files):
         patch.setattr(module, "keys_have_moved", lambda *_: ConfigError(text))
 

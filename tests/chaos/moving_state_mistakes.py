@@ -1,12 +1,12 @@
 """Mistakes in the handover of state, for `test_moving_state.py`."""
 
 from aegis_cluster.stream.node_specs import Process
-from aegis_cluster.stream.runtime import handovers, parcels
+from aegis_cluster.stream.runtime import exports, handovers
 from aegis_cluster.stream.runtime.handover_notes import HandoverNotes
 
 
 def timers_stay_behind(patch):
-    patch.delitem(parcels.KEYED_TAGS[Process], b"m")
+    patch.delitem(exports.KEYED_TAGS[Process], b"m")
 
 
 def tasks_arrive_before_all_have_left(patch):

@@ -341,7 +341,7 @@ def refuse_commit(patch: pytest.MonkeyPatch, number: int, error: Exception) -> l
 def test_the_next_version_goes_on_after_a_crash_in_any_step(
     place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commit: int
 ) -> None:
-    """It has another grace, so parcels have to be migrated, and another step to backfill."""
+    """It has another grace, so exports have to be migrated, and another step to backfill."""
 
     def first(stream: Any) -> Any:
         return stream.window(25 * SECOND).aggregate(numbers, name="windows")

@@ -119,7 +119,7 @@ def test_the_options_are_for_a_table_with_a_topic_of_its_own():
     app = StreamProcessor(None, "app")
     with pytest.raises(ConfigError, match="same topic"):
         app.source("a").join(app.table("a"), max, load_first=True)
-    with pytest.raises(ConfigError, match="for a join with a table"):
+    with pytest.raises(ConfigError, match="Join with a table"):
         app.source("a").join(app.source("b"), max, within=1, wait=1)
 
 

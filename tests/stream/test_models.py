@@ -126,7 +126,7 @@ def test_a_model_that_would_come_back_changed_is_refused():
         pack(Line("tea", "many"))
     with pytest.raises(UnsupportedPayload, match="is not kept"):
         packed(Line("tea"), "A snapshot")
-    with pytest.raises(ConfigError, match="not for changes or events"):
+    with pytest.raises(ConfigError, match="type= with changes or events"):
         StreamProcessor(None, "shop").source(events("order-*"), type=Order)
 
 

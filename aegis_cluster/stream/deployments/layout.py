@@ -68,7 +68,7 @@ class TopicLayout:
     compacted: frozenset[str] = frozenset()
     """The sinks that are compacted."""
     boundaries: dict[str, tuple[Boundary, ...]] = field(default_factory=dict)
-    """Those of each source."""
+    """The boundaries of each source."""
     declared: Topology | None = None
     """The topology as the program has built it, without the steps that a deployment adds."""
 

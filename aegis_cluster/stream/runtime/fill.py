@@ -40,7 +40,7 @@ class BackfillTask(Task):
     is_done: whether the next commit ends the fill.
     """
 
-    _placement_key = prefix_of(COPY_STEP_NUMBERS[-1], b"p")
+    placement_key = prefix_of(COPY_STEP_NUMBERS[-1], b"p")
 
     def __init__(
         self, left: range, topology: Topology, *args: Any, deployment: Deployment, **options: Any
@@ -64,7 +64,7 @@ class BackfillTask(Task):
         # Materialized tables send nothing from these steps, and are not rebuilt meanwhile.
         self.context.consistency.filling = fill.steps
         self.rebuild.is_suspended = True
-        self._build()
+        self.build_steps()
         sinks = [node for node in topology.nodes if sink_name(node) not in ("", *fill.sinks)]
         # Failures in `repeating` steps were reported when these first got the records.
         repeating = self.context.repeating = {node.number for node in kept + sinks}

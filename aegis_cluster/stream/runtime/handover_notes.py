@@ -45,7 +45,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     stamp: by which joins sort its last records.
     has_keys: whether it has state that belongs to keys.
     keeps_keys: the user has chosen that no state moves.
-    has_left: whether it has also sent its parcels.
+    has_left: whether it has also sent its exports.
     """
 
     generation: int

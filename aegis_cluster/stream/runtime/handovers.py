@@ -5,8 +5,8 @@ At a boundary, each task goes through these steps, and commits each before the n
 1. *Reach*: it has processed all earlier records, and notes its watermark.
 2. *Align*: once all have, it takes the latest of these watermarks. So all tasks have closed the
    same windows, and no result of a moved key is late for a later step.
-3. *Leave*: once its table sinks are written, it sends a parcel to every other task.
-4. *Arrive*: once all have left, it merges its parcels, and reads on.
+3. *Leave*: once its table sinks are written, it sends an export to every other task.
+4. *Arrive*: once all have left, it merges its exports, and reads on.
 
 The next step follows from committed notes and state alone, so any worker can go on after a crash.
 A backfill crosses the same boundaries again, with the state of its own steps.
@@ -24,14 +24,15 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_STORE_ROWS_WAITING
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.operators.context import Placement
-from aegis_cluster.stream.runtime import parcels
+from aegis_cluster.stream.runtime import exports
 from aegis_cluster.stream.runtime.fill import BackfillTask
 from aegis_cluster.stream.runtime.handover_notes import MAIN, Handover, HandoverNotes, Note
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
-from aegis_cluster.stream.runtime.placement import split_key_error, survey
+from aegis_cluster.stream.runtime.placement import check_keys, split_key_error
 from aegis_cluster.stream.runtime.table_sinks import Databases
 from aegis_cluster.stream.stores.changelog import record_key
 from aegis_cluster.stream.stores.state import prefix_end
+from aegis_cluster.wire.values import pack
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -112,7 +113,7 @@ class Handovers:
         if not layout.topology.feeds_state(topic):
             # Other workers wait for its committed offset, which markers alone would not move.
             self._tasks.commit_cycle.add(task)
-            task.place(Placement(next_count))
+            _place(task, Placement(next_count))
             return True
         handover = Handover(self._app.logs([topic])[TopicPartition(topic, 0)], count)
         if isinstance(task, BackfillTask):
@@ -157,8 +158,8 @@ class Handovers:
         counts = [
             n for n in self._tasks.layout.counts_of(task.source.topic) if n > handover.partitions
         ]
-        task.flush()
-        found = survey(task.context, [handover.partitions, *counts])
+        _flush(task)
+        found = check_keys(task.context, [handover.partitions, *counts])
         note = Note(self._generation, next_count, task.time.watermark, task.context.stamp, *found)
         self._send(task, handover, note)
 
@@ -173,16 +174,16 @@ class Handovers:
         next_count = _next_count(notes)
         if task.source in self._tasks.stores:
             changelog = self._tasks.layout.topology.changelog_topic(topic)
-            prefix = parcels.parcel_prefix(*handover, partition)
+            prefix = exports.export_prefix(*handover, partition)
             end = max(task.position, task.limit or 0)
             moves_keys = not any(note.keeps_keys for note in notes.values())
-            task.flush()
-            for owner, name, value in parcels.split(
+            _flush(task)
+            for owner, name, value in exports.split(
                 task.context, self._generation, next_count, end, moves_keys=moves_keys
             ):
                 cycle.note(TopicPartition(changelog, owner), record_key(prefix + name), value)
                 await self._spill_if_due(task)
-            task.reopen()
+            _reopen(task)
         if partition == 0 and handover.fill == MAIN:
             added = (TopicPartition(topic, n) for n in range(handover.partitions, next_count))
             cycle.announce(task, map(str, added))
@@ -200,7 +201,7 @@ class Handovers:
         has_moved = any(note.has_keys for note in notes.values())
         is_checked = task.context.placement.is_checked or has_moved
         is_checked &= not any(note.keeps_keys for note in notes.values())
-        task.place(Placement(next_count, is_checked))
+        _place(task, Placement(next_count, is_checked))
         self._tasks.commit_cycle.add(task)
         self._warn_at.pop(handover, None)
         if task.source in self._tasks.stores and has_moved and not task.source.partition:
@@ -208,22 +209,22 @@ class Handovers:
             LOG.info(text, self._app.id, handover.partitions, next_count, task.source.topic)
 
     async def _merge(self, task: Task, handover: Handover) -> None:
-        task.flush()
+        _flush(task)
         # The task's own file lacks what others have written to its changelog while it ran.
         async with self._tasks.files.copy_of(task.source) as copy:
             for sender in range(handover.partitions):
-                prefix = parcels.parcel_prefix(*handover, sender)
+                prefix = exports.export_prefix(*handover, sender)
                 rows = copy.scan(prefix, prefix_end(prefix))
-                parcel = [(name.removeprefix(prefix), value) for name, value in rows]
+                export = [(name.removeprefix(prefix), value) for name, value in rows]
                 try:
-                    for _ in parcels.merge(task.context, self._tasks.layout.deployment, parcel):
+                    for _ in exports.merge(task.context, self._tasks.layout.deployment, export):
                         await self._spill_if_due(task)
-                except parcels.SplitKey as split:
+                except exports.SplitKey as split:
                     raise split_key_error(task.context, *split.args) from None
                 for name, _ in rows:
                     task.state.delete(name)
-        parcels.end_merges(task.context)
-        task.reopen()
+        exports.end_merges(task.context)
+        _reopen(task)
 
     async def _spill_if_due(self, task: Task) -> None:
         if len(task.state.changes) >= STREAM_STORE_ROWS_WAITING:
@@ -252,4 +253,30 @@ def _next_count(notes: Mapping[int, Note], *others: int) -> int:
 async def _align(task: Task, notes: Mapping[int, Note]) -> bool:
     """Move a task to the latest watermark and stamp. Returns whether its watermark has moved."""
     task.reach(max(note.stamp for note in notes.values()))
-    return await task.move_time(max(note.watermark for note in notes.values()))
+    watermark = max(note.watermark for note in notes.values())
+    if is_later := watermark > task.time.watermark:
+        task.time.follow(watermark)
+        await task.settle()
+    return is_later
+
+
+def _place(task: Task, placement: Placement) -> None:
+    """Note that a task has crossed a boundary."""
+    task.context.placement = placement
+    if task.context.topology.stateful(task.source.topic):
+        _flush(task)
+        task.state.put(task.placement_key, pack([*placement]))
+        _reopen(task)
+
+
+def _flush(task: Task) -> None:
+    for step in task.steps:
+        step.flush()
+
+
+def _reopen(task: Task) -> None:
+    """Make the steps again, since their stored state was changed past their caches."""
+    written = [sink.written for sink in task.table_sinks]
+    task.build_steps()
+    for sink, number in zip(task.table_sinks, written, strict=True):
+        sink.written = number

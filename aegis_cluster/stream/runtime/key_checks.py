@@ -16,8 +16,8 @@ from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
+from aegis_cluster.stream.runtime.exports import tags_of
 from aegis_cluster.stream.runtime.join_key_checks import JoinKeyCheck, JoinKeyTypes
-from aegis_cluster.stream.runtime.parcels import tags_of
 from aegis_cluster.stream.runtime.placement import PlacementCheck
 from aegis_cluster.stream.sinks.shared_keys import keyed_sink
 from aegis_cluster.stream.tables.specs import GroupBy, View

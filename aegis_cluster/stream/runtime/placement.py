@@ -10,14 +10,14 @@ from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.failure_ids import result_id
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.runtime.parcels import hash_of, keyed_entries
+from aegis_cluster.stream.runtime.exports import hash_of, keyed_entries
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.operators.context import Context
 
 
-class Survey(NamedTuple):
+class KeyStatus(NamedTuple):
     """Whether a task has state for keys, and whether the user has chosen that none moves."""
 
     has_keys: bool
@@ -29,7 +29,7 @@ def placed_keys_id(topic: str) -> str:
     return result_id("placed keys", topic)
 
 
-def survey(context: Context, counts: Collection[int]) -> Survey:
+def check_keys(context: Context, counts: Collection[int]) -> KeyStatus:
     """Look at the state of a task before it moves. Raises `ProcessingFailed` if some cannot.
 
     counts: the number of partitions before the boundary, and all later ones. State that was
@@ -47,13 +47,13 @@ def survey(context: Context, counts: Collection[int]) -> Survey:
                 what += " the default partitioner does not put it, so its next partition is unknown"
                 choice = "If producers keep each key in its partition, leave all state in place"
                 _stop(context, step, what, choice, placed_keys_id(topic))
-                return Survey(has_keys, keeps_keys=True)
+                return KeyStatus(has_keys, keeps_keys=True)
         elif min(counts) == 1:
             what = f"{step} has one state for all records without a key, which now go to any"
             what += " partition"
             choice = "To go on with a result for each partition"
             _stop(context, step, what, choice, result_id("no keys", topic))
-    return Survey(has_keys, keeps_keys=False)
+    return KeyStatus(has_keys, keeps_keys=False)
 
 
 def _stop(context: Context, step: str, what: str, choice: str, failure_id: str) -> None:

@@ -89,7 +89,7 @@ class Task:
     Raises `TopologyChanged` if the state in the store is from another topology.
     """
 
-    _placement_key = PLACEMENT_KEY
+    placement_key = PLACEMENT_KEY
 
     def __init__(
         self,
@@ -144,7 +144,7 @@ class Task:
         self.context = Context(topology, self.source, state, self.time, on_error)
         self.context.may_write_pages = may_page or state.get(logged.HAS_PAGES) is not None
         self.context.skips = deployment.skips if deployment else ()
-        self.context.placement = Placement(*unpack(state.get(self._placement_key) or pack([])))
+        self.context.placement = Placement(*unpack(state.get(self.placement_key) or pack([])))
         self.rebuild = self.context.rebuild
         self._load()
         self._labels = labels_of(topology, topic, state.numbers)
@@ -152,7 +152,7 @@ class Task:
             HeldRuns(state, writers) if topic in self._ordered or HeldRuns.is_in(state) else None
         )
         """The records that wait for slower writers."""
-        self._build()
+        self.build_steps()
 
     @property
     def name(self) -> str:
@@ -364,15 +364,9 @@ class Task:
         """
         if now_ms is not None:
             self._bound(now_ms, now_ms)
-        if self.limit is None:
-            await self.move_time(watermark)
-
-    async def move_time(self, watermark: int) -> bool:
-        """Move event time forward. Returns False if it is there already."""
-        if is_later := watermark > self.time.watermark:
+        if watermark > self.time.watermark and self.limit is None:  # a handover sets it itself
             self.time.follow(watermark)
             await self._finish()
-        return is_later
 
     async def close(self, now_ms: int | None = None, *, closes_windows: bool = True) -> None:
         """Send all results that wait for event time, because the input has ended; without
@@ -386,8 +380,9 @@ class Task:
 
     def _bound(self, now_ms: int, stored_ms: int) -> None:
         if self.time.bound(now_ms, stored_ms):
-            self.flush()
-            self._build()  # steps remember the event time
+            for step in self._steps.values():
+                step.flush()
+            self.build_steps()  # steps remember the event time
 
     @property
     def awaited(self) -> set[str]:
@@ -401,23 +396,6 @@ class Task:
             if self.join_buffer:
                 self.join_buffer.forget(writer)
         await self._finish()
-
-    # ---- handovers
-
-    def place(self, placement: Placement) -> None:
-        """Note that the task has crossed a boundary."""
-        self.flush()
-        self.context.placement = placement
-        if self._labels:
-            self.state.put(self._placement_key, pack([*placement]))
-            self.reopen()
-
-    def reopen(self) -> None:
-        """Make the steps again, since their stored state was changed past their caches."""
-        written = [sink.written for sink in self.table_sinks]
-        self._build()
-        for sink, number in zip(self.table_sinks, written, strict=True):
-            sink.written = number
 
     # ---- the order of joins
 
@@ -491,15 +469,11 @@ class Task:
         ends = self.repartitions
         return bool(output.sent or output.dead or self.state.changes or ends.new_marks(ends.steps))
 
-    def flush(self) -> None:
-        """Write the cached state of the steps to the store."""
-        for step in self._steps.values():
-            step.flush()
-
     def save(self) -> dict[bytes, bytes | None]:
         """Write all state to the store, and return the changes since the last `save`. Values that
         cannot be stored are failures, so a second `take` may be necessary."""
-        self.flush()
+        for step in self._steps.values():
+            step.flush()
         if self.join_buffer is not None:
             self.join_buffer.flush()
         self.context.consistency.flush()
@@ -569,7 +543,7 @@ class Task:
         if self.view_set is not None:
             self.view_set.close()
 
-    def _build(self) -> None:
+    def build_steps(self) -> None:
         self.drop_databases()
         self.view_set = None
         self._steps = steps = self._wired()

@@ -1,7 +1,7 @@
 """Splits the state of a source's task by the new partitions of its keys, and merges such parts.
 
-A *parcel* is the state that one task hands to another. It has the format of a whole task's state,
-so it can be migrated if the application is edited before it is merged. Parcels wait in the
+An *export* is the state that one task hands to another. It has the format of a whole task's state,
+so it can be migrated if the application is edited before it is merged. Exports wait in the
 receiver's partition of the changelog, under a prefix that no step reads.
 """
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.topology import Node, Topology
 
-_PARCELS: Final = b"\xff\xffparcel"
+_EXPORTS: Final = b"\xff\xffexport"
 _SINK_TAG: Final = b"o"
 
 
@@ -92,8 +92,8 @@ def hash_of(key: str | bytes) -> int:
     return key_hash(key.encode(errors="surrogatepass") if isinstance(key, str) else key)
 
 
-def parcel_prefix(*place: str | int) -> bytes:
-    return _PARCELS + key_bytes(place)
+def export_prefix(*place: str | int) -> bytes:
+    return _EXPORTS + key_bytes(place)
 
 
 def tags_of(topology: Topology, node: Node) -> Mapping[bytes, _Keyed]:
@@ -115,7 +115,7 @@ def split(
     context: Context, generation: int, count: int, end: int, *, moves_keys: bool
 ) -> Iterator[tuple[int, bytes, bytes]]:
     """Delete the state of the keys that leave a task. Yields the partition, name and value of each
-    entry of its parcels.
+    entry of its exports.
 
     generation: of the deployment.
     count: the new number of partitions.
@@ -147,28 +147,28 @@ def split(
 def merge(
     context: Context, deployment: Deployment, rows: list[tuple[bytes, bytes]]
 ) -> Iterator[None]:
-    """Add a parcel to a task's state, and yield after each entry. Raises `SplitKey`."""
+    """Add an export to a task's state, and yield after each entry. Raises `SplitKey`."""
     topology = context.topology
     topic = context.source.topic
-    parcel = TaskState(MemoryStore())
-    parcel.put_many(dict(rows))
-    if unpack(parcel.get(GENERATION) or pack(0)) > deployment.generation:
+    export = TaskState(MemoryStore())
+    export.put_many(dict(rows))
+    if unpack(export.get(GENERATION) or pack(0)) > deployment.generation:
         raise superseded(topology.application_id)
-    is_edited = parcel.get(GENERATION) != pack(deployment.generation)
-    migrate(parcel, topology, topic, deployment)
-    _, watermark, _, labels, *_ = unpack(parcel.get(CHECKPOINT_KEY) or pack([0, NO_TIME, {}, {}]))
+    is_edited = export.get(GENERATION) != pack(deployment.generation)
+    migrate(export, topology, topic, deployment)
+    _, watermark, _, labels, *_ = unpack(export.get(CHECKPOINT_KEY) or pack([0, NO_TIME, {}, {}]))
     numbers = {label: int(number) for number, label in labels.items()}
     nodes = [node for node in topology.stateful(topic) if node.label in numbers]
-    parcel.numbers = {node.number: numbers[node.label] for node in nodes}
+    export.numbers = {node.number: numbers[node.label] for node in nodes}
     for node in nodes:
-        _merge_shared(context, node, parcel, watermark)
+        _merge_shared(context, node, export, watermark)
         for tag, keyed in tags_of(topology, node).items():
             prefix = context.state.prefix_of(node.number, tag)
-            for rest, value in entries(parcel, parcel.prefix_of(node.number, tag)):
+            for rest, value in entries(export, export.prefix_of(node.number, tag)):
                 if context.state.replace(prefix + rest, value) is not None:
                     raise SplitKey(node.name, split_key(rest[keyed.key_at :])[0])
                 yield
-    if is_edited and (bases := Progress.of(parcel).bases):  # its rows have missed a rebuild
+    if is_edited and (bases := Progress.of(export).bases):  # its rows have missed a rebuild
         progress = context.rebuild.progress
         progress.bases = bases
         progress.is_active = progress.is_repeat = True
@@ -180,13 +180,13 @@ def end_merges(context: Context) -> None:
         lookups.unpark()
 
 
-def _merge_shared(context: Context, node: Node, parcel: TaskState, watermark: int) -> None:
+def _merge_shared(context: Context, node: Node, export: TaskState, watermark: int) -> None:
     """Keep windows closed that the sender has closed early, and a table's columns known."""
     state = context.state
-    closed = parcel.closed_until(node.number, watermark)
+    closed = export.closed_until(node.number, watermark)
     if closed > state.closed_until(node.number, context.time.watermark):
         state.put(state.prefix_of(node.number, CLOSED_UNTIL_TAG), pack([NO_TIME, closed]))
-    theirs = parcel.get(parcel.prefix_of(node.number, _SINK_TAG))
+    theirs = export.get(export.prefix_of(node.number, _SINK_TAG))
     if isinstance(node.spec, spec.WriteTable) and theirs is not None:
         name = state.prefix_of(node.number, _SINK_TAG)
         first, end, null_row = unpack(state.get(name) or pack([0, 0, {}]))
