@@ -142,17 +142,18 @@ class MovingState(Workload):
             name = f"worker-{number}"
             self.keep(name, partial(self._work, name, self.now_us + first_s * SECOND))
 
-    def _message(self, sensor: str, at: int | None = None) -> Message:
-        number = next(self._numbers)
-        return Message(sensor, {"n": number, "sensor": sensor, "at": at or number // 3})
+    def _message(self, sensor: str, at: int) -> Message:
+        return Message(sensor, {"n": next(self._numbers), "sensor": sensor, "at": at})
 
     async def _write(self, engine: StreamingEngine) -> None:
         async with engine.producer(transactional_id="writer") as producer:
             while not self.have_faults_ended:
                 async with producer.transaction() as tx:
+                    # One time for all, since different keys cross a boundary in any order.
+                    at = next(self._numbers) // 4
                     for _ in range(self.rng.randint(1, 6)):
                         topic = self.rng.choice((READINGS, READINGS, READINGS, ALARMS))
-                        await tx.send(topic, self._message(self.rng.choice(SENSORS)))
+                        await tx.send(topic, self._message(self.rng.choice(SENSORS), at))
                 await asyncio.sleep(self.rng.random() / 3)
 
     async def _operate(self, engine: StreamingEngine) -> None:
