@@ -141,7 +141,7 @@ async def _cpu_us(stage: Stage, command: Command, seconds: float) -> float:
     return (clock.client_cpu_s + clock.nodes_cpu_s) / count * 1e6
 
 
-class _Standby(PostgresServer):
+class Standby(PostgresServer):
     def __init__(self, primary: PostgresServer, settings: dict[str, str], directory: Path) -> None:
         self._primary = primary
         super().__init__(directory, settings=settings)
@@ -170,7 +170,7 @@ async def running(place: Path, *, synced: bool) -> AsyncIterator[Table]:
         if not _on_one_disk(primary.directory, place):
             raise ConfigError(f"PostgreSQL is not on the disk of {place}; set TMPDIR to one there.")
         for _ in range(2):
-            stack.enter_context(database_server.running(partial(_Standby, primary, settings)))
+            stack.enter_context(database_server.running(partial(Standby, primary, settings)))
         connections = [await asyncpg.connect(primary.dsn) for _ in range(WRITERS)]
         for connection in connections:
             stack.callback(connection.terminate)

@@ -1,4 +1,4 @@
-"""The measurements without a peer: the pure build beside itself, at another size or under load."""
+"""The measurements with a goal each, most of them of the pure build beside itself."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from aegis_cluster.bench.figures import FSYNC, less_is_better
 from aegis_cluster.bench.run import BenchPlan, run
 from aegis_cluster.bench.scenarios import GROWTH
 from aegis_cluster.cli.connection import cluster_status
-from tools.benchmarks import asking, backlog, events, later, shards, task_lists
+from tools.benchmarks import asking, backlog, events, later, shards, task_lists, workflows
 from tools.benchmarks.later import Figure
 from tools.benchmarks.ours import nodes_in
 
@@ -24,6 +24,8 @@ NAMES: Final = (
     "later",
     "backlog",
     "task_lists",
+    "steps",
+    "sleepers",
     "sql_memory",
     "event_costs",
     "shards",
@@ -50,6 +52,10 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
         figures = await backlog.figures(place, how.notify)
     elif name == "task_lists":
         figures = await task_lists.figures(place, how.notify)
+    elif name == "steps":
+        figures = await workflows.figures(place, seconds, rounds)
+    elif name == "sleepers":
+        figures = await workflows.sleeping(place)
     elif name == "sql_memory":
         figures = await asking.memory(place)
     elif name == "shards":

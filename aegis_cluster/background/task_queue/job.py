@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from aegis_cluster.background.task_queue.function import TaskFunction
@@ -13,7 +13,7 @@ from aegis_cluster.background.task_queue.step_calls import (
     signature_of,
 )
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.subscriptions.persistent import LeasedMessage, _MessageInThread
+from aegis_cluster.client.subscriptions.persistent import LeasedMessage
 from aegis_cluster.client.tasks.signals import checked_name
 from aegis_cluster.client.workflows.history import Call
 from aegis_cluster.client.workflows.outputs import CURRENT_STEP
@@ -32,14 +32,32 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 
-class _DurableCalls(_MessageInThread):
+def _forwarded(name: str) -> Any:
+    """Return a method of the worker's own message, which blocks if that is for a plain function."""
+
+    @wraps(getattr(LeasedMessage, name))
+    def method(self: _DurableCalls, /, *args: Any, **options: Any) -> Any:
+        return getattr(self._message, name)(*args, **options)
+
+    return method
+
+
+class _DurableCalls(LeasedMessage[Any]):
     """The implementation that `TaskJob` and `BlockingTaskJob` give their types."""
 
-    __slots__ = ("_workflow",)
+    __slots__ = ("_message", "_workflow")
+
+    if not TYPE_CHECKING:
+        ack = _forwarded("ack")
+        nack = _forwarded("nack")
+        postpone = _forwarded("postpone")
+        park = _forwarded("park")
+        extend = _forwarded("extend")
+        progress = _forwarded("progress")
 
     def __init__(self, message: LeasedMessage[Any], workflow: Workflow) -> None:
-        LeasedMessage.__init__(self, message, message.lock, message.subscription)
-        self._loop = workflow.loop
+        super().__init__(message, message.lock, message.subscription)
+        self._message = message
         self._workflow = workflow
 
     @property

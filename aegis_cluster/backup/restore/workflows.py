@@ -12,7 +12,7 @@ from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.broker.subscriptions.tasks.table import in_pages
 from aegis_cluster.client.tasks.histories import require_workflows
 from aegis_cluster.limits import MIB
-from aegis_cluster.wire.messages.tasks import State, history_key, in_chunks, is_position_key, key_at
+from aegis_cluster.wire.messages.tasks import history_key, in_chunks, is_position_key, key_at
 from aegis_cluster.wire.messages.workflows import ENTRY, Address, RestoreWorkflow
 from aegis_cluster.wire.task_records import Slot
 
@@ -66,7 +66,7 @@ class WorkflowRestore:
         await require_workflows(self._calls.cluster, self._deadline(), "Restored workflows")
         # Children have to be known by their names before their parents adopt them.
         await map_concurrently(lambda saved: self._send(saved.workflow, saved.outcome), workflows)
-        living = [saved for saved in workflows if saved.history and _may_run(saved.workflow)]
+        living = [saved for saved in workflows if saved.history and not saved.workflow.has_ended]
         await map_concurrently(self._send_history, living)
         return len(living)
 
@@ -92,7 +92,3 @@ class WorkflowRestore:
         fields = (at if is_position_key(workflow.key) else workflow.key, at, entries)
         parts = in_chunks(msgspec.msgpack.encode(rows))
         await self._calls.ask(RestoreWorkflow, *fields, deadline=self._deadline(), parts=parts)
-
-
-def _may_run(workflow: Workflow) -> bool:
-    return workflow.ending is None or workflow.ending[0] == State.FAILED

@@ -10,7 +10,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from aegis_cluster.client.tasks.histories import HistoryClient, accepted, has_workflows
-from aegis_cluster.errors import LockLost, MessageTooLarge
+from aegis_cluster.errors import Forbidden, LockLost, MessageTooLarge, TopicNotFound
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.messages.workflows import ENTRY, Address, Entry, EntryKind
 
@@ -43,6 +43,6 @@ async def keep_enqueued(
             accepted(await client.write([Entry(EntryKind.KEEP, "", children=children)]))
     except LockLost:  # its next attempt does this
         return
-    except MessageTooLarge as error:
-        text = "The task %s has enqueued too many IDs to keep them all while it lives. %s"
+    except (Forbidden, MessageTooLarge, TopicNotFound) as error:
+        text = "The task %s cannot keep the IDs that it has enqueued for as long as it lives. %s"
         log.warning(text, task.id, error)

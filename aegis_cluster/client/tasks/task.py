@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.message import now_ms
@@ -37,6 +38,7 @@ from aegis_cluster.errors import (
     TaskNotFound,
     TopicNotFound,
 )
+from aegis_cluster.wire.messages.subscriptions import SUSPENDED
 from aegis_cluster.wire.messages.tasks import (
     FINAL_STATES,
     State,
@@ -132,7 +134,20 @@ class Task:
             with suppress(AegisError):  # it is skipped when it arrives
                 if task := await delayed.find(calls, lookup.submission, until):
                     await delayed.withdraw(calls, task.message, until)
+        deferral = lookup.records.deferral
+        if key is not None and deferral is not None and deferral.reason.startswith(SUSPENDED):
+            await self._until_children_end(calls, lookup, deadline)
         return key is not None
+
+    async def _until_children_end(
+        self, calls: TaskClient, lookup: TaskLookup, deadline: float
+    ) -> None:
+        """Give the cluster a moment to cancel the children of a cancelled workflow."""
+        with suppress(AegisError, TimeoutError):
+            async with asyncio.timeout_at(min(deadline, calls.cluster.now() + SEARCH_S)):
+                steps = await timeline(calls, lookup.workflow_key, deadline)
+                ids = [step.child for step in steps if step.child and step.state == "waiting"]
+                await map_concurrently(lambda child: Task(self._session, child).wait(), ids)
 
     async def retry(self, *, timeout: Timeout = None) -> bool:
         """Run a failed task again, with all its attempts and its options, even after its expiry.

@@ -72,7 +72,7 @@ class Attempt:
         self._news = 0
         """The number of signals and reports that the coordinator has last named."""
         self._writes: set[asyncio.Future[WorkflowReply]] = set()
-        self._unstored: list[Entry] = []
+        self._unstored: list[tuple[Entry, BaseException]] = []
         """The failures after which the workflow has not gone on yet."""
         self._storing: asyncio.Task[None] | None = None
         self._final: list[BaseException] = []
@@ -190,14 +190,16 @@ class Attempt:
             self.history.add_news(reply)
             self.waits.wake()
 
-    def note_failure(self, entry: Entry) -> None:
+    def note_failure(self, entry: Entry, error: BaseException) -> None:
         """Have an entry stored if the workflow goes on."""
-        self._unstored.append(entry)
+        self._unstored.append((entry, error))
 
     async def _store_failures(self) -> None:
         while self._unstored or (self._storing is not None and not self._storing.done()):
             if self._storing is None or self._storing.done():
-                self._storing = self._tasks.start(self.store(self._unstored))
+                entries, errors = zip(*self._unstored, strict=True)
+                self._final += errors
+                self._storing = self._tasks.start(self.store(entries))
                 self._unstored = []
             await asyncio.shield(self._storing)
         self.check()

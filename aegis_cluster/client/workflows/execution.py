@@ -144,9 +144,9 @@ class Execution:
         entry = replace(entry, signal="", timer_ms=None)
         if isinstance(error, Exception):
             value = failures.encode_error(error)
-            self.attempt.note_failure(replace(entry, state=EntryState.FAILED, value=value))
+            self.attempt.note_failure(replace(entry, state=EntryState.FAILED, value=value), error)
         elif isinstance(error, asyncio.CancelledError):
-            self.attempt.note_failure(replace(entry, state=EntryState.ABANDONED, value=b""))
+            self.attempt.note_failure(replace(entry, state=EntryState.ABANDONED, value=b""), error)
 
     @contextmanager
     def _noting_failure(self, entry: Entry) -> Iterator[None]:

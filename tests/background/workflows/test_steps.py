@@ -358,6 +358,21 @@ def test_cancelling_reaches_the_children(aegis, tasks):
         child.result(60)
 
 
+def test_a_renamed_or_recreated_queue_continues_waiting_runs(aegis, ran):
+    def checkout_on(queue):
+        tasks = TaskQueue("orders", queue, engine=aegis.engine)
+        return tasks, checkout_of(tasks, ran, blocks=False)
+
+    old, checkout = checkout_on("old")
+    handle = checkout.enqueue_blocking(7)
+    aegis.advance("5d", old)
+    aegis.advance("5d", checkout_on("new")[0])
+    aegis.engine.persistent_subscription("orders", "new").delete()
+    handle.signal("address", "Oslo")
+    aegis.advance("97h", checkout_on("new")[0])
+    assert (handle.result(0.1), len(ran)) == (["1 to Oslo", "2 to Oslo"], 3)
+
+
 def test_a_child_lives_as_long_as_its_parent(aegis):
     tasks = TaskQueue("orders", engine=aegis.engine, result_ttl="1s")
 

@@ -38,7 +38,7 @@ REVIEWED_AT_ONCE: Final = 300
 WOKEN_AT_ONCE: Final = 1_000
 SHARED_BYTES: Final = 2 * MIB
 """The data that a lookup for several workflows reads."""
-ALONE_BYTES: Final = WORKFLOW_BYTES_MAX + 2 * TASK_VALUE_BYTES_MAX + 2 * MIB
+ALONE_BYTES: Final = WORKFLOW_BYTES_MAX + 2 * TASK_VALUE_BYTES_MAX + 8 * MIB
 """More than one workflow has, with its result, its message and its failed attempts."""
 
 

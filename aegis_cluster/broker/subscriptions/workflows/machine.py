@@ -18,7 +18,14 @@ from msgspec.structs import replace
 from aegis_cluster.broker.subscriptions.tasks.machine import UNFINISHED
 from aegis_cluster.broker.subscriptions.tasks.table import ROW_BYTES
 from aegis_cluster.broker.subscriptions.workflows.table import Timer, Workflow
-from aegis_cluster.errors import CorruptRecord, LockLost, MessageTooLarge, Misuse, Throttled
+from aegis_cluster.errors import (
+    CorruptRecord,
+    LockLost,
+    MessageTooLarge,
+    Misuse,
+    NotReady,
+    Throttled,
+)
 from aegis_cluster.limits import (
     TASK_KEPT_MS_MAX,
     TASK_RESULT_MS_DEFAULT,
@@ -67,10 +74,11 @@ if TYPE_CHECKING:
 
 SIGNALS_SHARE: Final = 0.9
 """Signals may fill so much of a history, so that the workflow can still end."""
+TOO_LARGE: Final = "The history of the task did not fit the reply of its disk."
 _ENCODE: Final = msgspec.msgpack.Encoder().encode
 
 
-class Incomplete(Exception):
+class Incomplete(NotReady):
     """The lookup had no room for the data of a workflow, so nothing was decided about it."""
 
 
@@ -148,7 +156,7 @@ class WorkflowMachine:
                 " so it could repeat finished steps. Restore a backup, or cancel the task."
             )
         if any(record.entry is None for record in records):
-            raise Incomplete
+            raise Incomplete(TOO_LARGE)
         return records
 
     def _entries(self, key: str) -> list[Entry]:
@@ -341,7 +349,8 @@ class WorkflowMachine:
         child = self._get(key) or Workflow(key, position_in(key))
         if parent not in child.parents:
             child.parents += (parent,)
-            child.ending = None  # so that this parent hears of it too
+            if child.ending is not None:  # so that this parent hears of it too
+                child.ending = (child.ending[0], -1)
         self._put(child)
         self.unclear.append(key)
         return child
@@ -388,7 +397,7 @@ class WorkflowMachine:
         if outcome is not None and outcome.state is not status.state:
             outcome = None
         if outcome is not None and outcome.data is None:
-            raise Incomplete
+            raise Incomplete(TOO_LARGE)
         entries = self._entries_at_end(workflow, status)
         workflow.parents = tuple(
             [parent for parent in workflow.parents if not self._is_deleted(parent.address.log)]
@@ -396,18 +405,20 @@ class WorkflowMachine:
         if status.state is State.PLACED:
             self._follow(workflow, status.implied or records.placement)
         elif status.state in UNFINISHED:
-            self._go_on(workflow)
+            self._go_on(workflow, entries)
         else:
             self._end(workflow, status, outcome, entries)
         if key not in self.effects.workflows and workflow != self._table.workflows.get(key):
             self._put(workflow)
 
     def _entries_at_end(self, workflow: Workflow, status: TaskSnapshot) -> list[HistoryRecord]:
-        if not workflow.has_history or status.state in (*UNFINISHED, State.PLACED, State.FAILED):
+        """Return the history of a workflow that has ended now, or had before a reset."""
+        is_final = status.state not in (*UNFINISHED, State.PLACED, State.FAILED)
+        if not (workflow.has_history and (is_final or workflow.has_ended)):
             return []
         rows = self._lookup.rows_of(history_key(workflow.key))
         if any(row.data is None for row in rows):
-            raise Incomplete
+            raise Incomplete(TOO_LARGE)
         # Unlike `_records`, this takes what is left of a damaged history.
         records = (HistoryRecord.of(row) for row in sorted(rows, key=lambda row: row.slot))
         return [record for record in records if record.number < workflow.entries]
@@ -427,7 +438,8 @@ class WorkflowMachine:
             placement = Placement(workflow.key, self._now_ms, keep_ms, workflow.task_key)
             self.effects.records.append(placement)
 
-    def _go_on(self, workflow: Workflow) -> None:
+    def _go_on(self, workflow: Workflow, records: Sequence[HistoryRecord]) -> None:
+        self._adopt(workflow, [ENTRY.decode(record.entry or b"") for record in records])
         if workflow.ending is not None:  # a retry by hand, or a reset
             workflow.ending = None
             workflow.timer = workflow.timer if workflow.suspension else None

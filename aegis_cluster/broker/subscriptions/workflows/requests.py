@@ -11,7 +11,7 @@ from aegis_cluster import versions
 from aegis_cluster.broker.subscriptions.commands import key_of
 from aegis_cluster.broker.subscriptions.tasks.machine import keys_for_enqueue
 from aegis_cluster.broker.subscriptions.workflows.keeper import ALONE_BYTES, SHARED_BYTES
-from aegis_cluster.broker.subscriptions.workflows.machine import Incomplete, keys_for
+from aegis_cluster.broker.subscriptions.workflows.machine import TOO_LARGE, Incomplete, keys_for
 from aegis_cluster.errors import (
     AegisError,
     DiskFull,
@@ -136,7 +136,7 @@ class WorkflowRequests:
                     history = tuple(machine.history(task.key))
                     left -= sum([len(entry.data) for entry in history])
                     if history and left < 0:
-                        raise Incomplete
+                        raise Incomplete(TOO_LARGE)
                     replies.append(_reply(machine.open(task, begins=begins), history))
                 except Incomplete:
                     replies.append(WorkflowReply(is_cut=True))

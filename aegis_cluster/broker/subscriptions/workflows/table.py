@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from aegis_cluster.broker.subscriptions.ranges import Ranges
-from aegis_cluster.wire.messages.tasks import Position, is_position_key, key_at
+from aegis_cluster.wire.messages.tasks import Position, State, is_position_key, key_at
 from aegis_cluster.wire.messages.workflows import ANY_SIGNAL, Awaited, Parent
 
 if TYPE_CHECKING:
@@ -76,10 +76,16 @@ class Workflow(msgspec.Struct, array_like=True, gc=False):
         return self.key if self.position is None else key_at(*self.position)
 
     @property
+    def has_ended(self) -> bool:
+        """Whether it is known to have ended, and not by a failure, which can be retried."""
+        return self.ending is not None and self.ending[0] != State.FAILED
+
+    @property
     def needs_message(self) -> bool:
         """Whether retention has to spare its message."""
-        may_run = self.ending is None or self.ending[0] == "failed"
-        return may_run and (self.has_begun or any(parent.joins for parent in self.parents))
+        return not self.has_ended and (
+            self.has_begun or any(parent.joins for parent in self.parents)
+        )
 
 
 _DECODE: Final = msgspec.msgpack.Decoder(Workflow).decode

@@ -1,0 +1,73 @@
+"""Under faults workflows keep their promises, and the simulator would notice otherwise."""
+
+import uuid
+
+import pytest
+
+from aegis_cluster.broker.subscriptions.workflows import requests, suspending
+from aegis_cluster.broker.subscriptions.workflows.agenda import TimerClock
+from aegis_cluster.broker.subscriptions.workflows.machine import WorkflowMachine
+from aegis_cluster.client.workflows.execution import Execution
+from aegis_cluster.testing.report import Verdict
+from chaos.workflows import run_seed
+from tests.planted import find, shared
+
+pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(900)]
+
+run_seed = shared(run_seed)
+
+
+def a_worker_records_steps_without_its_lock(patch):
+    patch.setattr(requests, "_check_lock", lambda *_: None)
+
+
+def each_attempt_has_its_own_idempotency_key(patch):
+    patch.setattr(Execution, "_key", lambda *_: uuid.uuid4().hex)
+
+
+def a_timer_ends_in_half_its_time(patch):
+    right = TimerClock.start
+    patch.setattr(TimerClock, "start", lambda self, for_ms: right(self, for_ms // 2))
+
+
+def a_signal_wakes_no_workflow(patch):
+    patch.setattr(WorkflowMachine, "_wake", lambda *_: None)
+
+
+def a_workflow_is_suspended_despite_unseen_news(patch):
+    patch.setattr(suspending, "_is_current", lambda workflow, _: workflow is not None)
+
+
+def a_cancelled_parent_only_releases_its_children(patch):
+    right = WorkflowMachine._remove_parent
+    patch.setattr(
+        WorkflowMachine, "_remove_parent", lambda *given, cancels: right(*given, cancels=False)
+    )
+
+
+MISTAKES = [
+    (each_attempt_has_its_own_idempotency_key, "steps", "several keys"),
+    (a_worker_records_steps_without_its_lock, "steps", "several results"),
+    (a_timer_ends_in_half_its_time, "waits", "ended early"),
+    (a_signal_wakes_no_workflow, "waits", "wait for ever"),
+    (a_workflow_is_suspended_despite_unseen_news, "waits", "wait for ever"),
+    (a_cancelled_parent_only_releases_its_children, "children", "outlive"),
+]
+
+
+@pytest.mark.mistakes
+@pytest.mark.sampled_mistakes("promise")
+@pytest.mark.parametrize(
+    ("mistake", "promise", "says"), MISTAKES, ids=[row[0].__name__ for row in MISTAKES]
+)
+def test_some_seed_finds_the_planted_mistake(mistake, promise, says):
+    find(mistake, lambda seed: any(says in text for text in run_seed(seed).problems))
+
+
+@pytest.mark.simulation
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(1, 11))
+def test_without_a_mistake_all_promises_are_kept(seed):
+    report = run_seed(seed)
+    assert report.verdict is Verdict.OK, report.problems
+    assert report.counts["succeeded"] > 0
