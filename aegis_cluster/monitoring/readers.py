@@ -166,8 +166,8 @@ class LagMeter:
         progress_state = (
             state.token,
             [
-                (partition_progress.position, partition_progress.ahead, partition_progress.parked)
-                for partition_progress in state.progress
+                (done.position, done.ahead, done.parked, done.backlog_from)
+                for done in state.progress
             ],
         )
         youngest_s = state.running[-1].for_ms / 1000 if state.running else 0.0
@@ -187,6 +187,8 @@ class LagMeter:
                 lag = done.lag(bounds.end, bounds.start) if found.records else done.replayed
                 # A task that was replayed from before the position has no known age.
                 seconds = (found.seconds if found.records else None) if lag else 0.0
+                if done.backlog_from is not None:  # a workflow that sleeps is not late
+                    seconds = (await self._behind(at, done.backlog_from, still_s)).seconds
                 is_overtaken = self._is_deleted(at, done.position + done.ahead)
                 found = found._replace(records=lag, seconds=seconds, is_overtaken=is_overtaken)
             behind.append(found._replace(obstacle=found.obstacle or "limit" * is_limited))

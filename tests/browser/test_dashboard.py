@@ -17,6 +17,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from aegis_cluster import TaskQueue, sync
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.sync import (
     MaterializedView,
@@ -25,6 +26,7 @@ from aegis_cluster.sync import (
 )
 from tests.browser.samples import BIG, HOSTILE, MARKUP, VIEWS, post
 from tests.needs import AXE, needs_browser
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = needs_browser
 
@@ -126,6 +128,32 @@ def test_a_task_is_found_by_its_id_and_cancelled(page, engine):
     see(page, "KeyError")
     press(page, "Details")
     see(page, "in build")  # the traceback
+
+
+def test_a_workflow_shows_its_timeline_and_gets_a_signal(page, engine):
+    tasks = TaskQueue("approvals", engine=engine)
+
+    @tasks.task
+    def approve() -> int:
+        job = tasks.current_blocking_job
+        job.step(MARKUP, str, MARKUP)
+        return job.wait_for("answer", timeout="3d")
+
+    with sync.Background(engine, tasks):
+        run = approve.enqueue_blocking()
+        wait_until(lambda: run.status().waiting_reason, "it waits")
+        page.add_init_script(path=AXE)
+        page.goto("tasks/approvals")
+        press(page, "Details")
+        for text in ("It waits for the signal 'answer'.", MARKUP, "Until"):
+            see(page, text)
+        assert faults_of(page) == []
+        press(page, "Send a signal")
+        page.get_by_label("Value as JSON").fill(str(2**62 + 1))
+        press(page, "Send the signal")
+        see(page, "The signal is stored.", ".toasts")
+        assert run.result(WAIT_MAX_S) == 2**62 + 1
+    engine.delete_topic("approvals")
 
 
 def test_tasks_are_shown_and_filtered_by_function(page, engine):

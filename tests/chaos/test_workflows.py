@@ -4,10 +4,10 @@ import uuid
 
 import pytest
 
-from aegis_cluster.broker.subscriptions.workflows import requests, suspending
 from aegis_cluster.broker.subscriptions.workflows.agenda import TimerClock
 from aegis_cluster.broker.subscriptions.workflows.machine import WorkflowMachine
 from aegis_cluster.client.workflows.execution import Execution
+from aegis_cluster.client.workflows.history import History
 from aegis_cluster.testing.report import Verdict
 from chaos.workflows import run_seed
 from tests.planted import find, shared
@@ -17,8 +17,11 @@ pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(900)]
 run_seed = shared(run_seed)
 
 
-def a_worker_records_steps_without_its_lock(patch):
-    patch.setattr(requests, "_check_lock", lambda *_: None)
+def an_attempt_finds_no_stored_step(patch):
+    right = History.reach
+    patch.setattr(
+        History, "reach", lambda self, call, at: None if call.digest else right(self, call, at)
+    )
 
 
 def each_attempt_has_its_own_idempotency_key(patch):
@@ -34,10 +37,6 @@ def a_signal_wakes_no_workflow(patch):
     patch.setattr(WorkflowMachine, "_wake", lambda *_: None)
 
 
-def a_workflow_is_suspended_despite_unseen_news(patch):
-    patch.setattr(suspending, "_is_current", lambda workflow, _: workflow is not None)
-
-
 def a_cancelled_parent_only_releases_its_children(patch):
     right = WorkflowMachine._remove_parent
     patch.setattr(
@@ -47,10 +46,9 @@ def a_cancelled_parent_only_releases_its_children(patch):
 
 MISTAKES = [
     (each_attempt_has_its_own_idempotency_key, "steps", "several keys"),
-    (a_worker_records_steps_without_its_lock, "steps", "several results"),
+    (an_attempt_finds_no_stored_step, "steps", "several results"),
     (a_timer_ends_in_half_its_time, "waits", "ended early"),
     (a_signal_wakes_no_workflow, "waits", "wait for ever"),
-    (a_workflow_is_suspended_despite_unseen_news, "waits", "wait for ever"),
     (a_cancelled_parent_only_releases_its_children, "children", "outlive"),
 ]
 

@@ -154,10 +154,9 @@ class LogProgress:
         """The lowest offset above everything that was ever delivered or settled."""
         return max(self.position, self.ahead.end, self.spilled.end, max(self.open, default=-1) + 1)
 
-    @property
-    def first_undelivered(self) -> int:
-        """The lowest offset that is neither settled, open nor spilled."""
-        offset = self.position
+    def first_undelivered(self, at_least: int = 0) -> int:
+        """Return the lowest offset that is neither settled, open nor spilled."""
+        offset = max(self.position, at_least)
         while True:
             after = self.spilled.next_missing(self.ahead.next_missing(offset))
             after += after in self.open

@@ -297,8 +297,9 @@ def _progress(
             live.state.of(log), starts.get(partition, 0), partial(live.is_held, log)
         )
         lowest = progress.lowest_needed
+        backlog_from = None if live.tasks is None else live.tasks.workflows.backlog_from(log)
         yield subscription_admin.PartitionProgress(
-            partition, position, ahead, *counts, *losses, lowest
+            partition, position, ahead, *counts, *losses, lowest, backlog_from
         )
 
 

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.concurrency.tasks import Tasks
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.tasks.calls import TaskClient
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.workflows import Entry, Mail, WorkflowReply
 
 TIMEOUT_S: Final = 60.0
@@ -89,7 +89,7 @@ class HistoryClient:
 
     @classmethod
     async def of(
-        cls, session: Session, queue: tuple[str, str, str], task_id: str, lock: MessageLock
+        cls, session: Session, queue: tuple[str, str, str], task_id: str, lock: tuple[LogId, int, int, int]
     ) -> HistoryClient:
         """Connect a delivery. Raises `UnsupportedVersion`.
 

@@ -49,6 +49,7 @@ class PartitionProgress(Message):
     lost_unread, lost_open, lost_parked: messages below the start in the request that were never
         delivered, were to be delivered again, or are parked. Nodes before release 0.3 send none.
     lowest: the lowest offset that is unfinished or parked; since release 0.6.
+    backlog_from: with workflows that have begun, the lowest offset of other unfinished messages.
     """
 
     partition: Number
@@ -61,6 +62,7 @@ class PartitionProgress(Message):
     lost_open: Number = 0
     lost_parked: Number = 0
     lowest: Number | None = None
+    backlog_from: Number | None = None
 
     def lag(self, end: int, start: int = 0) -> int:
         """The number of unsettled messages in [start, end), without parked ones."""

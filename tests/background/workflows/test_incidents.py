@@ -10,11 +10,13 @@ import pytest
 
 from aegis_cluster import Background, SignalTimeout, StreamingEngine, TaskFailed, TaskQueue
 from aegis_cluster.broker.api.table_sizes import table_sizes
+from aegis_cluster.broker.subscriptions.workflows import requests, suspending
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.errors import UnsupportedVersion
 from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.testing import simulated
 from chaos.age.environment import DAY_S, Life
+from tests.planted import assert_found
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
 
@@ -159,10 +161,11 @@ def test_the_store_restarts_while_the_runs_of_a_dead_worker_are_recovered():
 def test_a_paused_worker_overlaps_with_its_successor():
     async def test(site):
         async def flow(job, _):
+            value = await job.wait_for("value", timeout=0)
             await job.step("first", site.note, "first")
             await asyncio.sleep(1)
-            value = await job.wait_for("value", timeout=0)
-            return await job.step("second", site.note, value)
+            await job.step("second", site.note, value)
+            return await job.wait_for("end")
 
         old = site.start(flow)
         task = await site.enqueue()
@@ -171,9 +174,12 @@ def test_a_paused_worker_overlaps_with_its_successor():
         await asyncio.sleep(0.5)
         old.pause()
         site.start(flow)
-        assert await task.result() == "message"
+        await site.until("message")
+        await asyncio.sleep(1)
         old.resume()
         await asyncio.sleep(20)
+        await task.signal("end", "over")
+        assert await task.result() == "over"
         assert site.ran == ["first", "message"]
 
     play(test)
@@ -288,6 +294,53 @@ def test_a_signal_ends_a_race_against_a_long_step():
         assert (await task.result(5), site.ran) == ("stopped", ["long"])
 
     play(test)
+
+
+def test_a_signal_comes_while_its_workflow_is_being_suspended():
+    async def test(site):
+        async def flow(job, _):
+            try:
+                return await job.wait_for("go")
+            finally:
+                if job.is_suspending:
+                    await site.note("leaving", 1)
+
+        site.start(flow)
+        task = await site.enqueue()
+        await site.until("leaving")
+        await task.signal("go", "in time")
+        assert (await task.result(10), site.ran) == ("in time", ["leaving"])
+
+    play(test)
+
+
+def a_worker_needs_no_lock(patch):
+    patch.setattr(requests, "_check_lock", lambda *_: None)
+
+
+def unseen_news_prevent_no_suspension(patch):
+    patch.setattr(suspending, "_is_current", lambda workflow, _: workflow is not None)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "test"),
+    [
+        (a_worker_needs_no_lock, test_a_paused_worker_overlaps_with_its_successor),
+        (
+            unseen_news_prevent_no_suspension,
+            test_a_signal_comes_while_its_workflow_is_being_suspended,
+        ),
+    ],
+)
+def test_a_planted_race_is_found(mistake, test):
+    def fails():
+        try:
+            test()
+        except (AssertionError, TimeoutError) as error:
+            return error
+        return None
+
+    assert_found(mistake, fails)
 
 
 def test_a_cluster_that_is_not_finalized_says_so():

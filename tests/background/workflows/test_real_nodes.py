@@ -15,6 +15,7 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
+from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from tests.cluster_directory import ENVIRONMENT, Directory
 
 pytestmark = [pytest.mark.release, pytest.mark.processes, pytest.mark.timeout(1200)]
@@ -53,7 +54,8 @@ async def check_out(engine, order):
 
 
 async def run_shop(stack, directory):
-    async with StreamingEngine.connect() as engine:
+    nodes = bootstrap_of(directory.nodes())
+    async with StreamingEngine.connect(nodes) as engine:
         deploying = asyncio.create_task(kill_and_deploy(stack, directory))
         results = await asyncio.gather(*(check_out(engine, order) for order in range(ORDERS)))
         with suppress(asyncio.CancelledError):

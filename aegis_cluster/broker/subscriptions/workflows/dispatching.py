@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.broker.subscriptions.turns import RoundRobinQueue
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import DeliveredRun
     from aegis_cluster.wire.messages.tasks import Position
     from aegis_cluster.wire.messages.workflows import Suspend
@@ -38,16 +39,29 @@ class DispatchedWorkflows:
         self._suspended: dict[Position, Suspend] = {}
         self._labels: dict[Position, int | None] = {}
         """The labels of the suspended workflows that hold their keys."""
+        self._delivered: dict[LogId, int] = {}
         if table is None or not table.workflows.suspended:
             return
         for log, progress in state.progress.items():
             # Otherwise workers would read all that has come since the oldest workflow began.
-            scan.skip_reports(log, progress.first_undelivered)
+            scan.skip_reports(log, self._first_undelivered(log))
             spans = progress.spilled if state.rules.ordered else ()
             for offset in (offset for span in spans for offset in range(*span)):
                 if (workflow := table.workflows.at((log, offset))) and workflow.suspension:
                     self._labels[log, offset] = workflow.suspension.label
                     turns.hold(log, offset, workflow.suspension.label)
+
+    def _first_undelivered(self, log: LogId) -> int:
+        self._delivered[log] = self._state.of(log).first_undelivered(self._delivered.get(log, 0))
+        return self._delivered[log]
+
+    def backlog_from(self, log: LogId) -> int | None:
+        """Return where the backlog begins, to which no workflow belongs once it has begun. None
+        if there are no such workflows."""
+        if self._table is None or not (workflows := self._table.workflows).needed.get(log):
+            return None
+        others = (at for at in self._state.of(log).open if not workflows.has_begun(key_at(log, at)))
+        return min([self._first_undelivered(log), *others])
 
     def suspend(self, position: Position) -> None:
         """Note that a workflow in `to_suspend` was unlocked."""

@@ -94,7 +94,7 @@ export function taskList(page, topic) {
       table("Timeline", [
         ["Started", (step) => when(step.started_at), "tight.wide"],
         ["Kind", (step) => title(step.kind), "tight.wide"],
-        ["Name", (step) => (step.child ? link(withQuery(to`/tasks/${step.child.split(":")[0]}`, { q: step.child }), step.name) : step.name), "wrap"],
+        ["Name", (step) => (step.child ? link(withQuery(to`/tasks/${step.child.split(":")[0]}`, { q: step.child }), step.name) : step.name), "key"],
         ["State", (step) => badge(title(step.state), STEP_TONES[step.state] ?? ""), "tight"],
         ["Took", (step) => step.ended_at && took(Math.max(0, new Date(step.ended_at) - new Date(step.started_at)) / 1000), "number.tight.wide"],
         ["Result or error", (step) => (step.until && !step.ended_at ? h("span", "Until ", when(step.until)) : line(step.error ?? step.value)), "rest"],
