@@ -208,6 +208,8 @@ def settings_in_words(settings: TopicSettings) -> dict[str, str]:
     words = {} if settings.kind == TOPIC_KIND else {"kind": settings.kind}
     for name, declared in STORED_OPTIONS.items():
         words[name.replace("_", "-")] = declared.text(getattr(settings, declared.setting))
+    if settings.is_importing:
+        words["import"] = "not cut over"
     if not settings.compacts:
         del words["tombstone-retention"]
     return words

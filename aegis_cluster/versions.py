@@ -674,6 +674,11 @@ HANDOVERS: Final = FormatFeature(
     "the state that moves with its keys at such a boundary",
     7,
 )
+IMPORTS: Final = FormatFeature(
+    "the metadata, and the logs and snapshots of partitions",
+    "topics that are being imported from Kafka; the times of their cutovers",
+    7,
+)
 
 FORMAT_FEATURES: Final = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

@@ -81,7 +81,7 @@ CLIENTS = (
     "engine.embedded", "engine.shared_directory", "engine.calls", "engine.channel",
     "engine", "databases", "background.worker", "event",
     "background", "background.scheduling",
-    "monitoring.explain", "cdc", *STREAM, "monitoring", "removal",
+    "monitoring.explain", "cdc", *STREAM, "monitoring", "removal", "migration",
     "sync", "background.task_queue", "integrations", "http", "testing", "bench", "cli",
     "integrations.django.management",
 )  # fmt: skip

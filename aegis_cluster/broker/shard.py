@@ -69,7 +69,7 @@ from aegis_cluster.broker.reconcile import members
 from aegis_cluster.broker.reconcile.repair import Repairs
 from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
 from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies, SnapshotServer
-from aegis_cluster.broker.records import admin, restoring
+from aegis_cluster.broker.records import admin, importing, restoring
 from aegis_cluster.broker.records.elections import WritesAwaitingLeader
 from aegis_cluster.broker.records.fetch import Fetches
 from aegis_cluster.broker.records.offsets import Offsets
@@ -274,6 +274,7 @@ class Shard:
         Produce(env, clients, self.admission.admit, self.elections, self.later.take)
         admin.register(env)
         restoring.register(env, clients)
+        importing.register(env, clients)
         self.topics = MetadataRequests(
             env, metadata, controller, finalizing, self.fetches, self.backend.waiting
         )

@@ -97,7 +97,7 @@ SECTIONS: Final = {
         ),
         "kafka": (
             "nodes.kafka_commands:kafka",
-            "Run a broker for Kafka clients in this directory.",
+            "Run a broker for Kafka clients, or move in from Kafka.",
         ),
         "topic": (
             "topics.topic_commands:topic",

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from aegis_cluster.basics.quantities import duration_ms, number_from_text
+from aegis_cluster.basics.quantities import duration_ms, number_from_text, parse_size
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
@@ -103,6 +103,14 @@ def duration(_context: click.Context, _option: click.Parameter, value: str) -> i
     """Convert an option's "30s" or "30" to milliseconds."""
     try:
         return duration_ms(number_from_text(value))
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+
+
+def byte_rate(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
+    """Convert an option's "1MB/s" or "1MB" to bytes per second."""
+    try:
+        return None if text is None else parse_size(text.removesuffix("/s"))
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
 

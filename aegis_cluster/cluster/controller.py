@@ -199,6 +199,8 @@ def alter_topic(
         raise InvalidTopic(
             f"Topic {name!r} is of kind {info.settings.kind!r}, which cannot be changed."
         )
+    if settings.is_importing and not info.settings.is_importing:
+        raise InvalidTopic(f"Cannot import into topic {name!r}, which exists already.")
     check_settings(name, settings)
     release = table.release
     _check_configs(settings, release)
@@ -268,6 +270,8 @@ def _check_folders(table: MetadataTable, topic: str, first: int, count: int, rel
 
 
 def _check_configs(settings: TopicSettings, release: int) -> None:
+    if settings.is_importing and not versions.supports_feature(versions.IMPORTS, release):
+        raise versions.not_finalized("Imports from Kafka", release)
     if settings.kafka_configs and not versions.supports_feature(versions.KAFKA_CONFIGS, release):
         raise versions.not_finalized("Kafka's configs", release)
 

@@ -86,6 +86,8 @@ class TopicSettings:
     """The time for which a compacted topic keeps a null value after its append."""
     kafka_configs: Configs = ()
     """Names and values that Kafka clients have set, sorted; see `wire.kafka_configs`."""
+    is_importing: bool = False
+    """Whether only an import from Kafka may write, until its cutover."""
 
     @property
     def holds_events(self) -> bool:
@@ -175,7 +177,9 @@ def node_from_fields(values: Sequence[Any]) -> NodeInfo:
 
 def settings_to_fields(settings: TopicSettings) -> list[Any]:
     values = [getattr(settings, field.name) for field in fields(settings)]
-    return values if settings.kafka_configs else values[:-1]  # as release 0.1 writes them
+    if settings.is_importing:
+        return values
+    return values[:-1] if settings.kafka_configs else values[:-2]  # as release 0.1 writes them
 
 
 def settings_from_fields(values: Sequence[Any]) -> TopicSettings:

@@ -22,6 +22,8 @@ from aegis_cluster.wire.layout import (
 from aegis_cluster.wire.records import NO_TIMESTAMP
 
 RESTORE_PRODUCER_ID: Final = ProducerId(0)
+RESTORE_TOKEN: Final = "backup "
+"""Begins the token with which a restore creates its topic."""
 SEQUENCES: Final = 2**31
 BATCHES_MAX: Final = 256
 """The most batches in one request."""
@@ -44,11 +46,11 @@ def as_restored(batch: bytes) -> bytes:
     )
 
 
-def empty_batches(first: int, end: int) -> Iterator[bytes]:
+def empty_batches(first: int, end: int, *, has_producer: bool = True) -> Iterator[bytes]:
     """Yield batches without records, which take the offsets from `first` to below `end`."""
     for offset in range(first, end, _OFFSETS_MAX):
         head = (offset, BATCH_HEADER_BYTES - BATCH_LENGTH_END, 0, MAGIC, 0, 0)
         delta = min(end - offset, _OFFSETS_MAX) - 1
-        producer = (RESTORE_PRODUCER_ID, 0, offset % SEQUENCES)
+        producer = (RESTORE_PRODUCER_ID, 0, offset % SEQUENCES) if has_producer else (-1, -1, -1)
         header = BatchHeader(*head, delta, NO_TIMESTAMP, NO_TIMESTAMP, *producer, 0)
         yield with_header(b"", header)

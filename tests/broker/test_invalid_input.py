@@ -85,6 +85,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.COPY_SNAPSHOT: [1, 0, 0, False],
     Api.DISK_STATE: [True, 100, True],
     Api.RELAY: [1, 0, Api.LATER_SHIP.value, [1, 2, 1, 1]],
+    Api.IMPORT_BATCHES: [1, 0, None],
     Api.FENCE_PARTITIONS: [0, [1]],
     Api.COMPACTED: [1, "incarnation-1", 5],
     Api.FINALIZE: ["a time with its zone"],

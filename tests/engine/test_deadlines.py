@@ -199,6 +199,8 @@ ARGUMENTS: dict[str, list[str]] = {
     "backup create": ["backups"],
     "backup restore": ["backups", "--topic", "t"],
     "find": ["t"],
+    "kafka import": ["--from", "never-asked:9092"],
+    "kafka cutover": ["--from", "never-asked:9092"],
     "keys issue": ["app"],
     "sql": ["FROM t"],
     "group delete": ["g"],

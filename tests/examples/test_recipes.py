@@ -5,7 +5,6 @@ The other examples are run by tests/pages/test_programs.py.
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import importlib.util
 import json
@@ -15,16 +14,12 @@ import socket
 import sqlite3
 import subprocess
 import sys
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster import Checkpoint, ProducerFenced, StreamingEngine, TopicNotFound, sync
-from aegis_cluster.testing import simulated
-from aegis_cluster.wire.batch import batch_header, decode_batch, encode_batch
-from tests.kafka.requests import create, fetch, fetched, produce
-from tests.kafka.simulated_broker import SimulatedBroker
+from aegis_cluster import Checkpoint, sync
 from tests.pages.blocks import ROOT, run
 from tests.waiting import wait_until
 
@@ -192,63 +187,6 @@ def test_a_browser_gets_every_order_although_the_application_restarts(tmp_path: 
             assert browser.status == 410
 
 
-# ---- from_kafka.py
-
-
-def test_each_message_is_copied_once_although_two_programs_copy(tmp_path: Path) -> None:
-    """librdkafka imitates the Kafka cluster in this process. The second program replaces the first
-    one, which still runs."""
-    confluent_kafka = pytest.importorskip("confluent_kafka")
-    from_kafka = example("from_kafka")
-    kafka = confluent_kafka.Producer({"test.mock.num.brokers": 1, "log_level": 3})
-    (broker,) = kafka.list_topics(timeout=30).brokers.values()
-
-    def produce(numbers: range) -> None:
-        for number in numbers:
-            kafka.produce("orders", json.dumps(number), key=f"k{number % 7}", headers={"of": "ann"})
-        assert kafka.flush(60) == 0
-
-    async def main() -> None:
-        async def copying() -> None:
-            async with from_kafka.AIOKafkaConsumer(
-                "orders",
-                bootstrap_servers=f"{broker.host}:{broker.port}",
-                auto_offset_reset="earliest",
-                isolation_level="read_committed",
-            ) as source:
-                await from_kafka.copy(source, "orders", engine)
-
-        async def copied(count: int) -> list[Any]:
-            while not tasks[-1].done():
-                with suppress(TopicNotFound):  # the program creates it
-                    if len(found := await engine.history("orders", 10_000)) >= count:
-                        return found
-                await asyncio.sleep(0.05)
-            raise AssertionError(await tasks[-1])
-
-        async with asyncio.timeout(120), StreamingEngine.open(tmp_path) as engine:
-            produce(range(1500))
-            tasks = [asyncio.create_task(copying())]
-            await copied(1)
-            tasks.append(asyncio.create_task(copying()))
-            await copied(1500)
-            produce(range(1500, 3000))
-            found = await copied(3000)
-            with pytest.raises(ProducerFenced):
-                await tasks[0]
-            tasks[1].cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-            found = await engine.history("orders", 10_000)
-
-        assert sorted(int(message.payload) for message in found) == list(range(3000))
-        for key in {message.key for message in found}:
-            of_key = [int(message.payload) for message in found if message.key == key]
-            assert of_key == sorted(of_key)
-        assert found[0].headers == {"of": "ann"}
-
-    asyncio.run(main())
-
-
 # ---- test_with_engine.py
 
 
@@ -256,35 +194,3 @@ def test_the_tests_with_an_engine_pass(tmp_path: Path) -> None:
     tests = str(ROOT / "examples" / "test_with_engine.py")
     options = ["-q", "-c", os.devnull, "--rootdir", str(tmp_path), "-p", "no:cacheprovider"]
     assert "2 passed" in run([sys.executable, "-m", "pytest", *options, tests], tmp_path)
-
-
-def test_a_copy_has_the_configs_and_the_bytes_of_its_source(capsys) -> None:
-    from_kafka = example("from_kafka")
-    configs = {"cleanup.policy": "compact", "retention.ms": "-1", "max.message.bytes": "3000000"}
-    rows = [
-        (5, b"\xff", b'{"a": 0.1234567890123456789012}', [("h", b"1"), ("h", None), ("h", b"3")]),
-        (7, b"deleted", None, []),
-        (9, b"text", b"ours", [("aegis", b"s")]),
-    ]
-
-    async def copy_for_a_while() -> None:
-        options = await from_kafka.options_of(world.kafka, "plans")
-        consumer = from_kafka.AIOKafkaConsumer("plans", bootstrap_servers=world.kafka)
-        async with consumer, StreamingEngine.connect(world.bootstrap) as engine:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(5):
-                    await from_kafka.copy(consumer, "copy", engine, **options)
-
-    with simulated(nodes=1) as world:
-        broker = SimulatedBroker(world)
-        with broker.wire() as wire:
-            wire.ask(create("plans", 3, configs=configs | {"segment.ms": "5000"}))
-            wire.ask(produce("plans", encode_batch(rows), 2))
-            world.run(copy_for_a_while())
-            (data,) = fetched(wire.ask(fetch("copy", 0, first=2)))
-        settings = broker.engine.describe_topic("copy").settings
-    first = data.records[: batch_header(data.records).size]
-    assert [record[1:] for record in decode_batch(first)] == rows
-    assert (settings.cleanup, settings.retention_ms) == ("compact", None)
-    assert settings.max_message_bytes == 3_000_000
-    assert "segment.ms=5000 is not copied" in capsys.readouterr().err

@@ -22,7 +22,6 @@ STARTS_NODES = re.compile(r"aegis (cluster|kafka) up|test_failover")
 WHOLE_IN_CI = {"README": [pytest.mark.base], "quickstart": [], "cluster": [], "kafka": []}
 RUN_ELSEWHERE = {
     "flights_exactly_once",
-    "from_kafka",
     "into_sql",
     "retries",
     "shop",

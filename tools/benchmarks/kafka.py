@@ -84,11 +84,17 @@ def libraries() -> Path:
 
 
 @contextlib.asynccontextmanager
-async def running(place: Path, *, synced: bool, encrypted: bool = False) -> AsyncIterator[Kafka]:
+async def running(
+    place: Path, *, synced: bool, encrypted: bool = False, password: str | None = None
+) -> AsyncIterator[Kafka]:
     """Run a cluster in a directory. synced: each write is synced before it is acknowledged.
-    encrypted: all links use TLS."""
-    protocol = "SSL" if encrypted else "PLAINTEXT"
+    encrypted: all links use TLS. password: with TLS, that of the user `admin`, and ACLs are on."""
     of_servers, of_clients = _tls(place) if encrypted else ({}, {})
+    if password is not None:
+        of_servers |= _sasl(password)
+        of_clients |= {"security.protocol": "SASL_SSL", "sasl.mechanism": "PLAIN"}
+        of_clients |= {"sasl.username": "admin", "sasl.password": password}
+    protocol = of_clients.get("security.protocol", "PLAINTEXT")
     base = free_base_port(NODES)
     nodes = range(1, NODES + 1)
     controllers = {node: f"127.0.0.1:{base + 10 * node}" for node in nodes}
@@ -154,6 +160,21 @@ def _tls(place: Path) -> tuple[dict[str, str], dict[str, str]]:
         "ssl.cipher.suites": "TLS_AES_128_GCM_SHA256",  # the quickest one
     }
     return of_servers, tls_of_clients(certificate)
+
+
+def _sasl(password: str) -> dict[str, str]:
+    module = "org.apache.kafka.common.security.plain.PlainLoginModule required"
+    login = f'{module} username="admin" password="{password}" user_admin="{password}";'
+    return {
+        "sasl.enabled.mechanisms": "PLAIN",
+        "sasl.mechanism.inter.broker.protocol": "PLAIN",
+        "sasl.mechanism.controller.protocol": "PLAIN",
+        "listener.name.broker.plain.sasl.jaas.config": login,
+        "listener.name.controller.plain.sasl.jaas.config": login,
+        "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        "super.users": "User:admin",
+        "log.cleaner.backoff.ms": "500",
+    }
 
 
 def tls_of_clients(certificate: Path) -> dict[str, str]:

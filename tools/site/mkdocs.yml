@@ -39,6 +39,7 @@ nav:
       - Examples: examples/README.md
   - Guides:
       - docs/guides/kafka.md
+      - docs/guides/from-kafka.md
       - docs/guides/messaging.md
       - docs/guides/serialization.md
       - docs/guides/queues.md
@@ -133,6 +134,7 @@ nav:
           - docs/internals/design/groups.md
           - docs/internals/design/growth.md
           - docs/internals/design/kafka.md
+          - docs/internals/design/import.md
           - docs/internals/design/later.md
           - docs/internals/design/schedules.md
           - docs/internals/design/tasks.md

@@ -31,7 +31,12 @@ from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import CONTROL_BIT, batch_header
 from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.records import DeleteRecords, RestoreBatches
-from aegis_cluster.wire.restored_batches import BATCHES_MAX, as_restored, empty_batches
+from aegis_cluster.wire.restored_batches import (
+    BATCHES_MAX,
+    RESTORE_TOKEN,
+    as_restored,
+    empty_batches,
+)
 from aegis_cluster.wire.rewrite import with_records
 
 if TYPE_CHECKING:
@@ -172,9 +177,11 @@ class TopicRestore:
     ) -> TopicInfo:
         """Create the topic, unless an earlier run of the same restore has."""
         source = self._source
-        settings = settings_to_fields(replace(source.settings, kind=TopicSettings().kind))
+        settings = settings_to_fields(
+            replace(source.settings, kind=TopicSettings().kind, is_importing=False)
+        )
         # An idempotency key, by which a repeated restore recognises its topic.
-        token = f"backup {self._saved.backup.name} {source.identity}"
+        token = f"{RESTORE_TOKEN}{self._saved.backup.name} {source.identity}"
         count = len(source.partitions)
         try:
             index = await cluster.request_creation(

@@ -263,6 +263,7 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     ),
     records.DeleteRecords: RequestPermissions((_topic(DELETE, "log"),), is_audited=True),
     records.RestoreBatches: RequestPermissions((_topic(WRITE, "log"),)),
+    records.ImportBatches: RequestPermissions((_topic(WRITE, "log"), _topic(ALTER, "log"))),
     records.DescribeProducers: RequestPermissions((_topic(READ, "log"),)),
     feeds.ReadFeed: RequestPermissions((_topic(READ, "log"),)),
     feeds.FenceFeed: RequestPermissions((_topic(WRITE, "log"),)),

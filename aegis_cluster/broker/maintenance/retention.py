@@ -9,15 +9,15 @@ Partitions with few writes also have to delete their old records. So a segment o
 the time limit. If even the newest record is too old, the log starts at its end, and the LOG_START
 frame begins the next segment. The cluster's own logs are cut to their snapshots in the same way.
 
+An imported topic follows its source's start. For one period after its cutover, records go by their
+timestamps instead, as far as all imported groups had read them.
+
 Queues with `keep_unfinished` hold back the deletion by age, but not that by size; see `holds`.
 
 A follower whose disk is full lags, so it does not get that frame. It asks its leader for the start.
 
 The rules it protects: the start of a log never moves back under any leader. Only data is deleted
 that is committed and durable here, and covered by the snapshot on disk.
-
-A table (`is_command_log`) is a
-log of commands, which a snapshot replaces.
 """
 
 from __future__ import annotations
@@ -55,6 +55,8 @@ FULL_SNAPSHOT_MS: Final = 5_000
 """On a full disk, coordinators' state is saved so often, since only that frees what was deleted."""
 PINNED_RESERVES: Final = 4
 """With less free space than so many reserves, old segments go although a backup is reading."""
+STEPS: Final = 32
+"""Imported records go in so many steps for each period of retention."""
 REPARTITION_SUFFIX: Final = ".repartition"
 ROLL_BYTES_MIN: Final = 1024 * 1024
 """A write ends no smaller segment for its size, or one request could make thousands of files."""
@@ -163,7 +165,7 @@ class Retention:
         elif topic is not None and not topic.role.forbids_removal:
             settings = topic.settings
             _set_rolls(partition, settings)
-            if partition.is_ready_leader and settings.deletes:
+            if partition.is_ready_leader and settings.deletes and not settings.is_importing:
                 self._decide(partition, settings)
         if len(partition.log.segments) > 1:
             self._delete_segments(partition, partition.log_start_offset)
@@ -218,7 +220,20 @@ class Retention:
                 partition.set_log_start(start)
 
     def _wanted_start(self, partition: Partition, settings: TopicSettings) -> RecordOffset:
-        """Return the offset of the first segment to keep; the end of the log if there is none."""
+        """Return the first offset to keep; the end of the log if there is none."""
+        kept_ms = settings.retention_ms
+        ended = partition.state.import_end
+        if kept_ms is None or not ended.time_ms or ended.time_ms < partition.time.ago(kept_ms):
+            return self._first_kept_segment(partition, settings)
+        # The time of its append says nothing about an imported record, so its timestamp counts.
+        limit_ms = partition.time.ago(kept_ms)
+        by_time = partition.log.offset_of_time(limit_ms - limit_ms % (kept_ms // STEPS or 1))
+        by_size = self._first_kept_segment(partition, replace(settings, retention_ms=None))
+        return RecordOffset(
+            max(by_size, min(ended.read_to, ended.read_to if by_time is None else by_time))
+        )
+
+    def _first_kept_segment(self, partition: Partition, settings: TopicSettings) -> RecordOffset:
         segments = partition.log.segments
         kept_bytes = sum(segment.end for segment in segments)
         for segment, following in itertools.pairwise(segments):

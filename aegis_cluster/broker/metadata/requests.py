@@ -203,6 +203,8 @@ class MetadataRequests:
         down = self._env.unreachable_or_full_nodes()
         self._require_files(name, partitions or 1, replicas)
         self._allow_folders(name, 0, partitions or 1)
+        if settings.is_importing:
+            self._allow(versions.IMPORTS)
         if request.boundaries:
             self._allow(versions.GROWTH)
 

@@ -314,6 +314,10 @@ def _belongs_to_cluster(topic: str) -> InvalidTopic:
 
 
 def _check_kind(settings: TopicSettings) -> None:
+    if settings.is_importing:
+        raise InvalidTopic(
+            "This topic is being imported from Kafka. Write to Kafka until `aegis kafka cutover`."
+        )
     if settings.kind == FEED_KIND:
         raise InvalidTopic("This topic is a change feed; only its connector writes to it.")
     if settings.holds_events:

@@ -14,7 +14,12 @@ from aegis_cluster.errors import InvalidBatch, InvalidTopic
 from aegis_cluster.wire.batch import check_client_batch
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.messages.records import RestoreBatches, RestoredTo
-from aegis_cluster.wire.restored_batches import BATCHES_MAX, RESTORE_PRODUCER_ID, SEQUENCES
+from aegis_cluster.wire.restored_batches import (
+    BATCHES_MAX,
+    RESTORE_PRODUCER_ID,
+    RESTORE_TOKEN,
+    SEQUENCES,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -41,6 +46,9 @@ def restore_batches(
     role = role_by_name(partition.name.topic)
     if not is_plain or role.forbids_removal or not role.is_writable:
         raise InvalidTopic(f"Only a topic of messages can be restored, and not {partition.name}.")
+    topic = env.topic_of(request.log)
+    if topic is None or not topic.token.startswith(RESTORE_TOKEN):
+        raise InvalidTopic(f"Cannot restore into {partition.name}: no restore has created it.")
     release = max(env.metadata.release, env.context.finalized)
     if not versions.supports_feature(versions.RESTORED_TOPICS, release):
         raise versions.not_finalized("Restored topics", release)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.broker.replica.fence import FENCE, GrowthFence
+from aegis_cluster.broker.replica.import_end import IMPORT_END, ImportEnd
 from aegis_cluster.broker.replica.producers import ProducerTable
 from aegis_cluster.broker.replica.settled import SETTLED, CompactionStateMachine
 from aegis_cluster.broker.replica.state_machine import UsesRuns
@@ -52,8 +53,11 @@ class PartitionState:
         self.state_machine = state_machine
         self.settled = CompactionStateMachine(self.producers)
         self.fence = GrowthFence()
+        self.import_end = ImportEnd()
         self.auxiliary_machines: Mapping[str, StateMachine] = (
-            {**noted, SETTLED: self.settled, FENCE: self.fence} if noted else {}
+            {**noted, SETTLED: self.settled, FENCE: self.fence, IMPORT_END: self.import_end}
+            if noted
+            else {}
         )
         self.state_machines = (
             {**self.auxiliary_machines, MAIN_STATE: state_machine}

@@ -1,8 +1,4 @@
-"""`aegis kafka up | down | status`: a broker for Kafka clients, in this directory.
-
-Each broker is a node of a local cluster. `ClusterOptions` holds the requested settings of the
-nodes, and `running_process` identifies a node's running process, if it has one.
-"""
+"""`aegis kafka up | down | status`: a broker for Kafka clients, in this directory."""
 
 from __future__ import annotations
 
@@ -14,6 +10,7 @@ import click
 from aegis_cluster import limits
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, prints_result, timeout_option
+from aegis_cluster.cli.migration import commands as migration
 from aegis_cluster.cli.nodes.cluster_commands import (
     bring_up,
     http_lines,
@@ -40,9 +37,9 @@ if TYPE_CHECKING:
 _ANSWER_S: Final = 1.0
 
 
-@click.group()
+@click.group(commands=migration.COMMANDS)
 def kafka() -> None:
-    """Run a broker for Kafka clients in this directory."""
+    """Run a broker for Kafka clients, or move in from Kafka."""
 
 
 @kafka.command()

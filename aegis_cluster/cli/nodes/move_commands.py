@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.basics.quantities import parse_size
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import (
     Command,
     Output,
+    byte_rate,
     cluster_command,
     require_nodes,
     send_request,
@@ -32,11 +32,8 @@ if TYPE_CHECKING:
     )
 
 
-def _rate(_context: click.Context, _option: click.Parameter, value: str | None) -> int:
-    try:
-        rate = 0 if value is None else parse_size(value.removesuffix("/s"))
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from error
+def _rate(context: click.Context, option: click.Parameter, value: str | None) -> int:
+    rate = byte_rate(context, option, value) or 0
     if value is not None and rate < MOVE_RATE_MIN:
         raise click.BadParameter(f"the least is {MOVE_RATE_MIN} bytes per second")
     return rate

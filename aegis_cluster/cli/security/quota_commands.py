@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.basics.quantities import parse_size
 from aegis_cluster.cli.acl.remarks import on_user
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Output, cluster_command
+from aegis_cluster.cli.connection import Output, byte_rate, cluster_command
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin.quotas import list_quotas, read_usages, set_quotas
@@ -63,11 +62,8 @@ def _name(name: str | None, is_default: bool) -> str | None:
     return name
 
 
-def _rate(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
-    try:
-        rate = None if text is None else parse_size(text.removesuffix("/s"))
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from error
+def _rate(context: click.Context, option: click.Parameter, text: str | None) -> int | None:
+    rate = byte_rate(context, option, text)
     if rate == 0:
         raise click.BadParameter("give more than 0; `aegis quota remove` ends a limit")
     return rate

@@ -424,6 +424,24 @@ class RestoreBatches(Request[RestoredTo]):
     log: Log
 
 
+class ImportedTo(Message):
+    log_start: Number
+    end: Number
+
+
+class ImportBatches(Request[ImportedTo]):
+    """Append those batches in the raw parts that begin at the end of the log.
+
+    log_start: delete the committed records before this offset.
+    read_to: note a cutover, at which no group needs the records before this offset.
+    """
+
+    api = Api.IMPORT_BATCHES
+    log: Log
+    log_start: Number = 0
+    read_to: Number | None = None
+
+
 class KnownProducer(Message):
     """A producer in one partition.
 

@@ -16,9 +16,10 @@ from aegis_cluster.errors import InvalidBatch, InvalidTopic
 from aegis_cluster.ids import SCHEMAS_TOPIC
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.batch import check_client_batch, encode_batch, with_header
+from aegis_cluster.wire.descriptions import settings_to_fields
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT, batch_header
 from aegis_cluster.wire.messages.records import DeleteRecords, RestoreBatches
-from aegis_cluster.wire.restored_batches import empty_batches
+from aegis_cluster.wire.restored_batches import RESTORE_TOKEN, empty_batches
 from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.shop import records
 
@@ -122,13 +123,18 @@ def test_a_leader_that_does_not_take_the_batches_stops_the_restore(monkeypatch):
 
 
 def test_offsets_may_begin_far_beyond_the_sequence_numbers():
-    async def work(engine, info):
+    async def work(engine, orders):
+        cluster, deadline = engine.cluster, engine.deadline(None)
+        settings = settings_to_fields(orders.settings)
+        index = await cluster.request_creation("far", 1, 1, settings, deadline, RESTORE_TOKEN)
+        await cluster.await_metadata(["far"], deadline, index)
         batches = list(empty_batches(0, 2**34))
         for _ in range(2):
-            reply = await topic._ask(engine.cluster, info, 0, 10, RestoreBatches, batches)
+            info = cluster.metadata.topic("far")
+            reply = await topic._ask(cluster, info, 0, 10, RestoreBatches, batches)
             assert reply.end == 2**34
-        await engine.publish("orders", "next")
-        assert [record.offset for record in await records(engine, "orders")] == [2**34]
+        await engine.publish("far", "next")
+        assert [record.offset for record in await records(engine, "far")] == [2**34]
 
     in_cluster(work)
 

@@ -85,6 +85,7 @@ def cases(log):
         case(Api.LIST_OFFSETS, SEE, fields=[[log]]),
         case(Api.DELETE_RECORDS, need("delete", "topic", "t"), fields=[log, 0]),
         case(Api.RESTORE_BATCHES, WRITE, fields=[log], parts=data),
+        case(Api.IMPORT_BATCHES, WRITE, need("alter", "topic", "t"), fields=[log], parts=data),
         case(Api.DESCRIBE_PRODUCERS, READ, fields=[log]),
         case(Api.FEED_READ, READ, fields=[log]),
         case(Api.FEED_FENCE, WRITE, fields=[log, 1, "writer"]),

@@ -64,6 +64,7 @@ TABLE = [
         ("POST /ui/api/topics",)),
     Row("alter a topic", "operator", "ALTER_TOPIC REPORT_FORGET", "CreatePartitions",
         ("PATCH /ui/api/topics/{topic}",)),
+    Row("import records at their offsets", "", "IMPORT_BATCHES"),
     Row("alter settings", "operator", "QUOTA_CHANGE",
         "AlterConfigs IncrementalAlterConfigs AlterClientQuotas",
         ("PUT /config", "DELETE /config", "PUT /mode", "DELETE /mode")),

@@ -1,0 +1,1 @@
+"""The commands that move topics in from Kafka."""

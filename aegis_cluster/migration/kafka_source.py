@@ -1,0 +1,385 @@
+"""Reads a Kafka cluster through confluent-kafka. It joins no group, and commits nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from aegis_cluster.basics.text.extras import install_command
+from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.limits import MIB
+from aegis_cluster.migration.properties import client_settings
+from aegis_cluster.migration.source import (
+    Chunk,
+    OutOfRange,
+    SourceBounds,
+    SourceConfig,
+    SourceGroup,
+    SourceRecord,
+    SourceTopic,
+)
+from aegis_cluster.security.acl.model import Effect, Kind, Operation, Pattern, Rule
+
+try:
+    import confluent_kafka as kafka
+    import confluent_kafka.admin
+except ImportError:
+    raise ConfigError(
+        f"Imports from Kafka need an extra. Run: {install_command('kafka')}"
+    ) from None
+
+if TYPE_CHECKING:
+    from aegis_cluster.wire.messages.quotas import QuotaChange
+
+T = TypeVar("T")
+
+CONNECT_S: Final = (1.0, 2.0, 7.0)
+ASK_S: Final = 15.0
+READ_S: Final = 0.05
+READ_BYTES: Final = 4 * MIB
+READ_RECORDS_MAX: Final = 20_000
+admin: Final[Any] = confluent_kafka.admin  # its annotations are incomplete
+_Code: Final[Any] = kafka.KafkaError
+_KAFKAS_OWN: Final = ("__consumer_offsets", "__transaction_state", "__share_group_state")
+_OUT_OF_RANGE: Final = (_Code._AUTO_OFFSET_RESET, _Code._LOG_TRUNCATION, _Code.OFFSET_OUT_OF_RANGE)  # noqa: SLF001
+_FAILED_LOGINS: Final = (_Code._AUTHENTICATION, _Code._SSL)  # noqa: SLF001
+_REFUSALS: Final = (
+    _Code._BAD_COMPRESSION,  # noqa: SLF001
+    _Code._BAD_MSG,  # noqa: SLF001
+    _Code._UNSUPPORTED_FEATURE,  # noqa: SLF001
+    _Code.CLUSTER_AUTHORIZATION_FAILED,
+    _Code.GROUP_AUTHORIZATION_FAILED,
+    _Code.TOPIC_AUTHORIZATION_FAILED,
+    _Code.SECURITY_DISABLED,
+)
+_END: Final = _Code._PARTITION_EOF  # noqa: SLF001
+_READER: Final = {
+    "group.id": "aegis-import",  # the library demands one
+    "enable.auto.commit": False,
+    "enable.auto.offset.store": False,
+    "enable.partition.eof": True,
+    "auto.offset.reset": "error",
+    "isolation.level": "read_committed",
+    "check.crcs": True,
+    "fetch.wait.max.ms": 100,
+    "fetch.max.bytes": 16 * MIB,
+    "fetch.queue.backoff.ms": 10,
+    "queued.max.messages.kbytes": 32 * 1024,
+}
+
+log = logging.getLogger(__name__)
+
+
+class KafkaSource:
+    """See `Source`.
+
+    properties: those of a client's properties file.
+    """
+
+    def __init__(self, address: str, properties: Mapping[str, str] | None = None) -> None:
+        self.address = address
+        self.properties = dict(properties or {})
+        self._security = client_settings(self.properties)
+        self._cluster_id: str | None = None
+        self._problem: Any = None
+        """The last error of a connection, which explains a timeout."""
+        self._settings: dict[str, Any] = {
+            **self._security,
+            "bootstrap.servers": address,
+            "allow.auto.create.topics": False,
+            "log_level": 0,
+            "error_cb": self._note,
+        }
+
+    @cached_property
+    def _admin(self) -> Any:
+        return _client(admin.AdminClient, self._settings)
+
+    def _note(self, error: Any) -> None:
+        if error.code() != _Code._ALL_BROKERS_DOWN:  # noqa: SLF001
+            self._problem = error
+
+    async def _ask(self, what: str, call: Callable[[], T]) -> T:
+        await self._connect()
+        self._admin.poll(0)
+        self._problem = None
+        try:
+            return await asyncio.to_thread(call)
+        except kafka.KafkaException as failure:
+            self._admin.poll(0)
+            error = failure.args[0]
+            failed = f"Cannot read {what} at {self.address}"
+            if error.code() in _REFUSALS:
+                raise SourceError(f"{failed}: {_text(error)}.") from None
+            raise SourceUnavailable(f"{failed}: {_text(self._problem or error)}.") from None
+
+    async def _connect(self) -> None:
+        """Wait for the first answer. Only before that is a failed login taken as final."""
+        for timeout in CONNECT_S if self._cluster_id is None else ():
+            try:
+                listed = await asyncio.to_thread(self._admin.list_topics, timeout=timeout)
+            except kafka.KafkaException as failure:
+                self._admin.poll(0)
+                error = self._problem or failure.args[0]
+                failed = f"Cannot connect to Kafka at {self.address}: {_text(error)}."
+                if error.code() in _FAILED_LOGINS:
+                    raise SourceError(f"{failed} Correct the file of --config.") from None
+                if timeout == CONNECT_S[-1]:
+                    raise SourceUnavailable(
+                        f"{failed} Check the address; TLS and SASL need --config."
+                    ) from None
+            else:
+                self._cluster_id = str(listed.cluster_id)
+                return
+
+    async def topics(self, names: Collection[str] | None = None) -> dict[str, SourceTopic]:
+        def ask() -> dict[str, SourceTopic]:
+            listed = self._admin.list_topics(timeout=ASK_S).topics if names is None else names
+            wanted = [name for name in listed if name not in _KAFKAS_OWN]
+            if not wanted:
+                return {}
+            asked = self._admin.describe_topics(
+                kafka.TopicCollection(wanted), request_timeout=ASK_S
+            )
+            return {
+                topic.name: SourceTopic(
+                    topic.name,
+                    f"{self._cluster_id} {topic.topic_id}",
+                    len(topic.partitions),
+                    min(len(partition.replicas) for partition in topic.partitions),
+                )
+                for topic in (future.result() for future in asked.values())
+            }
+
+        return await self._ask("the topics", ask)
+
+    async def configs(self, topics: Collection[str]) -> dict[str, dict[str, SourceConfig]]:
+        own = admin.ConfigSource.DYNAMIC_TOPIC_CONFIG.value
+
+        def ask() -> dict[str, dict[str, SourceConfig]]:
+            resources = [admin.ConfigResource(admin.ResourceType.TOPIC, name) for name in topics]
+            asked = self._admin.describe_configs(resources, request_timeout=ASK_S)
+            return {
+                resource.name: {
+                    name: SourceConfig(
+                        entry.value, getattr(entry.source, "value", entry.source) == own
+                    )
+                    for name, entry in future.result().items()
+                    if entry.value is not None
+                }
+                for resource, future in asked.items()
+            }
+
+        return await self._ask("the configs of topics", ask) if topics else {}
+
+    async def bounds(
+        self, partitions: Collection[TopicPartition]
+    ) -> dict[TopicPartition, SourceBounds]:
+        def offsets(spec: Any, isolation: Any) -> dict[TopicPartition, int]:
+            wanted = {kafka.TopicPartition(*partition): spec for partition in partitions}
+            asked = self._admin.list_offsets(
+                wanted, isolation_level=isolation, request_timeout=ASK_S
+            )
+            return {_ours(partition): future.result().offset for partition, future in asked.items()}
+
+        def ask() -> dict[TopicPartition, SourceBounds]:
+            starts = offsets(admin.OffsetSpec.earliest(), kafka.IsolationLevel.READ_UNCOMMITTED)
+            stable = offsets(admin.OffsetSpec.latest(), kafka.IsolationLevel.READ_COMMITTED)
+            ends = offsets(admin.OffsetSpec.latest(), kafka.IsolationLevel.READ_UNCOMMITTED)
+            return {
+                each: SourceBounds(starts[each], stable[each], ends[each]) for each in partitions
+            }
+
+        return await self._ask("the offsets", ask) if partitions else {}
+
+    async def groups(self) -> list[SourceGroup]:
+        def ask() -> list[SourceGroup]:
+            listed = self._admin.list_consumer_groups(request_timeout=ASK_S).result()
+            if listed.errors:  # a broker's groups would be missing
+                raise kafka.KafkaException(getattr(listed.errors[0], "args", listed.errors)[0])
+            names = sorted(group.group_id for group in listed.valid)
+            described = (
+                self._admin.describe_consumer_groups(names, request_timeout=ASK_S) if names else {}
+            )
+            offsets = {
+                name: self._admin.list_consumer_group_offsets(
+                    [kafka.ConsumerGroupTopicPartitions(name)],
+                    require_stable=True,
+                    request_timeout=ASK_S,
+                )[name]
+                for name in names
+            }
+            return [_group_of(described[name].result(), offsets[name].result()) for name in names]
+
+        return await self._ask("the groups", ask)
+
+    async def acls(self) -> tuple[list[Rule], list[str]]:
+        anything = admin.AclBindingFilter(
+            admin.ResourceType.ANY, None, admin.ResourcePatternType.ANY,
+            None, None, admin.AclOperation.ANY, admin.AclPermissionType.ANY,
+        )  # fmt: skip
+        bindings = await self._ask(
+            "the ACLs", lambda: self._admin.describe_acls(anything, request_timeout=ASK_S).result()
+        )
+        rules, remarks = [], []
+        for binding in bindings:
+            try:
+                rules.append(_rule_of(binding))
+            except ValueError:
+                remarks.append(
+                    f"An ACL of {binding.principal} on {binding.name} has no equal here."
+                )
+        return rules, remarks
+
+    async def quotas(self) -> tuple[list[QuotaChange], list[str]]:
+        from aegis_cluster.migration.quotas import read_quotas
+
+        return await read_quotas(self.address, self._security)
+
+    async def users(self) -> list[str]:
+        def ask() -> list[str]:
+            asked: Any = self._admin.describe_user_scram_credentials(request_timeout=ASK_S)
+            return sorted(asked.result())
+
+        return await self._ask("the users", ask)
+
+    def reader(self) -> KafkaReader:
+        return KafkaReader(self.address, self._settings)
+
+
+class KafkaReader:
+    """See `SourceReader`."""
+
+    def __init__(self, address: str, settings: Mapping[str, Any]) -> None:
+        self._address = address
+        self._consumer = _client(kafka.Consumer, {**settings, **_READER})
+        self._assigned: set[TopicPartition] = set()
+        self._count = 16
+        """The number of records to take at once, which follows their size."""
+        self._reading: asyncio.Future[list[Chunk]] | None = None
+
+    async def seek(self, positions: Mapping[TopicPartition, int | None]) -> None:
+        await self.remove(positions.keys())
+        self._assigned |= positions.keys()
+        self._consumer.incremental_assign(
+            [
+                kafka.TopicPartition(*partition, kafka.OFFSET_BEGINNING if at is None else at)
+                for partition, at in positions.items()
+            ]
+        )
+
+    async def remove(self, partitions: Collection[TopicPartition]) -> None:
+        if assigned := self._assigned.intersection(partitions):
+            self._assigned -= assigned
+            self._consumer.incremental_unassign([kafka.TopicPartition(*each) for each in assigned])
+
+    async def read(self) -> list[Chunk]:
+        self._reading = asyncio.ensure_future(asyncio.to_thread(self._read))
+        return await asyncio.shield(self._reading)
+
+    async def close(self) -> None:
+        if self._reading is not None:  # a cancelled read still uses the consumer
+            await asyncio.gather(self._reading, return_exceptions=True)
+        await asyncio.to_thread(self._consumer.close)
+
+    def _read(self) -> list[Chunk]:
+        records: defaultdict[tuple[Any, Any], list[SourceRecord]] = defaultdict(list)
+        ends: dict[tuple[Any, Any], int] = {}
+        stamped = set()
+        size = 1
+        messages: list[Any] = self._consumer.consume(self._count, READ_S)
+        for message in messages:
+            place = message.topic(), message.partition()
+            if (error := message.error()) is not None:
+                if error.code() == _END:
+                    ends[place] = message.offset()
+                else:
+                    self._check(error, TopicPartition(*place))
+                continue
+            kind, time_ms = message.timestamp()
+            if kind == kafka.TIMESTAMP_LOG_APPEND_TIME:
+                stamped.add(place)
+            size += len(message)
+            try:
+                headers = message.headers() or []
+            except (UnicodeDecodeError, SystemError):
+                raise SourceError(
+                    f"Cannot copy offset {message.offset()} of {TopicPartition(*place)}: the name"
+                    " of one of its headers is not UTF-8."
+                ) from None
+            records[place].append(
+                (message.offset(), time_ms, message.key(), message.value(), headers)
+            )
+        if records:
+            fitting = READ_BYTES * len(messages) // size
+            self._count = max(1, min(fitting, 4 * self._count, READ_RECORDS_MAX))
+        for place, some in records.items():
+            ends[place] = max(ends.get(place, 0), some[-1][0] + 1)
+        return [
+            Chunk(TopicPartition(*place), records.get(place, []), end, place in stamped)
+            for place, end in ends.items()
+        ]
+
+    def _check(self, error: Any, partition: TopicPartition) -> None:
+        """Raise unless the library recovers from an error by itself."""
+        if error.code() in _OUT_OF_RANGE:
+            raise OutOfRange(partition)
+        is_refused = error.code() in _REFUSALS and error.code() != _Code.GROUP_AUTHORIZATION_FAILED
+        if is_refused or error.fatal():
+            raise SourceError(f"Cannot read {partition} at {self._address}: {error.str()}")
+        log.debug("Reading %s is retried: %s", partition, error.str())
+
+
+def _client(kind: Any, settings: dict[str, Any]) -> Any:
+    try:
+        return kind(settings)
+    except (kafka.KafkaException, ValueError) as error:
+        reason = _text(error.args[0]) if isinstance(error, kafka.KafkaException) else error
+        raise ConfigError(f"The client properties cannot be used: {reason}.") from None
+
+
+def _text(error: Any) -> str:
+    return str(error.str()).rstrip(".")
+
+
+def _ours(partition: Any) -> TopicPartition:
+    return TopicPartition(partition.topic, partition.partition)
+
+
+def _group_of(description: Any, committed: Any) -> SourceGroup:
+    if failed := next((row for row in committed.topic_partitions if row.error), None):
+        raise kafka.KafkaException(failed.error)
+    return SourceGroup(
+        description.group_id,
+        {
+            _ours(row): (row.offset, row.metadata or "")
+            for row in committed.topic_partitions
+            if row.offset >= 0
+        },
+        [
+            (f"{member.client_id}@{member.host.lstrip('/')}", _topics_of(member))
+            for member in description.members
+        ],
+    )
+
+
+def _topics_of(member: Any) -> set[str]:
+    return {row.topic for row in getattr(member.assignment, "topic_partitions", ())}
+
+
+def _rule_of(binding: Any) -> Rule:
+    kind = binding.restype.name.lower()
+    return Rule(
+        binding.principal,
+        Effect(binding.permission_type.name.lower()),
+        Operation(binding.operation.name.lower()),
+        Kind.CLUSTER if kind == "broker" else Kind(kind),
+        binding.name,
+        Pattern(binding.resource_pattern_type.name.lower()),
+        binding.host,
+    )
