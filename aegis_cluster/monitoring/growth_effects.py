@@ -9,10 +9,9 @@ from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.connection.coordinators import list_groups
 from aegis_cluster.client.read.many_groups import describe_all
 from aegis_cluster.errors import AegisError, SubscriptionNotFound
+from aegis_cluster.stream.admin.readers import affected_processors
 
 if TYPE_CHECKING:
-    from collections.abc import Container
-
     from aegis_cluster.engine import StreamingEngine
 
 ANSWER_S: Final = 5.0
@@ -20,7 +19,8 @@ _UNFENCED: Final = {
     "kafka": (
         "Kafka producers have written here within a day. librdkafka and idempotent producers switch"
         " at their next write, but what they have queued by then may be out of order. Others switch"
-        " after `metadata.max.age.ms`. For a strict order, stop them meanwhile."
+        " after `metadata.max.age.ms`. For a strict order, stop them meanwhile. A processor whose"
+        " state has moved rejects a record that is not in its key's murmur2 partition."
     ),
     "earlier release": (
         "Producers of a release before 0.7 have written here within a day. They switch within 30"
@@ -29,13 +29,8 @@ _UNFENCED: Final = {
 }
 
 
-async def effects_of_growth(
-    engine: StreamingEngine, topic: str, count: int, known_groups: Container[str] = ()
-) -> list[str]:
-    """Return a sentence for each group and queue of a topic, and for writers that need care.
-
-    known_groups: those that the caller reports itself.
-    """
+async def effects_of_growth(engine: StreamingEngine, topic: str, count: int) -> list[str]:
+    """Return a sentence for each reader of a topic, and for writers that need care."""
     metadata = engine.cluster.metadata
     if len(metadata.nodes) > 1 and not versions.supports_feature(versions.GROWTH, metadata.release):
         return [
@@ -44,7 +39,7 @@ async def effects_of_growth(
         ]
     effects = []
     for what, asked in (
-        ("groups", _groups(engine, topic, count, known_groups)),
+        ("groups and processors", _groups(engine, topic, count)),
         ("queues", _queues(engine, topic)),
         ("writers", _writers(engine, topic)),
     ):
@@ -55,13 +50,13 @@ async def effects_of_growth(
     return effects
 
 
-async def _groups(
-    engine: StreamingEngine, topic: str, count: int, known: Container[str]
-) -> list[str]:
+async def _groups(engine: StreamingEngine, topic: str, count: int) -> list[str]:
     before = len(engine.cluster.metadata.topic(topic).partitions)
     listed = await list_groups(engine.cluster, engine.deadline(ANSWER_S))
     of_kafka = {group.name for group in listed if group.hosted}
-    effects = []
+    processors = await affected_processors(engine, topic)
+    known = {processor.application_id for processor in processors}
+    effects = [f"Processor {name} {effect}." for name, effect, _ in processors]
     for group in await describe_all(engine.session, ANSWER_S):
         if topic not in group.topics or group.type == "share" or group.name in known:
             continue

@@ -6,9 +6,11 @@ from functools import partial
 
 import pytest
 
+from aegis_cluster import Background
 from aegis_cluster.client.admin.status import status_json, take_status_snapshot
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.monitoring.growth_effects import effects_of_growth
+from aegis_cluster.stream import Count, StreamProcessor
 from tests.growth.rig import TOPIC, drain, in_cluster, read_all, round_of
 
 pytestmark = pytest.mark.simulation
@@ -44,10 +46,15 @@ def test_the_effects_of_a_growth_name_each_group_and_queue():
         await read_all(engine, group="billing")
         await engine.persistent_subscription(TOPIC, "mails").create()
         await engine.persistent_subscription(TOPIC, "ledger", ordered=True).create()
-        await asyncio.sleep(1)
-        return await effects_of_growth(engine, TOPIC, 3)
+        await engine.create_topic("counted")
+        processor = StreamProcessor(engine, "counter")
+        processor.source(TOPIC).aggregate(Count(), name="counts").sink("counted")
+        async with Background(engine, processor):
+            await asyncio.sleep(1)
+            return await effects_of_growth(engine, TOPIC, 3)
 
     assert in_cluster(work) == [
+        "Processor counter finishes the earlier records, moves the state of counts, and goes on.",
         "Group billing finishes the present messages in all partitions before it reads newer ones.",
         "Queue ledger keeps the order of each key.",
         "Queue mails is not affected.",

@@ -11,7 +11,7 @@ from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.topic import TopicRestore
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.errors import InvalidTopic, SourceError
+from aegis_cluster.errors import AegisError, InvalidTopic, SourceError
 from aegis_cluster.migration.cutover import Cutover
 from aegis_cluster.stream import Count, StreamProcessor
 from chaos.backups.memory_archive import MemoryArchive
@@ -52,6 +52,14 @@ async def test_writers_are_refused_until_the_cutover(move):
         await move.engine.publish("orders", 1)
     with pytest.raises(InvalidTopic, match="until `aegis kafka cutover`"):
         await move.engine.publish("orders", 1, delay="1s")
+    async with move.engine.producer(transactional_id="early") as producer:
+        with pytest.raises(AegisError, match="until `aegis kafka cutover`"):
+            async with producer.transaction() as transaction:
+                await transaction.send("orders", 1)
+    await asyncio.sleep(5)
+    move.write(2)
+    await move.cut_over()
+    assert await move.offsets() == list(range(12))
 
 
 def writes(move):
@@ -206,6 +214,7 @@ async def test_a_backup_and_a_processor_step_over_the_gaps(move):
     restore = TopicRestore(SavedCluster(Backup(archive)), "orders", "again", lambda *_: None)
     await restore.run(engine.cluster, 10)
     assert await move.offsets("again") == await move.offsets()
+    await engine.create_topic("counts")
     processor = StreamProcessor(engine, "counter")
     processor.source("orders").aggregate(Count()).sink("counts")
     async with Background(engine, processor):

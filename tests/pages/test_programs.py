@@ -19,7 +19,13 @@ if TYPE_CHECKING:
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 LANGUAGES = {"python", "console"}
 STARTS_NODES = re.compile(r"aegis (cluster|kafka) up|test_failover")
-WHOLE_IN_CI = {"README": [pytest.mark.base], "quickstart": [], "cluster": [], "kafka": []}
+WHOLE_IN_CI = {
+    "README": [pytest.mark.base],
+    "quickstart": [],
+    "cluster": [],
+    "kafka": [],
+    "from-kafka": [],
+}
 RUN_ELSEWHERE = {
     "flights_exactly_once",
     "into_sql",

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import psutil
 
 from aegis_cluster.errors import TopicNotFound
+from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from tools.benchmarks import gateway, install, kafka, load, servers
 from tools.benchmarks.later import LIMIT_S, Figure
 
@@ -116,7 +117,7 @@ async def _fill(old: kafka.Kafka, topic: str, count: int) -> int:
 def _import(old: kafka.Kafka, new: gateway.Gateways, topic: str) -> list[str]:
     return [
         sys.executable, "-m", "aegis_cluster.cli", "kafka", "import", "--follow", "--topics", topic,
-        "--from", old.at["bootstrap.servers"], "--bootstrap", new.stage.bootstrap,
+        "--from", old.at["bootstrap.servers"], "--bootstrap", bootstrap_of(new.stage.nodes),
     ]  # fmt: skip
 
 

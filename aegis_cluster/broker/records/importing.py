@@ -21,11 +21,19 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.wire.descriptions import TopicSettings
     from aegis_cluster.wire.layout import BatchHeader
 
 
 def register(env: Environment, clients: Clients) -> None:
     env.registry.register(handlers={ImportBatches: partial(import_batches, env, clients)})
+
+
+def check_not_importing(settings: TopicSettings) -> None:
+    if settings.is_importing:
+        raise InvalidTopic(
+            "This topic is being imported from Kafka. Write to Kafka until `aegis kafka cutover`."
+        )
 
 
 def import_batches(

@@ -21,6 +21,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics.topic_roles import NAMED
 from aegis_cluster.broker.network.exchange import ResultCollector
 from aegis_cluster.broker.records.fencing import check_partition_count
+from aegis_cluster.broker.records.importing import check_not_importing
 from aegis_cluster.broker.records.repeats import confirm_repeat
 from aegis_cluster.broker.records.write_order import KEPT_MS, OrderedWrite, WriteOrder
 from aegis_cluster.errors import (
@@ -314,10 +315,7 @@ def _belongs_to_cluster(topic: str) -> InvalidTopic:
 
 
 def _check_kind(settings: TopicSettings) -> None:
-    if settings.is_importing:
-        raise InvalidTopic(
-            "This topic is being imported from Kafka. Write to Kafka until `aegis kafka cutover`."
-        )
+    check_not_importing(settings)
     if settings.kind == FEED_KIND:
         raise InvalidTopic("This topic is a change feed; only its connector writes to it.")
     if settings.holds_events:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.topic_roles import role_by_name
 from aegis_cluster.broker.command_log import Coordinators
+from aegis_cluster.broker.records.importing import check_not_importing
 from aegis_cluster.broker.transactions import markers, recovered
 from aegis_cluster.broker.transactions.commands import Participant
 from aegis_cluster.broker.transactions.coordinator import TransactionCoordinator
@@ -123,6 +124,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         info = self._env.metadata.topics.get(topic)
         if info is None or number >= len(info.partitions):
             raise TopicNotFound(f"There is no partition {topic}/{number}.", topic=topic)
+        check_not_importing(info.settings)  # the marker would take an offset
         return Participant(topic, number, info.partitions[number].log_id)
 
     # ---- queries
