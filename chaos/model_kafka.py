@@ -64,7 +64,7 @@ class ModelLog:
 
 
 class ModelKafka:
-    """See `Source`.
+    """See `ImportSource`.
 
     failures: the share of requests that fail.
     """

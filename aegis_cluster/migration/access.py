@@ -14,11 +14,15 @@ from aegis_cluster.security.acl.model import Mode, check_rule
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.migration.options import ImportOptions
-    from aegis_cluster.migration.source import Source
+    from aegis_cluster.migration.source import ImportSource
 
 
 async def copy_access(
-    cluster: ClusterClient, source: Source, options: ImportOptions, *, is_dry_run: bool = False
+    cluster: ClusterClient,
+    source: ImportSource,
+    options: ImportOptions,
+    *,
+    is_dry_run: bool = False,
 ) -> list[str]:
     """Return a sentence for each thing that stays behind."""
     remarks = []
@@ -34,12 +38,15 @@ async def copy_access(
             whose = f", such as those of {join_names(users)}"
     remarks.append(
         f"Never copied: passwords{whose} (`aegis user add` sets them), delegation tokens, the"
-        " configs of brokers and groups, and the progress of share groups. Producers get new ids."
+        " configs of brokers and groups, and the progress of groups with the protocols `share`"
+        " and `streams`. Producers get new ids."
     )
     return remarks
 
 
-async def _copy_acls(cluster: ClusterClient, source: Source, *, is_dry_run: bool) -> list[str]:
+async def _copy_acls(
+    cluster: ClusterClient, source: ImportSource, *, is_dry_run: bool
+) -> list[str]:
     rules, remarks = await source.acls()
     usable = []
     for rule in rules:
@@ -56,7 +63,9 @@ async def _copy_acls(cluster: ClusterClient, source: Source, *, is_dry_run: bool
     return remarks
 
 
-async def _copy_quotas(cluster: ClusterClient, source: Source, *, is_dry_run: bool) -> list[str]:
+async def _copy_quotas(
+    cluster: ClusterClient, source: ImportSource, *, is_dry_run: bool
+) -> list[str]:
     changes, remarks = await source.quotas()
     ours = {q.entity: q for q in await quotas.list_quotas(cluster, cluster.deadline_in(REQUEST_S))}
     for change in changes:

@@ -10,7 +10,7 @@ from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.migration.source import Source, SourceBounds, SourceGroup
+    from aegis_cluster.migration.source import ImportSource, SourceBounds, SourceGroup
 
 
 class Observation(NamedTuple):
@@ -20,7 +20,7 @@ class Observation(NamedTuple):
     groups: Sequence[SourceGroup]
 
 
-async def observe(source: Source, partitions: Collection[TopicPartition]) -> Observation:
+async def observe(source: ImportSource, partitions: Collection[TopicPartition]) -> Observation:
     groups = await source.groups()
     return Observation(await source.bounds(partitions), groups)
 

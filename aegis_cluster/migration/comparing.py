@@ -21,7 +21,7 @@ from aegis_cluster.migration.target import copied_records
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.migration.source import Source, SourceRecord
+    from aegis_cluster.migration.source import ImportSource, SourceRecord
 
 _NO_VALUE: Final = -1
 _UNKNOWN: Final = -2
@@ -113,7 +113,7 @@ def _digest(record: SourceRecord) -> bytes:
 
 async def compare(
     cluster: ClusterClient,
-    source: Source,
+    source: ImportSource,
     ranges: Mapping[TopicPartition, range],
     *,
     is_final: bool,
@@ -132,7 +132,7 @@ async def compare(
 
 async def _compare_once(
     cluster: ClusterClient,
-    source: Source,
+    source: ImportSource,
     ranges: Mapping[TopicPartition, range],
     watched: Mapping[TopicPartition, set[bytes]],
     is_final: bool,

@@ -7,7 +7,7 @@ import logging
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import map_concurrently
+from aegis_cluster.basics.concurrency.tasks import background_tasks, map_concurrently
 from aegis_cluster.errors import InvalidTopic, SourceError, SourceUnavailable
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.migration import planning, target
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.migration.options import ImportOptions
     from aegis_cluster.migration.planning import TopicPlan
-    from aegis_cluster.migration.source import Source, SourceReader
+    from aegis_cluster.migration.source import ImportSource, SourceReader
     from aegis_cluster.wire.descriptions import TopicInfo
 
 RECHECKED_OFFSETS: Final = 100
@@ -43,8 +43,8 @@ class CopiedPartition:
 
 
 @dataclass(slots=True)
-class Progress:
-    """What the runs of one import have done.
+class ImportProgress:
+    """The results of all runs of one import.
 
     topics: those that it copies.
     remarks: sentences about what is not copied, in their order.
@@ -61,7 +61,7 @@ class Progress:
 
 
 async def plan_topics(
-    cluster: ClusterClient, source: Source, options: ImportOptions
+    cluster: ClusterClient, source: ImportSource, options: ImportOptions
 ) -> list[TopicPlan]:
     """Compare the selected topics of the source with those here. It changes nothing."""
     local = await target.local_topics(cluster)  # first, since another import may add to them
@@ -82,9 +82,9 @@ class Copier:
     def __init__(
         self,
         cluster: ClusterClient,
-        source: Source,
+        source: ImportSource,
         options: ImportOptions,
-        progress: Progress,
+        progress: ImportProgress,
     ) -> None:
         self.partitions: dict[TopicPartition, CopiedPartition] = {}
         self.plans: list[TopicPlan] = []
@@ -102,7 +102,7 @@ class Copier:
 
     # ---- topics and partitions
 
-    async def survey(self) -> None:
+    async def refresh(self) -> None:
         """Create what the source has got, and check what it has lost. Raises `SourceError`."""
         local = await target.local_topics(self._cluster)
         self.plans = await plan_topics(self._cluster, self._source, self._options)
@@ -200,16 +200,13 @@ class Copier:
         """Store what was read last, and read more meanwhile."""
         chunks = [chunk for chunk in self._read_ahead if chunk.partition in self.partitions]
         self._read_ahead = []
-        reading = asyncio.ensure_future(self._read())
         try:
-            await map_concurrently(self._store, chunks)
-            await asyncio.sleep(max(0.0, self._free_at - self._cluster.now()))
-            self._read_ahead = await reading
+            async with background_tasks(self._read()) as (reading,):
+                await map_concurrently(self._store, chunks)
+                await asyncio.sleep(max(0.0, self._free_at - self._cluster.now()))
+                self._read_ahead = await reading
         except OutOfRange as error:
             raise await self._explained(error.partition) from None
-        finally:
-            reading.cancel()
-            await asyncio.gather(reading, return_exceptions=True)
 
     async def _read(self) -> list[Chunk]:
         """A reader does not notice that a topic was created again, so its id is asked for."""
@@ -247,7 +244,7 @@ class Copier:
 
     async def _explained(self, partition: TopicPartition) -> SourceError | SourceUnavailable:
         """Return the error for a partition whose next offset the source does not have."""
-        await self.survey()  # it may have been created again
+        await self.refresh()  # it may have been created again
         copied = self.partitions.get(partition)
         if copied is None or not copied.end or copied.source.start > copied.end:
             return SourceUnavailable(f"The start of {partition} has moved.")  # the next run decides

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.migration.copying import CopiedPartition
     from aegis_cluster.migration.options import ImportOptions
     from aegis_cluster.migration.planning import TopicPlan
-    from aegis_cluster.migration.source import Source
+    from aegis_cluster.migration.source import ImportSource
 
     Offsets = Mapping[TopicPartition, tuple[int, str]]
 
@@ -65,7 +65,7 @@ class Cutover:
     def __init__(
         self,
         engine: StreamingEngine,
-        source: Source,
+        source: ImportSource,
         options: ImportOptions,
         *,
         quiet_s: float = QUIET_S,
@@ -85,7 +85,7 @@ class Cutover:
         self._result = CutoverResult()
 
     async def run(self) -> CutoverResult:
-        """Raises `SourceError`, which names each thing that blocks it."""
+        """Open the topics. Raises `SourceError`, which names each thing that blocks it."""
         plans = await plan_topics(self._cluster, self._source, self._options)
         _refuse([obstacle for plan in plans for obstacle in plan.obstacles])
         if not plans:

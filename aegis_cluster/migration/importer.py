@@ -17,7 +17,7 @@ from aegis_cluster.client.service import Service
 from aegis_cluster.errors import AegisError, OutcomeUnknown, RequestTimeout, SourceError
 from aegis_cluster.migration.access import copy_access
 from aegis_cluster.migration.blockers import blockers_of, observe
-from aegis_cluster.migration.copying import Copier, Progress
+from aegis_cluster.migration.copying import Copier, ImportProgress
 from aegis_cluster.migration.options import ImportOptions
 from aegis_cluster.migration.schemas import check_schemas, copy_schemas, read_registry
 from aegis_cluster.migration.status import StatusStore, TopicStatus
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.migration.copying import CopiedPartition
-    from aegis_cluster.migration.source import Source
+    from aegis_cluster.migration.source import ImportSource
 
-SURVEY_S: Final = 5.0
+REFRESH_S: Final = 5.0
 SCHEMAS_S: Final = 30.0
 GIVE_UP_S: Final = 300.0
 """An import that does not follow fails if a side has been unavailable for this time."""
@@ -49,7 +49,7 @@ class KafkaImport(Service):
 
     def __init__(
         self,
-        source: Source,
+        source: ImportSource,
         options: ImportOptions | None = None,
         *,
         follow: bool = True,
@@ -57,7 +57,7 @@ class KafkaImport(Service):
     ) -> None:
         super().__init__(f"Import from {source.address}")
         self.partitions: dict[TopicPartition, CopiedPartition] = {}
-        self.progress = Progress()
+        self.progress = ImportProgress()
         self._source = source
         self._options = options or ImportOptions()
         self._follows = follow
@@ -90,7 +90,7 @@ class KafkaImport(Service):
         theirs = await read_registry(session, self._source, self._options.schema_registry)
         if theirs is not None:
             await check_schemas(session, theirs)
-        await copier.survey()
+        await copier.refresh()
         self.partitions = copier.partitions
         if not copier.plans and not self._follows:
             raise SourceError(f"{self._source.address} has no such topic, or hides it.")
@@ -131,24 +131,24 @@ class KafkaImport(Service):
 
     async def _run(self, copier: Copier, pauses: RetryDelays) -> None:
         now = self._engine.cluster.now
-        await copier.survey()
+        await copier.refresh()
         self.partitions = copier.partitions
         goals = {partition: copied.source.stable for partition, copied in self.partitions.items()}
-        surveyed_at = -SURVEY_S
+        refreshed_at = -REFRESH_S
         async with background_tasks(self._watch()) as (watching,):
             while self._follows or not self._has_reached(goals):
                 if watching.done():
                     watching.result()
-                if now() - surveyed_at >= SURVEY_S:
-                    if surveyed_at >= 0:
-                        await copier.survey()
+                if now() - refreshed_at >= REFRESH_S:
+                    if refreshed_at >= 0:
+                        await copier.refresh()
                         pauses.reset()
                     await self._report(is_running=True)
-                    surveyed_at = self._worked_at = now()
+                    refreshed_at = self._worked_at = now()
                     self._problem = ""
                 await copier.copy_some()
                 self._show_progress()
-        await copier.survey()  # the source may have lost or recreated what was read meanwhile
+        await copier.refresh()  # the source may have lost or recreated what was read meanwhile
         await self._report(is_running=False)
 
     def _has_reached(self, goals: dict[TopicPartition, int]) -> bool:
@@ -174,7 +174,7 @@ class KafkaImport(Service):
             if now() - schemas_at >= SCHEMAS_S:
                 await self._copy_schemas()
                 schemas_at = now()
-            await asyncio.sleep(SURVEY_S)
+            await asyncio.sleep(REFRESH_S)
 
     async def _copy_schemas(self) -> None:
         session = self._engine.session
@@ -202,7 +202,7 @@ class KafkaImport(Service):
 
     async def _note_stop(self) -> None:
         with suppress(AegisError, TimeoutError):
-            async with asyncio.timeout(SURVEY_S):
+            async with asyncio.timeout(REFRESH_S):
                 if not self._has_failed:
                     await self._report(is_running=False)
 

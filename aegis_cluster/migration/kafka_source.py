@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
 from aegis_cluster.migration.properties import client_settings
@@ -44,20 +45,18 @@ READ_S: Final = 0.05
 READ_BYTES: Final = 4 * MIB
 READ_RECORDS_MAX: Final = 20_000
 admin: Final[Any] = confluent_kafka.admin  # its annotations are incomplete
-_Code: Final[Any] = kafka.KafkaError
 _KAFKAS_OWN: Final = ("__consumer_offsets", "__transaction_state", "__share_group_state")
-_OUT_OF_RANGE: Final = (_Code._AUTO_OFFSET_RESET, _Code._LOG_TRUNCATION, _Code.OFFSET_OUT_OF_RANGE)  # noqa: SLF001
-_FAILED_LOGINS: Final = (_Code._AUTHENTICATION, _Code._SSL)  # noqa: SLF001
+_OUT_OF_RANGE: Final = ("_AUTO_OFFSET_RESET", "_LOG_TRUNCATION", "OFFSET_OUT_OF_RANGE")
+_FAILED_LOGINS: Final = ("_AUTHENTICATION", "_SSL")
 _REFUSALS: Final = (
-    _Code._BAD_COMPRESSION,  # noqa: SLF001
-    _Code._BAD_MSG,  # noqa: SLF001
-    _Code._UNSUPPORTED_FEATURE,  # noqa: SLF001
-    _Code.CLUSTER_AUTHORIZATION_FAILED,
-    _Code.GROUP_AUTHORIZATION_FAILED,
-    _Code.TOPIC_AUTHORIZATION_FAILED,
-    _Code.SECURITY_DISABLED,
+    "_BAD_COMPRESSION",
+    "_BAD_MSG",
+    "_UNSUPPORTED_FEATURE",
+    "CLUSTER_AUTHORIZATION_FAILED",
+    "GROUP_AUTHORIZATION_FAILED",
+    "TOPIC_AUTHORIZATION_FAILED",
+    "SECURITY_DISABLED",
 )
-_END: Final = _Code._PARTITION_EOF  # noqa: SLF001
 _READER: Final = {
     "group.id": "aegis-import",  # the library demands one
     "enable.auto.commit": False,
@@ -76,7 +75,7 @@ log = logging.getLogger(__name__)
 
 
 class KafkaSource:
-    """See `Source`.
+    """See `ImportSource`.
 
     properties: those of a client's properties file.
     """
@@ -101,7 +100,7 @@ class KafkaSource:
         return _client(admin.AdminClient, self._settings)
 
     def _note(self, error: Any) -> None:
-        if error.code() != _Code._ALL_BROKERS_DOWN:  # noqa: SLF001
+        if error.name() != "_ALL_BROKERS_DOWN":
             self._problem = error
 
     async def _ask(self, what: str, call: Callable[[], T]) -> T:
@@ -114,7 +113,7 @@ class KafkaSource:
             self._admin.poll(0)
             error = failure.args[0]
             failed = f"Cannot read {what} at {self.address}"
-            if error.code() in _REFUSALS:
+            if error.name() in _REFUSALS:
                 raise SourceError(f"{failed}: {_text(error)}.") from None
             raise SourceUnavailable(f"{failed}: {_text(self._problem or error)}.") from None
 
@@ -127,7 +126,7 @@ class KafkaSource:
                 self._admin.poll(0)
                 error = self._problem or failure.args[0]
                 failed = f"Cannot connect to Kafka at {self.address}: {_text(error)}."
-                if error.code() in _FAILED_LOGINS:
+                if error.name() in _FAILED_LOGINS:
                     raise SourceError(f"{failed} Correct the file of --config.") from None
                 if timeout == CONNECT_S[-1]:
                     raise SourceUnavailable(
@@ -261,7 +260,6 @@ class KafkaReader:
         self._assigned: set[TopicPartition] = set()
         self._count = 16
         """The number of records to take at once, which follows their size."""
-        self._reading: asyncio.Future[list[Chunk]] | None = None
 
     async def seek(self, positions: Mapping[TopicPartition, int | None]) -> None:
         await self.remove(positions.keys())
@@ -279,13 +277,10 @@ class KafkaReader:
             self._consumer.incremental_unassign([kafka.TopicPartition(*each) for each in assigned])
 
     async def read(self) -> list[Chunk]:
-        self._reading = asyncio.ensure_future(asyncio.to_thread(self._read))
-        return await asyncio.shield(self._reading)
+        return await in_thread_to_end(self._read)
 
     async def close(self) -> None:
-        if self._reading is not None:  # a cancelled read still uses the consumer
-            await asyncio.gather(self._reading, return_exceptions=True)
-        await asyncio.to_thread(self._consumer.close)
+        await in_thread_to_end(self._consumer.close)
 
     def _read(self) -> list[Chunk]:
         records: defaultdict[tuple[Any, Any], list[SourceRecord]] = defaultdict(list)
@@ -296,7 +291,7 @@ class KafkaReader:
         for message in messages:
             place = message.topic(), message.partition()
             if (error := message.error()) is not None:
-                if error.code() == _END:
+                if error.name() == "_PARTITION_EOF":
                     ends[place] = message.offset()
                 else:
                     self._check(error, TopicPartition(*place))
@@ -327,9 +322,9 @@ class KafkaReader:
 
     def _check(self, error: Any, partition: TopicPartition) -> None:
         """Raise unless the library recovers from an error by itself."""
-        if error.code() in _OUT_OF_RANGE:
+        if error.name() in _OUT_OF_RANGE:
             raise OutOfRange(partition)
-        is_refused = error.code() in _REFUSALS and error.code() != _Code.GROUP_AUTHORIZATION_FAILED
+        is_refused = error.name() in _REFUSALS and error.name() != "GROUP_AUTHORIZATION_FAILED"
         if is_refused or error.fatal():
             raise SourceError(f"Cannot read {partition} at {self._address}: {error.str()}")
         log.debug("Reading %s is retried: %s", partition, error.str())

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ImportOptions:
-    """What to import, and how.
+    """The selection of topics, and how they are copied.
 
     topics: names or patterns such as `orders.*`; none: all topics.
     skip_configs: configs of topics to leave out, because this cluster cannot honor them.

@@ -18,7 +18,7 @@ from aegis_cluster.migration.target import local_topics
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.migration.options import ImportOptions
-    from aegis_cluster.migration.source import Source
+    from aegis_cluster.migration.source import ImportSource
     from aegis_cluster.wire.descriptions import TopicInfo
 
 SILENT_MS: Final = 30_000
@@ -29,8 +29,8 @@ OBSERVE_S: Final = 1.0
 async def import_status(
     engine: StreamingEngine,
     options: ImportOptions,
-    open_source: Callable[[str], Source],
-    given: Source | None = None,
+    open_source: Callable[[str], ImportSource],
+    given: ImportSource | None = None,
 ) -> list[dict[str, Any]]:
     """Describe the topics that are importing, or were cut over within a month.
 
@@ -71,7 +71,9 @@ def _state_of(status: TopicStatus) -> str:
     return "importing" if is_running else "stopped"
 
 
-async def _update(statuses: dict[str, TopicStatus], source: Source, infos: list[TopicInfo]) -> None:
+async def _update(
+    statuses: dict[str, TopicStatus], source: ImportSource, infos: list[TopicInfo]
+) -> None:
     try:
         topics = await source.topics()
         found = [topics[info.name] for info in infos if info.name in topics]

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.migration.options import ImportOptions
     from aegis_cluster.migration.planning import TopicPlan
-    from aegis_cluster.migration.source import Source, SourceBounds
+    from aegis_cluster.migration.source import ImportSource, SourceBounds
 
     Bounds = Mapping[TopicPartition, SourceBounds]
 
@@ -60,7 +60,7 @@ class Preview:
     remarks: list[str] = field(default_factory=list)
 
 
-async def preview(engine: StreamingEngine, source: Source, options: ImportOptions) -> Preview:
+async def preview(engine: StreamingEngine, source: ImportSource, options: ImportOptions) -> Preview:
     result = Preview()
     plans = await plan_topics(engine.cluster, source, options)
     theirs = await read_registry(engine.session, source, options.schema_registry)
@@ -100,7 +100,7 @@ async def _free_bytes(engine: StreamingEngine) -> int | None:
 
 
 async def _samples(
-    engine: StreamingEngine, source: Source, plans: list[TopicPlan], bounds: Bounds
+    engine: StreamingEngine, source: ImportSource, plans: list[TopicPlan], bounds: Bounds
 ) -> list[SourceRange]:
     """Return the newest records of each topic's longest partition."""
     ranges = {}

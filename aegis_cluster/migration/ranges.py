@@ -11,7 +11,7 @@ from aegis_cluster.errors import SourceUnavailable
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.migration.source import Source, SourceRecord
+    from aegis_cluster.migration.source import ImportSource, SourceRecord
 
 SILENCE_S: Final = 60.0
 
@@ -25,7 +25,7 @@ class SourceRange(NamedTuple):
 
 
 async def read_ranges(
-    cluster: ClusterClient, source: Source, ranges: Mapping[TopicPartition, range]
+    cluster: ClusterClient, source: ImportSource, ranges: Mapping[TopicPartition, range]
 ) -> AsyncGenerator[list[SourceRange]]:
     """Yield the ranges in parts, with at most one of a partition at a time. Raises `OutOfRange`."""
     left = {partition: offsets for partition, offsets in ranges.items() if offsets}
@@ -57,7 +57,7 @@ async def read_ranges(
 
 
 async def records_in(
-    cluster: ClusterClient, source: Source, ranges: Mapping[TopicPartition, range]
+    cluster: ClusterClient, source: ImportSource, ranges: Mapping[TopicPartition, range]
 ) -> dict[TopicPartition, list[SourceRecord]]:
     """Return the records of small ranges. Raises `OutOfRange`."""
     records: dict[TopicPartition, list[SourceRecord]] = {partition: [] for partition in ranges}

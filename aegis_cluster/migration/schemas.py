@@ -25,13 +25,13 @@ from aegis_cluster.schemas.store import SchemaStore
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
-    from aegis_cluster.migration.source import Source
+    from aegis_cluster.migration.source import ImportSource
 
 RECORDS_AT_ONCE: Final = 500
 HTTP_S: Final = 30.0
 
 
-async def read_registry(session: Session, source: Source, url: str | None) -> Registry | None:
+async def read_registry(session: Session, source: ImportSource, url: str | None) -> Registry | None:
     """Read a registry through its URL, or else from its topic. None: there is neither."""
     if url is not None:
         stored = await asyncio.to_thread(list, _HttpRegistry(url, source.properties).read())

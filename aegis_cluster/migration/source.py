@@ -1,4 +1,4 @@
-"""What an import reads of its source. `kafka_source` implements it with confluent-kafka."""
+"""The interface of an import to its source. `kafka_source` implements it with confluent-kafka."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class SourceReader(Protocol):
     async def close(self) -> None: ...
 
 
-class Source(Protocol):
+class ImportSource(Protocol):
     """A Kafka cluster, which is only read. Its calls raise `SourceError`, `SourceUnavailable`."""
 
     address: str

@@ -24,7 +24,7 @@ CONFIG: Final = TopicConfig(cleanup="compact,delete", retention="30d", max_messa
 
 
 class TopicStatus(msgspec.Struct):
-    """What an import or a cutover has last seen of a topic.
+    """A topic, as an import or a cutover has last seen it.
 
     starts, ends: of the source's partitions.
     groups: the offsets that a cutover has begun to copy, by group and partition.

@@ -256,7 +256,12 @@ def a_door_decides_before_it_is_the_owner(patch):
 
 
 def a_door_answers_from_what_it_has_read_before(patch):
-    edit(patch, store.TopicFollower.catch_up, "if not (new :=", "if 2 >= len(new :=")
+    edit(
+        patch,
+        store.TopicFollower.catch_up,
+        "not any(new.values())",
+        "sum(map(len, new.values())) <= 2",
+    )
 
 
 def the_highest_id_is_forgotten_with_its_schema(patch):

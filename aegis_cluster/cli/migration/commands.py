@@ -21,7 +21,7 @@ from aegis_cluster.wire.compression import CODEC_OF_NAME
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.migration.source import Source
+    from aegis_cluster.migration.source import ImportSource
     from aegis_cluster.removal.plan import Removal
 
 
@@ -109,7 +109,7 @@ def _source_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return collecting
 
 
-def _source(address: str, config: Path | None = None) -> Source:
+def _source(address: str, config: Path | None = None) -> ImportSource:
     from aegis_cluster.migration.kafka_source import KafkaSource
     from aegis_cluster.migration.properties import read_properties
 
@@ -124,7 +124,7 @@ def _source(address: str, config: Path | None = None) -> Source:
 @long_running
 def import_command(
     *,
-    open_source: Callable[[], Source],
+    open_source: Callable[[], ImportSource],
     options: ImportOptions,
     follow: bool,
     dry_run: bool,
@@ -138,7 +138,8 @@ def import_command(
     \b
     Examples:
       aegis kafka import --from old:9092 --dry-run
-      aegis kafka import --from old:9093 --config client.properties --topics 'orders.*' --follow
+      aegis kafka import --from old:9093 --config client.properties --follow
+      aegis kafka import --from old:9092 --topics 'orders.*'
     """
     from aegis_cluster.cli.migration.programs import ImportProgram, PreviewProgram
 
@@ -195,7 +196,7 @@ async def status(
 async def cutover(
     engine: StreamingEngine,
     *,
-    open_source: Callable[[], Source],
+    open_source: Callable[[], ImportSource],
     options: ImportOptions,
     quiet_ms: int,
     compare_last: int | None,

@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.cli.runner.program import Host
     from aegis_cluster.migration.options import ImportOptions
-    from aegis_cluster.migration.source import Source
+    from aegis_cluster.migration.source import ImportSource
 
 
 class _SourceProgram(Program):
     def __init__(
-        self, open_source: Callable[[], Source], options: ImportOptions, *, as_json: bool
+        self, open_source: Callable[[], ImportSource], options: ImportOptions, *, as_json: bool
     ) -> None:
         super().__init__("the import")
         self._open_source = open_source
@@ -54,7 +54,7 @@ class ImportProgram(_SourceProgram):
 
     def __init__(
         self,
-        open_source: Callable[[], Source],
+        open_source: Callable[[], ImportSource],
         options: ImportOptions,
         *,
         follow: bool,

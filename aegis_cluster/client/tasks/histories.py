@@ -89,7 +89,11 @@ class HistoryClient:
 
     @classmethod
     async def of(
-        cls, session: Session, queue: tuple[str, str, str], task_id: str, lock: tuple[LogId, int, int, int]
+        cls,
+        session: Session,
+        queue: tuple[str, str, str],
+        task_id: str,
+        lock: tuple[LogId, int, int, int],
     ) -> HistoryClient:
         """Connect a delivery. Raises `UnsupportedVersion`.
 
