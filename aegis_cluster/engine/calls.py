@@ -386,7 +386,8 @@ class EngineCalls:
         and those that may or may not be stored.
         """
         deadline = self.deadline(timeout)
-        sending = self._own_producer()._publish_many(topic, messages, keys, deadline)  # noqa: SLF001
+        publish = self._own_producer()._publish_many  # noqa: SLF001
+        sending = publish(topic, messages, keys, deadline, is_fixed=timeout is not None)
         if tracing.tracer is None:
             return await sending
         with tracing.tracer.sending(topic):

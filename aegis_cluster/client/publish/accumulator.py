@@ -65,8 +65,10 @@ class Accumulator:
 
     # ---- records one by one
 
-    async def send(self, topic: Any, row: Row, deadline: float) -> Pending:
+    async def send(self, topic: Any, row: Row, deadline: float, is_fixed: bool = True) -> Pending:
         """Add one record. Waits only while the buffer is full, and once to find the topic.
+
+        is_fixed: see `OpenBatch.admit`.
 
         Raises `TopicNotFound`, `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
         """
@@ -74,13 +76,13 @@ class Accumulator:
         if info is None or not self.sender.is_ready:
             info = await self.sender.find_topic(topic, deadline)
         try:
-            while (batch := self._add_row(info, None, row, deadline)) is None:
-                deadline = await self.wait_for_space(deadline)
+            while (batch := self._add_row(info, None, row, deadline, is_fixed)) is None:
+                deadline = await self.wait_for_space(deadline, is_fixed)
         except (KeyRequired, MessageTooLarge):
             await self._cluster.refresh([info.name], deadline)  # it may have been altered
             if self._cluster.metadata.topic(info.name).settings == info.settings:
                 raise
-            return await self.send(topic, row, deadline)
+            return await self.send(topic, row, deadline, is_fixed)
         pending = Pending(info.name, batch.outcome, batch.count - 1)
         if self._has_full_batch:
             await self.let_full_batches_leave()
@@ -111,7 +113,12 @@ class Accumulator:
             await self.wait_for_space(deadline)
 
     def _add_row(
-        self, info: TopicInfo, partition: int | None, row: Row, deadline: float
+        self,
+        info: TopicInfo,
+        partition: int | None,
+        row: Row,
+        deadline: float,
+        is_fixed: bool = True,
     ) -> OpenBatch | None:
         """Add a record, and return the batch that it ends; None if the buffer is full."""
         check_message(info, row_bytes(row), has_key=row[1] is not None)
@@ -121,7 +128,7 @@ class Accumulator:
             info = self.layout_of(info)
             hashed_by = len(info.partitions)
             partition = partition_for(row[1], hashed_by)
-        added = self.put(info, partition, [row], 0, deadline, False, hashed_by)
+        added = self.put(info, partition, [row], 0, deadline, False, hashed_by, is_fixed)
         return None if added is None else added[0]
 
     # ---- posted records
@@ -176,13 +183,14 @@ class Accumulator:
         deadline: float,
         is_posted: bool,
         hashed_by: int,
+        is_fixed: bool = False,
     ) -> tuple[OpenBatch, int] | None:
         """Add as many checked rows as fit to one batch, from index `start` on.
 
         partition: None: that of records without a key.
         rows: those from a queue may have a fifth item.
         is_posted: whether they have had their space in the buffer before.
-        hashed_by: see `OpenBatch.admit`.
+        hashed_by, is_fixed: see `OpenBatch.admit`.
 
         Returns the batch whose last records they are now, and their number; None if the buffer is
         full.
@@ -200,7 +208,7 @@ class Accumulator:
             number = self.partition_of(info, None) if partition is None else partition
             target = self._target(info, number)
             batch = target.open or self._open_batch(target)
-            count = batch.admit(rows, start, capacity, deadline, hashed_by)
+            count = batch.admit(rows, start, capacity, deadline, hashed_by, is_fixed)
             if not count or batch.is_full:
                 self._close_full(target)
             if count:
@@ -287,18 +295,20 @@ class Accumulator:
             self._has_full_batch = False
             await asyncio.sleep(0)
 
-    async def wait_for_space(self, deadline: float) -> float:
+    async def wait_for_space(self, deadline: float, is_fixed: bool = True) -> float:
         """Wait until records have left the buffer. Returns the deadline, moved by the delays of
-        quotas meanwhile. Raises `RequestTimeout`."""
+        quotas meanwhile and, unless it is fixed, by stored batches. Raises `RequestTimeout`."""
         self.sender.wake()
         delays = self._cluster.delays
         space = self.buffer.space_freed()
         undelayed = deadline - delays.total_s
+        grace_s = deadline - self._cluster.now()
         try:
             while (wait_s := undelayed + delays.total_s - self._cluster.now()) > 0:
                 await asyncio.wait([space], timeout=None if wait_s == math.inf else wait_s)
                 if space.done():
-                    return undelayed + delays.total_s
+                    deadline = undelayed + delays.total_s
+                    return deadline if is_fixed else max(deadline, self.sender.stored_at + grace_s)
         finally:
             space.cancel()
         errors = [target.queue.problem for target in self.sender.busy.values()]
@@ -343,7 +353,7 @@ class Accumulator:
 
         until: the latest time to wait, in the event loop's time. After a permanent failure of the
             cluster, do not wait.
-        outwaits_quota: the delays of quotas move that time.
+        outwaits_quota: the delays of quotas, and stored batches, move that time.
         """
         self.close_batches()
         if self.posts.batched is not None and self._cluster.failure is None:
@@ -354,7 +364,7 @@ class Accumulator:
         if self._cluster.failure is None and outwaits_quota:
             with contextlib.suppress(RequestTimeout):
                 while self.buffer.used:
-                    until = await self.wait_for_space(until)
+                    until = await self.wait_for_space(until, is_fixed=False)
         elif self._cluster.failure is None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(until):

@@ -77,6 +77,7 @@ class OpenBatch:
         self.count = 0
         self.last_key: bytes | None = None
         self.hashed_by = NO_KEYS
+        self._is_fixed = False
         self._buffer = buffer
         self._options = options
         self._partition = partition
@@ -86,13 +87,20 @@ class OpenBatch:
         buffer.under_way.add(self.outcome)
 
     def admit(
-        self, rows: list[Any], start: int, capacity: int, deadline: float, hashed_by: int
+        self,
+        rows: list[Any],
+        start: int,
+        capacity: int,
+        deadline: float,
+        hashed_by: int,
+        is_fixed: bool = False,
     ) -> int:
         """Add the rows from index `start` on while they fit, as any row does into an empty batch.
         Returns their number.
 
         capacity: the bytes that they may take in the buffer.
         hashed_by: a number of partitions, `NO_KEYS` or `EXPLICIT`.
+        is_fixed: whether the deadline also holds while earlier batches are being stored.
         """
         if NO_KEYS != hashed_by != self.hashed_by != NO_KEYS:
             return 0
@@ -104,6 +112,7 @@ class OpenBatch:
         count: int = end - start
         if count:
             self.deadline = min(self.deadline, deadline)
+            self._is_fixed |= is_fixed
             self.count += count
             self.hashed_by = self.hashed_by or hashed_by
             self.last_key = rows[end - 1][1]
@@ -116,7 +125,9 @@ class OpenBatch:
         return self._builder.size_bytes >= self._options.batch_bytes
 
     def close(self) -> PendingBatch:
-        batch = PendingBatch(self._builder, self.deadline, self._done, self.count)
+        batch = PendingBatch(self._builder, self.deadline, self._done, self.count, self.since)
+        if not self._is_fixed:
+            batch.grace_s = max(0.0, self.deadline - self.since)
         if self.hashed_by > 0:
             batch.hashed_by = self.hashed_by
             batch.moved = self.move

@@ -124,7 +124,11 @@ class PublishManyCall:
         info: TopicInfo,
         deadline: float,
         partition: int | None = None,
+        *,
+        is_fixed: bool = True,
     ) -> None:
+        self._is_fixed = is_fixed
+        self._grace_s = deadline - accumulator.sender.loop.time()
         self._partition = partition
         self.outcomes = Outcomes()
         self._accumulator = accumulator
@@ -136,7 +140,10 @@ class PublishManyCall:
 
     @property
     def _deadline(self) -> float:
-        return self._undelayed + self._delays.total_s
+        deadline = self._undelayed + self._delays.total_s
+        if self._is_fixed:
+            return deadline
+        return max(deadline, self._accumulator.sender.stored_at + self._grace_s)
 
     async def add(self, messages: Iterable[Any], keys: Iterable[Any] | None) -> None:
         """Add all inputs to batches, which are sent meanwhile."""
@@ -254,7 +261,7 @@ class PublishManyCall:
                 return
             try:
                 added = accumulator.put(
-                    info, partition, rows, done, self._deadline, False, hashed_by
+                    info, partition, rows, done, self._deadline, False, hashed_by, self._is_fixed
                 )
                 if added is None:
                     await accumulator.wait_for_space(self._deadline)

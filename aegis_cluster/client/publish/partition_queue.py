@@ -60,6 +60,10 @@ class PendingBatch:
     deadline: float
     done: Callable[[Outcome | AegisError], None]
     count: int = 0
+    since: float = 0.0
+    """When it got its first record."""
+    grace_s: float = 0.0
+    """The time that it has left whenever earlier batches were stored; 0: its deadline is fixed."""
     data: WireBuffer = b""
     epoch: int = -1
     """The epoch of the queue when the batch got its sequence; -1: it has none yet."""
@@ -75,6 +79,11 @@ class PendingBatch:
     """Whether the leader has refused it for good, because the topic has more partitions now."""
     moved: Callable[[], Callable[[Any, int], None]] | None = None
     """Called instead of `done` if its records go to other batches; see `OpenBatch.move`."""
+
+    def note_progress(self, stored_at: float) -> None:
+        """Move the deadline, because a batch ahead of this one was stored at this time."""
+        if self.grace_s:
+            self.deadline = max(self.deadline, stored_at + self.grace_s)
 
 
 @dataclass(slots=True)

@@ -152,7 +152,7 @@ class LoopPostMixin(PostMixin):
                 if (await asyncio.wait(waiting, timeout=left))[1]:
                     break
         while accumulator.buffered_bytes > accumulator.buffer.limit // 2:
-            deadline = await accumulator.wait_for_space(deadline)
+            deadline = await accumulator.wait_for_space(deadline, is_fixed=timeout is not None)
 
     def _queue_for(self, topic: str, size: int, *, has_key: bool, pause: float = 0.0) -> PostQueue:
         """Return the queue for a posted message.
@@ -207,7 +207,7 @@ class LoopPostMixin(PostMixin):
             try:
                 return self._queue_for(topic, size, has_key=has_key, pause=SHARE_S)
             except BufferFull:
-                deadline = await self._accumulator_now().wait_for_space(deadline)
+                deadline = await self._accumulator_now().wait_for_space(deadline, is_fixed=False)
 
     def _before_message(self) -> None:
         """Start work that should run before the next message is packed."""

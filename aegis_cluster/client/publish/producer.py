@@ -241,7 +241,8 @@ class Producer(LoopPostMixin, LegacyMethods):
         """Send one message, with the arguments of `engine.publish`. Waits only while the buffer is
         full, and once to find the topic.
 
-        timeout: seconds in which the message must be stored.
+        timeout: seconds in which the message must be stored. By default it has `request_timeout`,
+            which begins anew while earlier messages are being stored.
 
         Raises `TopicNotFound`, `MessageTooLarge`, `UnsupportedPayload`, and `RequestTimeout` if the
         buffer stays full.
@@ -266,7 +267,7 @@ class Producer(LoopPostMixin, LegacyMethods):
         deadline = self._session.cluster.deadline_in(wait_s)  # refuses another event loop
         accumulator = self._accumulator or self._accumulator_now()
         row = to_row(message, now_ms(), key, headers, timestamp)
-        pending = await accumulator.send(topic, row, deadline)
+        pending = await accumulator.send(topic, row, deadline, timeout is not None)
         if timeout is None:
             self._note_direct_send(topic)
         return pending
@@ -373,13 +374,18 @@ class Producer(LoopPostMixin, LegacyMethods):
         return await (await self.send(topic, message, timeout=max(0.0, left)))
 
     async def _publish_many(
-        self, topic: str, messages: Iterable[Any], keys: Iterable[Any] | None, deadline: float
+        self,
+        topic: str,
+        messages: Iterable[Any],
+        keys: Iterable[Any] | None,
+        deadline: float,
+        is_fixed: bool = True,
     ) -> list[BatchReceipt]:
         """Send all messages and wait for their receipts. Raises `PartlyPublished`."""
         accumulator = self._accumulator_now()
         info = await accumulator.sender.find_topic(topic, deadline)
         record_output_topic(topic)
-        publication = PublishManyCall(accumulator, info, deadline)
+        publication = PublishManyCall(accumulator, info, deadline, is_fixed=is_fixed)
         await publication.add(messages, keys)
         return await publication.outcomes.receipts()
 

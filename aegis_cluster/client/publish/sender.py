@@ -8,12 +8,15 @@ sequences and retries; this module does the I/O.
 
 The rule it protects: by its deadline every record is stored, refused or unknown. Deadlines stand
 still while the program blocks the event loop, in which nothing can be sent and no answer read.
+The oldest batches go first, and a default deadline begins anew whenever the shard stores earlier
+ones. So a slow link delays records, and only a lack of progress fails them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
 import logging
 import math
 from collections import defaultdict
@@ -136,6 +139,10 @@ class Sender:
         """Whether new records are refused. Buffered ones are still sent, until `stop`."""
         self.stalled_s = 0.0
         """The total time by which deadlines were moved."""
+        self.stored_at = -math.inf
+        """When a batch was last stored."""
+        self._progress: dict[str, float] = {}
+        """The same by address, until the waiting batches have been told."""
         self._delayed_s = cluster.delays.total_s
         self.producer_id: int | None = None if txn is None else txn.producer_id
         self.first_epoch = 0 if txn is None else txn.epoch
@@ -363,6 +370,7 @@ class Sender:
             return self._start_link(link, targets, now)
         pause = EXPIRY_STEP_S
         under_way = self._in_flight[address.endpoint]
+        stored_at = self._progress.pop(address.endpoint, None)
         has_batches = False
         for target in targets:
             opened = target.open
@@ -375,6 +383,9 @@ class Sender:
                     pause = min(pause, due_in)
             if target.queue.waiting:
                 has_batches = True
+                if stored_at is not None and target.queue.problem is None:
+                    for batch in target.queue.waiting:
+                        batch.note_progress(stored_at)
                 if target.queue.retry_at > now:
                     pause = min(pause, target.queue.retry_at - now)
         while has_batches and len(under_way) < REQUESTS_IN_FLIGHT:
@@ -385,31 +396,36 @@ class Sender:
         return max(pause, 0.0005)
 
     def _take(self, targets: list[PartitionBuffer], now: float) -> list[Taken]:
-        """Take batches for one request, one from each partition after the other."""
+        """Take batches for one request, the oldest first."""
         taken: list[Taken] = []
         size = 0
-        turns = list(targets)
-        for target in turns:
+        oldest = [
+            (target.queue.waiting[0].since, number)
+            for number, target in enumerate(targets)
+            if target.queue.waiting
+        ]
+        heapq.heapify(oldest)
+        while oldest and size < REQUEST_BYTES and len(taken) < REQUEST_PARTS_MAX:
+            _, number = heapq.heappop(oldest)
+            target = targets[number]
             queue = target.queue
-            if queue.waiting and queue.can_send(now):
-                if (batch := queue.take()) is not None:
-                    taken.append((target, batch))
-                    size += len(batch.data)
-                    if size >= REQUEST_BYTES or len(taken) >= REQUEST_PARTS_MAX:
-                        break
-                turns.append(target)
+            if not queue.can_send(now):
+                continue
+            if (batch := queue.take()) is not None:
+                taken.append((target, batch))
+                size += len(batch.data)
+            if queue.waiting:
+                heapq.heappush(oldest, (queue.waiting[0].since, number))
         return taken
 
     def _send(self, link: Link, address: ShardAddress, batches: list[Taken], now: float) -> None:
         named = []
         parts = []
         deadline = -math.inf
-        size = 0
         for target, batch in batches:
             named.append(Batch(target.log_id, target.info.name, target.partition, batch.hashed_by))
             parts.append(batch.data)
             deadline = max(deadline, batch.deadline)
-            size += len(batch.data)
         request = Produce(named)
         if self._txn is not None:
             request.acks = Acks.QUORUM
@@ -423,9 +439,7 @@ class Sender:
         except AegisError as error:
             self._failed(batches, error, unanswered=False)
             return
-        until = deadline
-        if self.producer_id is not None:  # without one, a slow leader would store the batches twice
-            until = min(deadline, now + ATTEMPT_S + size / SLOWEST_BYTES_PER_S)
+        until = self._attempt_end(batches, now)
         self._in_flight[address.endpoint][self._requests] = _Attempt(until, link, number, batches)
         self._give_up_at = min(self._give_up_at, until)
         for target, batch in batches:
@@ -434,6 +448,14 @@ class Sender:
                 target.moved_at = self.loop.time()
             if batch.sent is not None:
                 batch.sent()
+
+    def _attempt_end(self, batches: list[Taken], now: float) -> float:
+        """The time at which to give up a request that the shard begins to receive now."""
+        deadline = max(batch.deadline for _, batch in batches)
+        if self.producer_id is None:  # a slow leader would store the batches twice
+            return deadline
+        size = sum(len(batch.data) for _, batch in batches)
+        return min(deadline, now + ATTEMPT_S + size / SLOWEST_BYTES_PER_S)
 
     # ---- answers
 
@@ -450,8 +472,8 @@ class Sender:
         try:
             if isinstance(outcome, AegisError):
                 self._failed(batches, outcome, unanswered=isinstance(outcome, OutcomeUnknown))
-            else:
-                self._settle(batches, outcome)
+            elif self._settle(batches, outcome):
+                self._note_progress(endpoint, number)
         except Exception as error:  # noqa: BLE001 - the callers get it
             self._crashed(error)
         for target in self.busy.values():
@@ -459,7 +481,20 @@ class Sender:
                 self.wake()
                 return
 
-    def _settle(self, batches: list[Taken], reply: Reply) -> None:
+    def _note_progress(self, endpoint: str, number: int) -> None:
+        """Give more time to what has waited behind a request whose batches were stored."""
+        now = self.stored_at = self._progress[endpoint] = self.loop.time()
+        requests = self._in_flight[endpoint]
+        for later, attempt in list(requests.items()):
+            if later > number:
+                for target, batch in attempt.batches:
+                    if target.queue.problem is None:
+                        batch.note_progress(now)
+                requests[later] = attempt._replace(until=self._attempt_end(attempt.batches, now))
+
+    def _settle(self, batches: list[Taken], reply: Reply) -> bool:
+        """Give each batch its result. Returns whether any was stored."""
+        has_stored = False
         results = reply.fields[0] if reply.fields and isinstance(reply.fields[0], list) else []
         for slot, (target, batch) in enumerate(batches):
             try:
@@ -473,6 +508,8 @@ class Sender:
                 if self.options.acks is Acks.QUORUM and produced.is_repeat is not True:
                     _check_offset(target, batch, produced.offset)
                 target.queue.acknowledged(batch, (produced.offset, produced.time_ms))
+                has_stored = True
+        return has_stored
 
     def _refused(self, target: PartitionBuffer, batch: PendingBatch, error: AegisError) -> None:
         if not is_transient(error):

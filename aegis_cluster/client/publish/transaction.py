@@ -209,7 +209,7 @@ class Transaction(LoopPostMixin, LegacyMethods):
             self._before_message()
         if delay is None and at is None:
             row = to_row(message, now_ms(), key, headers, timestamp)
-            pending = await accumulator.send(topic, row, deadline)
+            pending = await accumulator.send(topic, row, deadline, timeout is not None)
             if is_plain:
                 self._note_direct_send(topic)
         else:
@@ -298,7 +298,9 @@ class Transaction(LoopPostMixin, LegacyMethods):
         deadline = self._deadline(timeout)
         self._before_message()
         info = await self._owner.cluster.topic(topic, deadline, Operation.WRITE)
-        return PublishManyCall(accumulator, info, deadline, partition_in(info, partition))
+        return PublishManyCall(
+            accumulator, info, deadline, partition_in(info, partition), is_fixed=timeout is not None
+        )
 
     async def send_offsets(
         self, subscriber: Subscriber, *, unmoved: bool = False, timeout: Timeout = None
