@@ -39,6 +39,8 @@ LEADERS_ANSWER_S: Final = 0.25
 """The longest wait for one shard's knowledge of leaders, for each `MANY_TOPICS`."""
 MANY_TOPICS: Final = 100
 """Concurrent lookups of at least this many topics are merged."""
+MANY_PARTITIONS: Final = 200
+"""So are those of this many partitions, for which all members of a large group ask at once."""
 METADATA_TIMEOUT_S: Final = 5.0
 ABSENT_S: Final = 2.0
 """After a wait in vain for a link, requests fail at once for so long, unless it is ready. A client
@@ -104,11 +106,18 @@ class LeaderCache:
         self, names: Sequence[str] | None, timeout_s: float = ELECTION_S
     ) -> tuple[list[TopicInfo], dict[LogId, LeaderAndTerm]]:
         """Return the topics as `topics` does, and the leaders of those partitions that have one."""
-        if names is not None and len(names) < MANY_TOPICS:
+        if (
+            names is not None
+            and len(names) < MANY_TOPICS
+            and not (timeout_s and self._is_wide(names))
+        ):
             return await self._wait_for_leaders(names, timeout_s)
         topics, leads = await self._rounds.join(names)
         wanted = None if names is None else set(names)
         return [info for info in topics if wanted is None or info.name in wanted], leads
+
+    def _is_wide(self, names: Sequence[str]) -> bool:
+        return sum(len(info.partitions) for info in self._described(names)) >= MANY_PARTITIONS
 
     async def _wait_for_leaders(
         self, names: Sequence[str] | None, timeout_s: float = ELECTION_S

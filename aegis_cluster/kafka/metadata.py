@@ -10,6 +10,8 @@ import contextlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError
@@ -30,7 +32,6 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataRequest,
     MetadataResponse,
     MetadataResponseBroker,
-    MetadataResponsePartition,
     MetadataResponseTopic,
 )
 from aegis_cluster.kafka.messages.topics import CreateTopicsRequest
@@ -40,6 +41,7 @@ from aegis_cluster.kafka.offsets_topic import (
     native_topic_names,
     visible_topics,
 )
+from aegis_cluster.kafka.partition_rows import PartitionRows
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.security.acl.model import Kind
@@ -52,7 +54,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.leaders import LeaderAndTerm
     from aegis_cluster.kafka.messages.cluster import MetadataRequestTopic
     from aegis_cluster.kafka.security.access import Access
-    from aegis_cluster.wire.descriptions import PartitionInfo, TopicInfo
+    from aegis_cluster.wire.descriptions import TopicInfo
 
 _COORDINATOR_TOPICS: Final = {0: GROUPS_TOPIC, 1: TRANSACTIONS_TOPIC}
 _KEYS: Final = {0: Kind.GROUP, 1: Kind.TRANSACTIONAL_ID}
@@ -95,6 +97,8 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
         for topic in topics:
             if topic.name and topic.error_code != _REFUSED:
                 topic.topic_authorized_operations = access.operations(Kind.TOPIC, topic.name)
+    for topic in topics:
+        topic.partitions = gateway.state(PartitionRows).encoded(topic, caller.version)
     return MetadataResponse(
         brokers=[MetadataResponseBroker(*broker, _rack(gateway, broker[0])) for broker in brokers],
         cluster_id=gateway.cluster.metadata.cluster_id,
@@ -123,10 +127,13 @@ def _rack(gateway: Gateway, node: NodeId) -> str | None:
 def _hide_leaders(topics: list[MetadataResponseTopic], reached: set[NodeId], version: int) -> None:
     """Mark the partitions whose leaders lack the client's listener, as Kafka does."""
     code = ErrorCode.LISTENER_NOT_FOUND if version >= 6 else ErrorCode.LEADER_NOT_AVAILABLE
-    for partition in (partition for topic in topics for partition in topic.partitions):
-        if partition.leader_id >= 0 and partition.leader_id not in reached:
-            partition.error_code = code
-            partition.leader_id = -1
+    for topic in topics:
+        topic.partitions = [
+            row
+            if row.leader_id < 0 or row.leader_id in reached
+            else replace(row, error_code=code, leader_id=-1)
+            for row in topic.partitions
+        ]
 
 
 async def _all(gateway: Gateway, access: Access) -> list[MetadataResponseTopic]:
@@ -203,29 +210,9 @@ def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
 def _topic(
     gateway: Gateway, info: TopicInfo, leaders_by_log: Mapping[LogId, LeaderAndTerm]
 ) -> MetadataResponseTopic:
-    partitions = [
-        _partition(gateway, info, row, leaders_by_log.get(row.log_id)) for row in info.partitions
-    ]
+    partitions = gateway.state(PartitionRows).of(info, leaders_by_log)
     is_internal = info.name == OFFSETS_TOPIC or not info.role.is_writable
     return MetadataResponseTopic(ErrorCode.NONE, info.name, topic_id(info), is_internal, partitions)
-
-
-def _partition(
-    gateway: Gateway, topic: TopicInfo, info: PartitionInfo, lead: LeaderAndTerm | None
-) -> MetadataResponsePartition:
-    replicas = gateway.cluster.metadata.nodes_of(topic, info.partition)
-    leader = None if lead is None else lead.node
-    down = [node for node in replicas if gateway.brokers.is_down(node) and node != leader]
-    up = [node for node in replicas if node not in down]
-    return MetadataResponsePartition(
-        error_code=ErrorCode.LEADER_NOT_AVAILABLE if lead is None else ErrorCode.NONE,
-        partition_index=info.partition,
-        leader_id=-1 if lead is None else gateway.brokers.of(lead.node).node,
-        leader_epoch=-1 if lead is None else topic.leader_epoch(lead.term),
-        replica_nodes=replicas,
-        isr_nodes=gateway.state(InSync).among(info, up, leader),
-        offline_replicas=down,
-    )
 
 
 def _controller(gateway: Gateway, listener: str) -> int:

@@ -184,7 +184,7 @@ def a_changed_member_is_not_stored(patch):
 
 
 def a_partition_is_given_before_it_is_given_up(patch):
-    edit(patch, consumer.ConsumerGroup._advance, "wanted.difference(*others)", "wanted")
+    edit(patch, consumer.ConsumerGroup._advance, "wanted.difference(self._held)", "wanted")
 
 
 def an_earlier_epoch_counts_for_partitions_that_were_given_up(patch):

@@ -104,19 +104,19 @@ class GroupDecision:
 
     def step(self, name: str, seen: SeenState) -> None:
         """Advance one member as far as possible now."""
-        if self._holders is None:
-            self._holders = self.group.holders()
         member = self.group.members[name]
-        holders = self._holders
+        target = self.group.target.get(name, frozenset())
+        if member.epoch == self.group.epoch and not member.revoking and member.assigned == target:
+            return
         # A late report proves nothing: the member may be about to read what it was given since.
         is_current = seen.version == member.version
         # One step of incremental rebalancing: a partition is assigned only once it is released.
         assigned, revoking = hand_over(
             member.assigned,
             member.revoking,
-            target=self.group.target.get(name, frozenset()),
+            target=target,
             released=member.revoking - seen.owned if is_current else frozenset(),
-            free_among=lambda wanted: (p for p in wanted if holders.get(p, name) == name),
+            free_among=lambda wanted: (p for p in wanted if self._holder_of(p) in (None, name)),
         )
         epoch = member.epoch if revoking else self.group.epoch
         if (epoch, assigned, revoking) == (member.epoch, member.assigned, member.revoking):
@@ -125,10 +125,15 @@ class GroupDecision:
         step = replace(member, epoch=epoch, version=version, assigned=assigned, revoking=revoking)
         self.commands.append(PutMember(self.group.name, step))
         self.group.members[name] = step
-        for partition in member.held - step.held:
-            del self._holders[partition]
-        for partition in step.held:
-            self._holders[partition] = name
+        if self._holders is not None:
+            for partition in member.held - step.held:
+                del self._holders[partition]
+            self._holders |= dict.fromkeys(step.held, name)
+
+    def _holder_of(self, partition: TopicPartition) -> str | None:
+        if self._holders is None:
+            self._holders = self.group.holders()
+        return self._holders.get(partition)
 
 
 def beat(

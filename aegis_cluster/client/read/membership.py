@@ -37,7 +37,7 @@ from aegis_cluster.errors import (
     NotReady,
     RequestTimeout,
 )
-from aegis_cluster.wire.messages.groups import FROM_BEGINNING
+from aegis_cluster.wire.messages.groups import FROM_BEGINNING, numbers_by_topic
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.background import BackgroundThread
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.heartbeats import MemberConfig, MembershipEvent
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.records import FoundOffsets
 
     Callback = Callable[[list[TopicPartition]], Awaitable[None]]
 
@@ -401,11 +402,14 @@ class Membership:
         """The first offset to read in partitions without a position of the group."""
         starts = {}
         skipped: Counter[str] = Counter()
-        topics = sorted({partition.topic for partition in partitions})
-        answers = await map_concurrently(
-            lambda topic: offsets_at(self._cluster, topic, deadline, time_ms=start.time_ms), topics
-        )
-        ends = dict(zip(topics, answers, strict=True))
+        numbers = numbers_by_topic(partitions)
+
+        def ask(topic: str) -> Awaitable[dict[int, FoundOffsets]]:
+            return offsets_at(
+                self._cluster, topic, deadline, time_ms=start.time_ms, only=numbers[topic]
+            )
+
+        ends = dict(zip(numbers, await map_concurrently(ask, numbers), strict=True))
         for partition in sorted(partitions):
             offsets = ends[partition.topic][partition.partition]
             # The messages of an open transaction are either all read or all skipped.

@@ -44,16 +44,22 @@ SETTLE_S: Final = 2.0
 
 
 async def list_offsets(
-    cluster: ClusterClient, topic: str, deadline: float, *, time_ms: int | None = None
+    cluster: ClusterClient,
+    topic: str,
+    deadline: float,
+    *,
+    time_ms: int | None = None,
+    only: Collection[int] | None = None,
 ) -> dict[int, FoundOffsets]:
     """The offsets of each partition.
 
+    only: the numbers of the partitions to ask for.
     time_ms: also find the first batch with a message from this time on.
 
     Raises `TopicNotFound`, `RequestTimeout`.
     """
     await cluster.topic(topic, deadline)
-    by_topic = await _of_known_topics(cluster, [topic], deadline, time_ms)
+    by_topic = await _of_known_topics(cluster, [topic], deadline, time_ms, only)
     if topic not in by_topic:
         raise no_topic(topic)
     return by_topic[topic]
@@ -86,14 +92,22 @@ async def offsets_of_topics(
 
 
 async def _of_known_topics(
-    cluster: ClusterClient, topics: Collection[str], deadline: float, time_ms: int | None
+    cluster: ClusterClient,
+    topics: Collection[str],
+    deadline: float,
+    time_ms: int | None,
+    only: Collection[int] | None = None,
 ) -> dict[str, dict[int, FoundOffsets]]:
     # A quota may have delayed an earlier step of the call.
     deadline = max(deadline, cluster.delays.until, cluster.delays.polls_until)
     known = cluster.metadata.topics
-    counts = {topic: len(known[topic].partitions) for topic in topics if topic in known}
-    logs = {topic: known[topic].identity for topic in counts}
-    missing = [TopicPartition(topic, n) for topic, count in counts.items() for n in range(count)]
+    asked = {
+        topic: range(len(known[topic].partitions)) if only is None else only
+        for topic in topics
+        if topic in known
+    }
+    logs = {topic: known[topic].identity for topic in asked}
+    missing = [TopicPartition(topic, n) for topic, numbers in asked.items() for n in numbers]
     offsets: dict[TopicPartition, FoundOffsets] = {}
     failures: dict[TopicPartition, AegisError] = {}
     is_cluster_there = False
@@ -107,8 +121,8 @@ async def _of_known_topics(
         missing = [partition for partition in missing if partition not in offsets]
         if not missing:
             return {
-                topic: {number: offsets[TopicPartition(topic, number)] for number in range(count)}
-                for topic, count in counts.items()
+                topic: {number: offsets[TopicPartition(topic, number)] for number in numbers}
+                for topic, numbers in asked.items()
             }
         # Wait at least for the longest retry delay that a node has asked for.
         await pauses.wait(max(map(failures.get, missing), key=requested_delay_s))
@@ -124,10 +138,10 @@ async def _of_known_topics(
         is_cluster_there = True
         for topic in waiting:
             if topic not in known:
-                del counts[topic]
+                del asked[topic]
             elif known[topic].identity != logs[topic]:  # it was created again
                 return await _of_known_topics(cluster, topics, deadline, time_ms)
-        missing = [partition for partition in missing if partition.topic in counts]
+        missing = [partition for partition in missing if partition.topic in asked]
     topic = missing[0].topic
     numbers = [partition.partition for partition in missing if partition.topic == topic]
     best = failures.get(missing[0], Unavailable("The cluster's nodes are not known yet."))

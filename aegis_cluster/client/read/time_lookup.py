@@ -6,6 +6,7 @@ the records of the batch to find the message.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -20,14 +21,19 @@ if TYPE_CHECKING:
 
 
 async def offsets_at(
-    cluster: ClusterClient, topic: str, deadline: float, *, time_ms: int | None
+    cluster: ClusterClient,
+    topic: str,
+    deadline: float,
+    *,
+    time_ms: int | None,
+    only: Collection[int] | None = None,
 ) -> dict[int, FoundOffsets]:
     """The result of `list_offsets`, but with the offset of the message itself in `at_time`, and not
     the offset of its batch.
 
     Raises `TopicNotFound`, `RequestTimeout`.
     """
-    offsets = await list_offsets(cluster, topic, deadline, time_ms=time_ms)
+    offsets = await list_offsets(cluster, topic, deadline, time_ms=time_ms, only=only)
     begin = {
         partition: bounds.at_time
         for partition, bounds in offsets.items()

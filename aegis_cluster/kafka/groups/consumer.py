@@ -67,6 +67,10 @@ HEARTBEAT_MS: Final = 1_000
 """A member learns of a change only with a heartbeat, so this is how long a rebalance takes."""
 EAGER_HEARTBEAT_MS: Final = 200
 """The heartbeat interval of a member that waits for partitions."""
+LARGE_GROUP: Final = 10
+GATHER_MS: Final = 500
+"""A group with `LARGE_GROUP` members gets new targets at most this often for changes of its
+members, so that those which start together are assigned together (as in KIP-1263)."""
 
 
 class ConsumerMember(MemberBase, frozen=True):
@@ -161,6 +165,8 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         self._views: dict[str, View | None] = {}
         """The views of the members that this gateway has heard from. None: it sees all topics."""
         self._reported: dict[str, Owned] = {}
+        self._held = {partition for member in self.members.values() for partition in member.held}
+        self._gathers_until_ms = 0
         self._revokes_until_ms = {
             name: now_ms + member.rebalance_timeout_ms
             for name, member in self.members.items()
@@ -197,8 +203,11 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         self._update(before, request)
         has_other_view = self.members[name].regex and self._views.get(name) != view
         self._views[name] = view
-        if topics is not self._topics or has_other_view:
-            self._topics = None if has_other_view else self._topics
+        if has_other_view:
+            self._topics = None
+        if topics is not self._topics and not self._is_gathering(now_ms):
+            if self._topics is None and len(self.members) >= LARGE_GROUP:
+                self._gathers_until_ms = now_ms + GATHER_MS
             self._retarget(topics, is_guarded=view is not None)
         if owned is not None:
             self._reported[name] = owned
@@ -206,7 +215,8 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         # The answer with its assignment may have been lost, so it is repeated until it is reported.
         is_known = self._reported.get(name) == _as_owned(member.assigned)
         sends_assignment = _is_full(request) or member.assigned != before.assigned or not is_known
-        waits = not member.revoking and member.assigned != member.target
+        is_new = self._topics is None and not member.target
+        waits = is_new or (not member.revoking and member.assigned != member.target)
         return ConsumerGroupHeartbeatResponse(
             member_id=name,
             member_epoch=member.epoch,
@@ -261,7 +271,8 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
     # ---- what the coordinator stores
 
     def summary(self) -> Summary:
-        is_stable = all(self._has_arrived(member) for member in self.members.values())
+        is_gathering = self._topics is None and self._gathers_until_ms > 0
+        is_stable = not is_gathering and all(map(self._has_arrived, self.members.values()))
         phase = EMPTY if not self.members else STABLE if is_stable else RECONCILING
         return Summary(CONSUMER, phase, CONSUMER, self._assignor())
 
@@ -300,6 +311,7 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
             self._forget(known.name)
             member = replace(known, name=name, client=client, epoch=JOIN_EPOCH, revoking={})
         self.members[name] = member
+        self._held |= member.held
         return member
 
     def _update(self, member: ConsumerMember, request: ConsumerGroupHeartbeatRequest) -> None:
@@ -327,11 +339,13 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         self._forget(member.name)
         if epoch == AWAY:
             self.members[member.name] = replace(member, epoch=AWAY, last_epoch=AWAY, revoking={})
+            self._held |= partitions_from(member.assigned)
             self._heard(member, now_ms)
         else:
             self._next_epoch()
 
     def _forget(self, name: str) -> None:
+        self._held -= self.members[name].held
         del self.members[name], self._deadlines[name]
         self._reported.pop(name, None)
         self._views.pop(name, None)
@@ -351,14 +365,15 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         )
         # As in Kafka, a member's report counts for all that it has to give up, or for none of it.
         is_released = not _may_own(numbers_by_topic(assigned - target), owned)
-        others = (other.held for other in self.members.values() if other is not member)
+        self._held -= member.held
         assigned, revoking = hand_over(
             assigned,
             revoking,
             target=target,
             released=member.held if is_released else revoking,
-            free_among=lambda wanted: wanted.difference(*others),
+            free_among=lambda wanted: wanted.difference(self._held),
         )
+        self._held |= assigned | revoking
         step = replace(
             member, assigned=numbers_by_topic(assigned), revoking=numbers_by_topic(revoking)
         )
@@ -383,6 +398,9 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
     def _next_epoch(self) -> None:
         self.epoch += 1
         self._topics = None
+
+    def _is_gathering(self, now_ms: int) -> bool:
+        return self._topics is None and now_ms < self._gathers_until_ms
 
     def _assignor(self) -> str:
         votes = Counter(member.assignor for member in self.members.values())

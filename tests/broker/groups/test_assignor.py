@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from hypothesis import given
+from collections import Counter
+from itertools import combinations, product
+
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aegis_cluster.basics.assignor import assign
@@ -38,9 +41,10 @@ def test_each_member_reads_only_topics_that_it_subscribed_to() -> None:
     assert found["b"] == places(0, 1, topic="y")
 
 
-MEMBERS = st.lists(st.sampled_from("abcdefgh"), min_size=1, unique=True)
+MEMBERS = st.lists(st.sampled_from("abcdefg"), min_size=1, unique=True)
 
 
+@settings(deadline=None)
 @given(
     before=MEMBERS,
     after=MEMBERS,
@@ -57,20 +61,34 @@ def test_members_with_equal_subscriptions_share_evenly_with_the_fewest_moves(
         assert len(held) == len(set(held)) == sum(counts.values())
         sizes = [len(mine) for mine in found.values()]
         assert max(sizes) - min(sizes) <= 1
+        for topic in counts:
+            shares = [_shares(mine)[topic] for mine in found.values()]
+            assert max(shares) - min(shares) <= 1
     moved = sum(len(second[name] - first.get(name, frozenset())) for name in second)
-    assert moved == _moves_needed(first, second)
+    # The remainders of several topics are placed greedily, which may cost a move for each.
+    assert moved <= _moves_needed(first, after, counts) + len(counts) - 1
     assert assign(dict.fromkeys(after, topics), counts, second) == second
 
 
+def _shares(partitions: frozenset[TopicPartition]) -> Counter[str]:
+    return Counter(partition.topic for partition in partitions)
+
+
 def _moves_needed(
-    first: dict[str, frozenset[TopicPartition]], second: dict[str, frozenset[TopicPartition]]
+    first: dict[str, frozenset[TopicPartition]], names: list[str], counts: dict[str, int]
 ) -> int:
-    """Counts the fewest moves after which every member has its share."""
-    total = sum(map(len, second.values()))
-    share, extra = divmod(total, len(second))
-    had = sorted((len(first.get(name, ())) for name in second), reverse=True)
-    kept = sum(min(n, share + (place < extra)) for place, n in enumerate(had))
-    return total - kept
+    """Counts the fewest moves to any even assignment, by trying all places for the remainders."""
+    had = {name: _shares(first.get(name, frozenset())) for name in names}
+    kept = {(0,) * len(names): 0}  # by the remainders that each member has got so far
+    for topic, count in counts.items():
+        share, remainder = divmod(count, len(names))
+        before, kept = kept, {}
+        for lucky in combinations(names, remainder):
+            more = sum(min(had[name][topic], share + (name in lucky)) for name in names)
+            for extras, so_far in before.items():
+                key = tuple(n + (name in lucky) for n, name in zip(extras, names, strict=True))
+                kept[key] = max(kept.get(key, 0), so_far + more)
+    return sum(counts.values()) - max(n for key, n in kept.items() if max(key) - min(key) <= 1)
 
 
 @given(
@@ -88,3 +106,21 @@ def test_every_subscribed_partition_has_one_reader_that_subscribed_to_it(
     assert len(held) == len(set(held)) == sum(n for t, n in counts.items() if t in followed)
     assert all(place.topic in subscriptions[name] for name in found for place in found[name])
     assert assign(subscriptions, counts, found) == found
+    for (one, mine), (other, theirs) in product(found.items(), repeat=2):
+        common = subscriptions[one] & subscriptions[other]
+        leads = [_shares(mine)[topic] - _shares(theirs)[topic] for topic in common]
+        if any(_shares(mine)[topic] for topic in common):
+            assert len(mine) - len(theirs) < 2, "a move would even out the totals"
+        if max(leads, default=0) >= 2:
+            assert len(mine) <= len(theirs), "a move would spread a topic"
+            assert min(leads) >= 0, "an exchange would spread a topic"
+
+
+def test_members_that_join_one_by_one_share_each_topic() -> None:
+    counts = dict.fromkeys(["audit", "orders", "refunds", "users"], 12)
+    found: dict[str, frozenset[TopicPartition]] = {}
+    for name in "abcd":
+        before = found
+        found = assign(dict.fromkeys([*found, name], frozenset(counts)), counts, before)
+        assert all(found[other] <= before[other] for other in before)
+    assert [_shares(mine) for mine in found.values()] == [dict.fromkeys(counts, 3)] * 4

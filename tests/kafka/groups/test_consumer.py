@@ -11,6 +11,7 @@ import pytest
 
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
+from aegis_cluster.kafka.groups import consumer
 from aegis_cluster.kafka.groups.consumer import (
     SESSION_TIMEOUT_MS,
     ConsumerGroup,
@@ -81,6 +82,28 @@ def test_the_range_assignor_gives_a_member_the_same_partitions_of_each_topic():
     )
     settle(group, processes)
     assert processes[1].owned == {(A, 2), (A, 3), (B, 2), (B, 3)}
+
+
+def test_the_work_for_a_start_grows_with_members_plus_partitions(monkeypatch):
+    def partitions_handled(count):
+        handled.clear()
+        group, topics = ConsumerGroup(GroupHeader(), (), 0), {"a": (A, 2_000)}
+        processes = [Process(f"member-{number}") for number in range(count)]
+        for now_ms in range(0, 2_000, 200):
+            for process in processes:
+                process.owned = process.received
+                assert process.beat(group, topics, now_ms) == 0
+        assert {len(process.owned) for process in processes} == {2_000 // count}
+        assert group.summary().phase == "Stable"
+        return sum(handled)
+
+    def counted(numbers):
+        handled.append(1 + sum(map(len, numbers.values())))
+        return partitions_from(numbers)
+
+    handled, partitions_from = [], consumer.partitions_from
+    monkeypatch.setattr(consumer, "partitions_from", counted)
+    assert partitions_handled(200) < 1.5 * partitions_handled(50)
 
 
 def test_a_member_that_keeps_a_revoked_partition_is_removed_after_its_rebalance_timeout():
