@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
@@ -33,6 +34,7 @@ from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.exact_json import READ_STORED
 from aegis_cluster.wire.payload import (
     TASK_HEADER,
+    bytes_of,
     decode_key,
     decode_payload,
     encode_key,
@@ -56,6 +58,8 @@ NO_HEADERS: Final[Mapping[str, str | bytes]] = MappingProxyType({})
 """Stands for the headers of a message without any, until the program asks for them."""
 
 _LEFT_OUT: Final[Any] = object()
+
+NOT_DELIVERED: Final = "This message was not read by a subscriber, so it cannot be given back."
 
 now_ms: Final = codec.now_ms
 
@@ -274,7 +278,14 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     def __reduce__(self) -> tuple[Any, ...]:
         """Copies and pickles have no `source`, so they cannot be acknowledged."""
         key, payload, _, *where = self._init_arguments()
-        return ReceivedMessage, (key, payload, dict(self.headers), *where)
+        headers = self.headers
+        has_pairs = isinstance(headers, StoredHeaders | KafkaHeaders)
+        return ReceivedMessage, (
+            key,
+            payload,
+            copy(headers) if has_pairs else dict(headers),
+            *where,
+        )
 
     def __repr__(self) -> str:
         return (
@@ -300,7 +311,7 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         Raises `Misuse` for a message that was not read by a subscriber.
         """
         if self.source is None:
-            raise Misuse("This message was not read by a subscriber, so it cannot be given back.")
+            raise Misuse(NOT_DELIVERED)
         wait_s = None if delay is None else arguments.seconds(delay, "delay")
         self.source.consumer.hand_out_again(self, wait_s, self._record())
 
@@ -512,8 +523,8 @@ def _headers(headers: Mapping[str, str | bytes]) -> list[tuple[str, bytes | None
             raise Misuse(f"{name!r} cannot be the name of a header.")
         if isinstance(content, str) and is_unicode(content):
             rows.append((str.__str__(name), content.encode()))
-        elif isinstance(content, bytes):
-            rows.append((str.__str__(name), bytes(content)))
+        elif isinstance(content, bytes | bytearray | memoryview):
+            rows.append((str.__str__(name), bytes_of(content)))
         else:
             raise Misuse(
                 f"Header {name!r} is {content!r:.60}; use bytes, or str without surrogates."

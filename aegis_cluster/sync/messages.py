@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 from aegis_cluster.basics.payload_types import PayloadT
 from aegis_cluster.client import message
+from aegis_cluster.client.portal import NO_PORTAL
+from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -63,16 +65,28 @@ class ReceivedMessage(message.ReceivedMessage[PayloadT]):
 
     __slots__ = ("_inner", "portal")
 
-    def __init__(self, portal: Portal, inner: message.ReceivedMessage) -> None:
-        super().__init__(*inner._init_arguments(inner.source))  # noqa: SLF001
+    def __init__(
+        self,
+        portal: Portal = NO_PORTAL,
+        inner: message.ReceivedMessage | None = None,
+        **fields: Any,
+    ) -> None:
+        """Wrap a message, or take the fields that `dataclasses.replace` passes."""
+        if inner is None:
+            super().__init__(**fields)
+        else:
+            super().__init__(*inner._init_arguments(inner.source))  # noqa: SLF001
+            self._inner = inner
         self.portal = portal
         """Only this package uses the portal."""
-        self._inner = inner
 
     def ack(self) -> None:  # type: ignore[override]  # the same promise, kept before it returns
         """See `aegis_cluster.ReceivedMessage.ack`."""
-        self.portal.run(message.ReceivedMessage.ack(getattr(self, "_inner", self)))
+        if self.portal is not NO_PORTAL:
+            self.portal.run(message.ReceivedMessage.ack(getattr(self, "_inner", self)))
 
     def nack(self, delay: Seconds | None = None) -> None:  # type: ignore[override]
         """See `aegis_cluster.ReceivedMessage.nack`."""
+        if self.portal is NO_PORTAL:
+            raise Misuse(message.NOT_DELIVERED)
         self.portal.run(message.ReceivedMessage.nack(getattr(self, "_inner", self), delay))

@@ -27,6 +27,35 @@ if TYPE_CHECKING:
 _RUNS: Final[WeakSet[MessageRun]] = WeakSet()
 
 
+class _Fetched(codec.BlockingIterator):
+    """Returns the messages of its run, and None after them."""
+
+    def read_next(self, *, has_frame: bool) -> None:
+        return None
+
+
+class SingleSteps:
+    """The steps of `next()`, around which no `for` statement shows an error. So each one first
+    checks that the work on the last message was not interrupted."""
+
+    def __init__(self) -> None:
+        self._fetched = _Fetched(MessageRun(), ReceivedMessage)
+        _RUNS.add(self._fetched.run)
+
+    def take(
+        self, delivery: DeliveryTracker[Any], step: Callable[[MessageRun], ReceivedMessage]
+    ) -> ReceivedMessage:
+        """Return the next message of the run, or get one from the event loop."""
+        fetched = self._fetched
+        message: ReceivedMessage | None = None if delivery.is_interrupted else next(fetched)
+        if message is None:
+            fetched.thread = 0
+            message = step(fetched.run)
+            fetched.portal = message.portal
+            fetched.thread = get_ident()
+        return message
+
+
 class BlockingIterator(codec.BlockingIterator, LoopIterator):
     """The iterator of a blocking subscriber, which can be used again after an error.
 
@@ -36,11 +65,12 @@ class BlockingIterator(codec.BlockingIterator, LoopIterator):
     def __init__(
         self,
         delivery: DeliveryTracker[Any],
-        step: Callable[[MessageRun | None], ReceivedMessage],
+        step: Callable[[MessageRun], ReceivedMessage],
     ) -> None:
         codec.BlockingIterator.__init__(self, MessageRun(), ReceivedMessage)
         LoopIterator.__init__(self, delivery)
         self._step = step
+        self._single_steps = SingleSteps()
         _RUNS.add(self.run)
 
     def read_next(self, *, has_frame: bool) -> ReceivedMessage:
@@ -51,9 +81,10 @@ class BlockingIterator(codec.BlockingIterator, LoopIterator):
         if self._loop is None:
             frame = python_internals.calling_frame()
             self._loop = Loop(self._delivery, frame.f_back if frame and has_frame else frame)
+        if not self._loop.statements:
+            return self._single_steps.take(self._delivery, self._step)
         self.thread = 0
-        # Only a `for` statement shows by itself that an error has ended the work on a message.
-        message = self._step(self.run if self._loop.statements else None)
+        message = self._step(self.run)
         self.portal = message.portal
         self.thread = get_ident()
         return message

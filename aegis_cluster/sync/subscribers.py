@@ -22,7 +22,7 @@ from aegis_cluster.client.portal import (
 from aegis_cluster.client.read import consumer_group, subscriber
 from aegis_cluster.client.user_functions import begin
 from aegis_cluster.sync.messages import ReceivedMessage
-from aegis_cluster.sync.steps import BlockingIterator
+from aegis_cluster.sync.steps import BlockingIterator, SingleSteps
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
@@ -59,6 +59,7 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
     def __init__(self, portal: Portal, inner: subscriber.Subscriber) -> None:
         super().__init__(portal, inner)
         inner.consumer.buffer.message_kind = ReceivedMessage
+        self._single_steps = SingleSteps()
 
     @property
     def _delivery(self) -> DeliveryTracker[Any]:
@@ -156,17 +157,15 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
         return BlockingIterator(self._fork_safe_inner.consumer.delivery, self._step_with_run)
 
     def __next__(self) -> ReceivedMessage[ModelT]:
-        self._close_abandoned_members()
-        inner = self._step(lambda: self._inner)
-        return ReceivedMessage(self._portal, inner)
+        return self._single_steps.take(self._delivery, self._step_with_run)
 
-    def _step_with_run(self, run: MessageRun | None) -> ReceivedMessage[ModelT]:
+    def _step_with_run(self, run: MessageRun) -> ReceivedMessage[ModelT]:
         """Read the next message, and give a run the rest of its batch if that is possible."""
 
         async def step() -> Any:
             read = await next_of(self._inner)
             consumer = self._inner.consumer
-            if read is not None and run is not None and consumer.has_runs:
+            if read is not None and consumer.has_runs:
                 consumer.buffer.begin_run(run)
             return read
 

@@ -78,6 +78,7 @@ _BASE_VALUES: Final[dict[type[Any], Callable[[Any], Any]]] = {
 }
 
 _BASES: Final = tuple(_BASE_VALUES)
+_BUFFERS: Final = (bytearray, memoryview)
 _JSON_BASES: Final[tuple[type[Any], ...]] = (str, int, float, list, *DICTS)
 
 _WRITE: Final = msgspec.json.Encoder().encode
@@ -156,8 +157,18 @@ def encode_payload(value: Any) -> tuple[bytes | None, list[Header]]:
         base = base_value(value)
         if base is not value:
             return encode_payload(base)
+    if kind is not dict and isinstance(value, _BUFFERS):
+        return bytes_of(value), []
     headers: list[Header] = [IS_JSON]
     return _json(value, headers), headers
+
+
+def bytes_of(buffer: bytes | bytearray | memoryview) -> bytes:
+    """Copy the bytes of a buffer, which its owner may change later. Raises `UnsupportedPayload`."""
+    try:
+        return bytes(buffer)
+    except ValueError:
+        raise UnsupportedPayload("This memoryview is released, so it has no bytes.") from None
 
 
 def base_value(value: Any) -> Any:
@@ -309,7 +320,9 @@ def encode_payloads(values: Sequence[Any]) -> tuple[Sequence[bytes], list[Header
         return list(map(_WRITE, values)), [IS_JSON]
     if kinds == {EncodedPayload}:
         return _with_shared_headers(values)
-    if not kinds or any(issubclass(kind, bytes | str | EncodedPayload | None) for kind in kinds):
+    if not kinds or any(
+        issubclass(kind, (bytes, str, EncodedPayload, type(None), *_BUFFERS)) for kind in kinds
+    ):
         return None
     declarations: list[Header] = []
     try:
@@ -422,6 +435,8 @@ def encode_key(key: Key) -> tuple[bytes | None, list[Header]]:
         return key, [(KEY_HEADER, _BYTES_KEY)]
     if isinstance(key, str | bytes) and (base := base_value(key)) is not key:
         return encode_key(base)
+    if isinstance(key, _BUFFERS):
+        return encode_key(bytes_of(key))
     # "unchanged" is the placeholder for a column that a captured update has left out.
     if (key_type := type_of(key)) is not None and key_type.name != "unchanged":
         return key_type.to_text(key).encode(), []
@@ -429,6 +444,8 @@ def encode_key(key: Key) -> tuple[bytes | None, list[Header]]:
     hint = "Give it as text: str(key)."
     if isinstance(key, dict | list):
         hint = "A payload is given by its name: Message(payload=…)."
+    elif (type(key).__str__, type(key).__repr__) == (object.__str__, object.__repr__):
+        hint = "Give a text that identifies it, such as its id."  # str() gives its address
     raise UnsupportedPayload(f"A key is str, bytes or None; this one is {have}. {hint}", have=have)
 
 

@@ -30,7 +30,9 @@ Types: TypeAlias = "str | list[Types] | dict[str, Types] | None"
 items, or of all values of an object; a dict with the types of some fields, or of some items by
 their index; None: nowhere."""
 
-Key: TypeAlias = str | bytes | UUID | Decimal | date | time | timedelta | None
+Key: TypeAlias = (
+    str | bytes | bytearray | memoryview | UUID | Decimal | date | time | timedelta | None
+)
 """The types that can be published as a key. Readers get text for all but bytes."""
 
 UNCHANGED_PLACEHOLDER: Final = "__debezium_unavailable_value"

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import itertools
+import pickle
 import signal
 import sys
 import threading
@@ -11,10 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from aegis_cluster import sync
+from aegis_cluster.client.message import from_record, to_row
 from aegis_cluster.client.portal import Portal
 from aegis_cluster.client.publish import posting
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.wire.payload import IS_JSON, EncodedPayload
+from aegis_cluster.wire.records import Record
 from tests.engine.endings import forked
 from tests.waiting import WAIT_MAX_S
 
@@ -42,6 +47,64 @@ def loop_calls(monkeypatch):
 
 def payloads(subscriber, count):
     return [message.payload for message in itertools.islice(subscriber, count)]
+
+
+@pytest.mark.parametrize("through_iterator", [False, True])
+def test_next_needs_few_calls_of_the_event_loop(engine, loop_calls, through_iterator):
+    group = f"next-{through_iterator}"
+    with engine.subscribe("t", group=group, start="earliest") as reader:
+        steps = iter(reader) if through_iterator else reader
+        assert [next(steps).payload for _ in range(1_000)] == list(range(1_000))
+        assert len(loop_calls) < 100
+        next(steps).nack()
+        assert next(steps).payload == 1_000
+    assert list(engine.group(group).positions().values()) == [1_001]
+
+
+def test_next_repeats_a_message_whose_error_has_ended_a_cell(engine, monkeypatch):
+    with engine.subscribe("t", start="earliest") as reader:
+        assert [next(reader).payload for _ in range(10)] == list(range(10))
+        monkeypatch.setattr(sys, "last_value", ValueError(), raising=False)
+        assert [next(reader).payload for _ in range(2)] == [9, 10]
+
+
+def test_a_blocking_message_can_be_replaced_as_a_dataclass(engine):
+    engine.create_topic("copies", partitions=1)
+    with engine.subscribe("t", start="earliest") as reader:
+        for message in (next(reader), next(reader), *reader.poll(1)):
+            changed = dataclasses.replace(message, payload="new")
+            assert (changed.payload, changed.timestamp) == ("new", message.timestamp)
+            engine.publish("copies", changed)
+            changed.ack()
+            with pytest.raises(Misuse, match="cannot be given back"):
+                changed.nack()
+    assert [message.payload for message in engine.history("copies", 10)] == ["new"] * 3
+
+
+@pytest.mark.parametrize("kind", [bytearray, memoryview])
+def test_buffers_are_published_as_the_bytes_that_they_had(engine, kind):
+    topic, data = kind.__name__, bytearray(b"\xffold")
+    buffer = data if kind is bytearray else memoryview(data)
+    engine.create_topic(topic, partitions=1)
+    engine.publish(topic, buffer, key=buffer, headers={"h": buffer})
+    engine.publish_many(topic, [buffer], [buffer])
+    with engine.producer() as producer:
+        producer.send(topic, buffer, key=buffer)
+        producer.post(topic, buffer, buffer)
+        data[1:] = b"new"
+    messages = engine.history(topic, 10)
+    assert [(message.key, message.payload) for message in messages] == [(b"\xffold",) * 2] * 4
+    assert messages[0].headers == {"h": b"\xffold"}
+
+
+@pytest.mark.parametrize(
+    "copied", [copy.copy, copy.deepcopy, lambda m: pickle.loads(pickle.dumps(m))]
+)
+def test_a_copied_message_keeps_repeated_and_null_headers(copied):
+    headers = [("hop", b"1"), ("hop", b"2"), ("none", None)]
+    message = from_record("t", 0, Record(0, 1, None, b"value", headers))
+    assert copied(message) == message
+    assert to_row(copied(message), 0)[3] == headers
 
 
 @pytest.mark.parametrize("kind", [None, int])

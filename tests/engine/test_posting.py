@@ -168,7 +168,7 @@ def test_what_cannot_be_stored_is_refused_at_once(engine_run: Run, topic: str) -
                 (MessageTooLarge, (topic, b"x" * 1025), {}),
                 (MessageTooLarge, (topic, b"x" * 1024, "key"), {}),
                 (UnsupportedPayload, (topic, (1, 2)), {}),
-                (UnsupportedPayload, (topic, bytearray(b"x")), {}),
+                (UnsupportedPayload, (topic, {1, 2}), {}),
                 (UnsupportedPayload, (topic, b"x", 5), {}),
                 (UnsupportedPayload, (topic, b"x", "\ud800"), {}),
                 (KeyRequired, (f"{topic}.keys", b"x"), {}),

@@ -118,7 +118,6 @@ for _ in range(60):
         {b"a": 1},
         [bytearray(b"inside")],
         {1, 2},
-        bytearray(b"x"),
         math.nan,
         math.inf,
         [-math.inf],
@@ -133,7 +132,7 @@ for _ in range(60):
         loop,
         object(),
     ],
-    ids=range(22),
+    ids=range(21),
 )
 def test_payloads_that_json_would_change_are_refused(value: Any) -> None:
     with pytest.raises(UnsupportedPayload):
