@@ -72,6 +72,9 @@ class FetchCall:
     bytes_max: int = FETCH_BYTES_MAX
     done: bool = False
     number: int = 0
+    first: int = 0
+    """Outside a session, the item from which the budget is spent. A fixed one would starve the
+    last partitions of a reader that names them in the same order each time."""
     asked: set[LogId] = field(default_factory=set)
     """Partitions that are confirming their leadership before they deny the offset."""
     confirmed: set[LogId] = field(default_factory=set)
@@ -169,6 +172,8 @@ class Fetches:
             self._enter(call, request.session)
         else:
             self._clients.take_fetch(exchange.client, call.size)
+            if len(items) > 1:
+                call.first = self._rng.randrange(len(items))
         self._start(call, now_ms)
 
     def _limit(self, call: FetchCall, request: Fetch) -> None:
@@ -287,11 +292,12 @@ class Fetches:
             return self._try_due(call, call.session, budget)
         answers: list[_Answer] = []
         ready = False
-        for item in call.items:
+        for item in call.items[call.first :] + call.items[: call.first]:
             answer = self._check_partition(call, item, min(item.bytes_max, budget))
             ready |= _is_news(answer)
             budget = max(budget - _size(answer), 0)
             answers.append(answer)
+        answers = answers[-call.first :] + answers[: -call.first]
         logs = [item.log_id for item in call.items] if call.quota is not None else []
         if not ready or (logs and self._exceeds_quota(call, dict(zip(logs, answers, strict=True)))):
             return False
@@ -463,7 +469,7 @@ class Fetches:
         def read() -> dict[int, ReadResult | AegisError]:
             results: dict[int, ReadResult | AegisError] = {}
             left = budget
-            for slot in cold:
+            for slot in sorted(cold, key=lambda slot: slot < call.first):
                 answer = answers[slot]
                 if left <= 0:
                     break  # a frame exceeded its share; the next fetch returns the others

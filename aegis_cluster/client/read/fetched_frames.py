@@ -55,6 +55,7 @@ class FetchCursor:
     skip_before_ms: skip the first records while they are older than this time; None: skip none.
     held: whether fetching is paused.
     newest: the last of its chunks that wait; None: it has none.
+    rank: rises whenever it gets records. The lowest is asked for first.
     fingerprint: of the record before `fetch_offset`; None: its history is not checked.
     """
 
@@ -68,6 +69,7 @@ class FetchCursor:
     log_start: int = 0
     newest: FetchedFrames | None = None
     fingerprint: int | None = None
+    rank: int = 0
 
     @property
     def log_id(self) -> LogId:

@@ -20,6 +20,7 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
@@ -79,6 +80,7 @@ PARTITION_BYTES_MIN: Final = 64 * KIB
 RETRY: Final = Backoff(0.03, 0.5, factor=1.5)
 LASTING: Final = (OffsetOutOfRange, TopicNotFound, OutcomeUnknown)
 """Failures of a reader that another fetch cannot mend; the last is that of its own tasks."""
+_RANK: Final = attrgetter("rank")
 
 log = logging.getLogger(__name__)
 
@@ -119,6 +121,7 @@ class Fetcher:
         """A heap of those that wait after a failure, by the time of their next attempt."""
         self._deferred: set[TopicPartition] = set()
         self._pauses = itertools.count()
+        self._ranks = itertools.count(1)
         self._log_starts: dict[TopicPartition, int] = {}
         self._chunks: deque[FetchedFrames] = deque()
         self.buffer_bytes_max = BUFFER_BYTES_MAX
@@ -447,7 +450,8 @@ class Fetcher:
                 by_shard[address.endpoint].append(cursor)
         for endpoint, cursors in by_shard.items():
             size = max(self._share() // len(cursors), PARTITION_BYTES_MIN)
-            for cursor in cursors:
+            # A leader stops at the budget, which a few large batches may use up.
+            for cursor in sorted(cursors, key=_RANK):
                 offset = RecordOffset(cursor.fetch_offset)
                 item = FetchItem(cursor.log_id, offset, size, cursor.fingerprint or 0)
                 self._sessions.want(endpoint, item, cursor)
@@ -489,6 +493,7 @@ class Fetcher:
             self._pause(cursor)  # these frames may be after a boundary that is not known here
             self._locate(cursor.partition.topic)
         elif frames:
+            cursor.rank = next(self._ranks)
             try:
                 self._take_frames(cursor, frames, outcome)
             except AegisError as error:

@@ -53,6 +53,7 @@ NEWEST_TIME: Final = -3
 timestamp."""
 _STEP_BYTES: Final = 64 * 1024
 _GROWTH: Final = 16
+_MARKERS_MAX: Final = 16
 
 
 class Timed(NamedTuple):
@@ -107,8 +108,7 @@ class Search:
 
         That is usually the time of the last batch, so the search begins there, with growing steps.
         """
-        last = await self.read(route, end - 1, 1) if start < end else []
-        guess = max(0, batch_header(last[0]).max_timestamp) if last else 0
+        guess = await self._last_time(route, start, end)
         best = await self.at(route, guess, end)
         too_late = NUMBER_MAX + 1
         step = 1
@@ -121,6 +121,14 @@ class Search:
             best, too_late = (best, time_ms) if record.offset < 0 else (record, too_late)
             step *= _GROWTH
         return best
+
+    async def _last_time(self, route: Route, start: int, end: int) -> int:
+        """Return the time of the last batch that is no transaction marker; 0 if none is near."""
+        for offset in reversed(range(max(start, end - _MARKERS_MAX), end)):
+            last = await self.read(route, offset, 1)
+            if last and not (header := batch_header(last[0])).is_control:
+                return max(0, header.max_timestamp)
+        return 0
 
     async def read(self, route: Route, offset: int, most: int) -> list[memoryview]:
         """Return the batches from an offset on: up to `most` bytes, but at least one."""

@@ -529,19 +529,29 @@ class PartitionLog:
         yield from self._walk_unwritten()
 
     def offset_of_time(self, time_ms: int) -> RecordOffset | None:
-        """Return the offset of the first batch whose largest timestamp is at or after `time_ms`."""
+        """Return the offset of the first batch whose largest timestamp is at or after `time_ms`.
+
+        This reads one interval of the index. The indexes of releases up to 0.6 also count the times
+        of transaction markers. They may give an earlier offset, from which the caller reads on.
+        """
         start = self.log_start_offset
-        for before, meta in self._walk_from_time(time_ms):
-            if meta.time is not None and meta.time >= time_ms and meta.after.offset > start:
+        for segment in self.segments:
+            if segment.max_time < time_ms:
+                continue
+            entry = segment.index.before_time(time_ms)
+            end = None if entry is None else segment.index.after_index(entry.index)
+            if entry is not None and entry.offset < start:  # the counted record may be deleted
+                entry = segment.index.by_offset(start)
+                end = None
+            for before, meta in self._walk(segment, entry_boundary(entry) if entry else None):
+                if _is_match(meta, time_ms, start):
+                    return max(before.offset, start)
+                if end is not None and meta.at + 1 >= end.index:
+                    return meta.after.offset
+        for before, meta in self._walk_unwritten():
+            if _is_match(meta, time_ms, start):
                 return max(before.offset, start)
         return None
-
-    def _walk_from_time(self, time_ms: int) -> Iterator[tuple[LogPoint, FrameMeta]]:
-        for segment in self.segments:
-            if segment.max_time >= time_ms:
-                entry = segment.index.before_time(time_ms)
-                yield from self._walk(segment, entry_boundary(entry) if entry else None)
-        yield from self._walk_unwritten()
 
     def _walk(
         self, segment: Segment, boundary: Boundary | None
@@ -929,3 +939,8 @@ def _starts_within(segment: Segment, meta: FrameMeta, frame: bytes) -> bool:
     Only whole segments are dropped, so the segment then ends here.
     """
     return meta.kind is FrameKind.LOG_START and read_log_start(frame) > segment.header.before.offset
+
+
+def _is_match(meta: FrameMeta, time_ms: int, start: RecordOffset) -> bool:
+    """Whether a frame has a record with this time or a later one, and reaches beyond `start`."""
+    return meta.time is not None and meta.time >= time_ms and meta.after.offset > start

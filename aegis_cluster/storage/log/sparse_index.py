@@ -127,6 +127,11 @@ class SparseIndex:
         """Return the last entry of a frame at or below `index`."""
         return self._at(self._count_up_to(_INDEX_AT, index) - 1)
 
+    def after_index(self, index: LogIndex) -> IndexEntry | None:
+        """Return the first entry or footer above `index`."""
+        slot = self._count_up_to(_INDEX_AT, index)
+        return self[slot] if slot < len(self) else None
+
     def by_offset(self, offset: RecordOffset) -> IndexEntry | None:
         """Return the last entry whose next offset is at most `offset`."""
         return self._at(self._count_up_to(_OFFSET_AT, offset) - 1)

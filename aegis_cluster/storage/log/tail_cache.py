@@ -18,7 +18,7 @@ from aegis_cluster.ids import NO_INDEX, LogIndex, RecordOffset
 from aegis_cluster.storage.types import LogPoint, ReadResult
 from aegis_cluster.wire.frame import DATA, FRAME_HEADER_BYTES, FrameKind, decode_header, frame_index
 from aegis_cluster.wire.gap import decode_gap, first_index
-from aegis_cluster.wire.layout import batch_header
+from aegis_cluster.wire.layout import CONTROL_BIT, batch_header
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.frame import FrameHeader
@@ -38,7 +38,7 @@ class FrameMeta(Value):
     after: LogPoint
     size: int
     time: int | None
-    """The largest timestamp of its batch; None for frames without offsets."""
+    """The largest timestamp of its records; None if it has none of a user."""
     kind: FrameKind
     appended_ms: int
     """The time of the append, by the leader's clock."""
@@ -72,7 +72,8 @@ def read_meta(
                 "batch offset", index=header.index, have=batch.base_offset, want=offset
             )
         offset = RecordOffset(offset + batch.last_offset_delta + 1)
-        time = batch.max_timestamp
+        if batch.count and not batch.attributes & CONTROL_BIT:
+            time = batch.max_timestamp
     elif header.kind is _GAP:
         gap = decode_gap(frame, header, position)
         if gap.offset != offset:
