@@ -54,6 +54,8 @@ recognise retries."""
 PRODUCERS_PER_PARTITION_MAX: Final = 10_000
 PRODUCERS_IN_MEMORY_MAX: Final = 40_000
 """The producers that a shard keeps in memory, counted once for each of their partitions."""
+PRODUCER_EXPIRY_MS: Final = 7 * 24 * 3_600_000
+"""A compacted topic forgets a producer that has not written for this time."""
 PRODUCER_IDLE_MS: Final = 5 * 60_000
 """A producer leaves memory after this time without a batch."""
 PRODUCER_ID_BLOCK: Final = 1_000
@@ -266,6 +268,8 @@ REQUESTS_WAITING_MAX: Final = 4_096
 """Requests of all clients that wait in one shard for metadata, or for a producer id."""
 REQUEST_WAIT_MS_MAX: Final = 60_000
 LINK_QUEUE_BYTES_MAX: Final = 64 * MIB
+CATCH_UP_BYTES_MAX: Final = 16 * MIB
+"""The frames that a shard has read from disk for one node, and that are not acknowledged yet."""
 TAIL_CACHE_BYTES: Final = 96 * MIB
 """Recent frames of all partitions of one shard, kept in memory."""
 TAIL_CACHE_BYTES_MIN: Final = 16 * MIB

@@ -43,6 +43,7 @@ from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.disks import Disks
 from aegis_cluster.broker.maintenance.leadership import Leadership
 from aegis_cluster.broker.maintenance.liveness import Liveness
+from aegis_cluster.broker.maintenance.producer_expiry import ProducerExpiry
 from aegis_cluster.broker.maintenance.replay_budget import ReplayBudget
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.maintenance.scrub import Scrub
@@ -301,6 +302,7 @@ class Shard:
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)
         self.settling = CompactionAgreement(env, self.compaction)
+        ProducerExpiry(env)
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
         self.liveness = Liveness(env, self.raft, self.disks)
         self.manager.changes.on_unheard = self.liveness.note_unheard_majority

@@ -267,6 +267,14 @@ class Leadership:
             progress.probe(LogIndex(self._log.last_index + 1))
             self._replicate_soon()
 
+    def slow_down(self, member: Member, first: LogIndex) -> None:
+        """See `Replica.slow_down`."""
+        progress = self.progress.get(member)
+        if progress is not None and progress.state is REPLICATE and first > progress.matched:
+            progress.become(ReplicationState.CATCH_UP)
+            progress.next_index = first
+            progress.waiting = True
+
     def hold(self, member: Member, *, held: bool) -> None:
         """Pause or resume sending entries to a member, whose disk is full."""
         progress = self.progress.get(member)

@@ -719,6 +719,14 @@ class Replica(Core):
         if self.leadership is not None:
             self.leadership.hold(member, held=held)
 
+    def slow_down(self, member: Member, first: LogIndex) -> None:
+        """End a member's pipeline at the append from `first` on, whose frames are not in memory.
+
+        The shell may delay and cut that append, and need not send the later ones.
+        """
+        if self.leadership is not None:
+            self.leadership.slow_down(member, first)
+
     def snapshot_failed(self, member: Member) -> None:
         """Report that a snapshot was not delivered, so that the leader probes the member."""
         if self.leadership is not None:

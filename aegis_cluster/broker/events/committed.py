@@ -214,7 +214,7 @@ class CommittedStreams:
             self.streams.put(name, _state(row[1:]))
         elif kind == _KNOWN:
             known = AppendedEvents(*row)
-            self.known.add(known)
+            self.known.load(known)
             if not self._has_stamp_row:  # releases up to 0.3 write none
                 self.stamp = max(self.stamp, stamp_at(known.time_ms))
         elif kind == _HIDING:

@@ -2,13 +2,15 @@
 
 The idea: events are numbered in the order of the log, and appends are stored by the number of their
 first event. Memory has only 14 bytes for each id. So a new id, which is the usual
-case, costs no read of the disk.
+case, costs no read of the disk. A start does not compute these checksums: the first search does,
+or a follower once it is busy.
 """
 
 from __future__ import annotations
 
 from array import array
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
@@ -94,11 +96,21 @@ class KnownIds:
         self._capacity = capacity
         self._next_number = 0
         self._oldest_changed = 0
-        self._checksums = _Checksums(capacity)
+        self._loaded_to = 0
+        """The next number after those of the snapshot."""
+        self._checksums: _Checksums | None = None
+
+    def _compute_checksums(self) -> _Checksums:
+        checksums = _Checksums(self._capacity)
+        stored = map(_known, chain.from_iterable(self.stored(_READ_ROWS)))
+        for known in chain(stored, self.appends.changed.values()):
+            checksums.add(keys_of(known))
+        self._checksums = checksums
+        return checksums
 
     def find(self, key: bytes) -> AppendedEvents | None:
         """Return the newest append that has an event, by the event's key; see `keys_of`."""
-        for age in self._checksums.find(key):
+        for age in (self._checksums or self._compute_checksums()).find(key):
             number = self._next_number - age
             known = self.appends.get(number) if number >= self.appends.lowest_rank else None
             if known is not None and key in keys_of(known):
@@ -110,8 +122,11 @@ class KnownIds:
         keys = keys_of(known)
         if keys:
             self.appends.put(self._next_number, known)
-            self._checksums.add(keys)
             self._next_number += len(keys)
+            if self._checksums is not None:
+                self._checksums.add(keys)
+            elif self._next_number - self._loaded_to >= self._capacity // 4:
+                self._compute_checksums()  # or a failover would compute those of all partitions
         return keys
 
     def expire(self) -> None:
@@ -138,10 +153,14 @@ class KnownIds:
     def resume(self, numbers: Sequence[int]) -> None:
         """Continue behind the runs of a snapshot, which are open."""
         self.appends.lowest_rank = numbers[0]
-        self._next_number = numbers[1]
-        for rows in self.appends.stored_rows(_READ_ROWS):
-            for _, values in rows:
-                self._checksums.add(keys_of(_known(values)))
+        self._next_number = self._loaded_to = numbers[1]
+
+    def load(self, known: AppendedEvents) -> None:
+        """Remember an append of a snapshot."""
+        if known.ids:
+            self.appends.put(self._next_number, known)
+            self._next_number += len(known.ids) // EVENT_ID_BYTES
+            self._loaded_to = self._next_number
 
     def stored(self, at_once: int) -> Iterator[list[Any]]:
         """Yield the appends that runs have at the time of the call, the oldest first."""

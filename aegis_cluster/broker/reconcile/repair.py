@@ -27,6 +27,7 @@ still does not vote after a restart.
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
@@ -39,7 +40,7 @@ from aegis_cluster.broker.replica.integrity import COPYING_AS_NEW_MEMBER
 from aegis_cluster.broker.replica.replicas import REBUILD_INTERRUPTED, REPLICA_REMOVED
 from aegis_cluster.errors import AegisError, Corruption
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, Member, NodeId
-from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
+from aegis_cluster.limits import CATCH_UP_BYTES_MAX, RAFT_APPEND_BYTES_MAX
 from aegis_cluster.storage.types import HardState
 from aegis_cluster.wire.frame import FrameKind, decode_header, iter_frames
 from aegis_cluster.wire.gap import check_received
@@ -58,12 +59,16 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.journal.tickets import PendingSnapshot
     from aegis_cluster.storage.types import ReadResult
 
+    _OnCopied = Callable[[Reply | AegisError], None]
+
 EVERY_MS: Final = 200
 CHECK_EVERY_MS: Final = 1_000
 """The interval of checks for replicas that were intact at the last one."""
 HAND_OVER_MS: Final = 2_000
 """A damaged leader gives up leadership if its successor gets no new entry for this time."""
 COPY_TIMEOUT_MS: Final = 5_000
+REQUESTS_MAX = CATCH_UP_BYTES_MAX // RAFT_APPEND_BYTES_MAX
+"""A shard's pending requests for frames. With more, they would time out and begin again."""
 
 log = logging.getLogger(__name__)
 
@@ -131,6 +136,8 @@ class Repairs:
         self._replicas = replicas
         self._copies = copies
         self._repairs: dict[LogId, Repair] = {}
+        self._waiting: deque[tuple[Repair, CopyLog, _OnCopied]] = deque()
+        self._requests = 0
         self._due_ms = env.now_ms
         self._next_check_ms = env.now_ms
         self._rotation = StaggeredCheck(env.partitions)
@@ -150,6 +157,7 @@ class Repairs:
         if now_ms < self._due_ms:
             return
         self._due_ms = now_ms + EVERY_MS
+        self._ask_next()
         for log_id in [log_id for log_id in self._repairs if log_id in partitions]:
             if not partitions[log_id].replica.damaged:  # a recovery has replaced it
                 del self._repairs[log_id]
@@ -250,21 +258,36 @@ class Repairs:
     def _is_current(self, log_id: LogId, repair: Repair) -> bool:
         return self._repairs.get(log_id) is repair and log_id in self._env.partitions
 
-    def _ask(self, log_id: LogId, first: int, done: Callable[[Reply | AegisError], None]) -> None:
-        env = self._env
+    def _ask(self, log_id: LogId, first: int, done: _OnCopied) -> None:
+        """Ask the leader for frames, when it is this log's turn."""
         repair = self._repairs[log_id]
-        leader = env.partitions[log_id].replica.leader
-        if leader is None:
-            return
         repair.busy = True
+        self._waiting.append((repair, CopyLog(log_id, first), done))
+        self._ask_next()
 
-        def answered(reply: Reply | AegisError) -> None:
-            repair.busy = False
-            if self._is_current(log_id, repair):
-                done(reply)
+    def _ask_next(self) -> None:
+        env = self._env
+        while self._waiting and self._requests < REQUESTS_MAX:
+            repair, request, done = self._waiting.popleft()
+            log_id = request.log
+            is_current = self._is_current(log_id, repair)
+            leader = env.partitions[log_id].replica.leader if is_current else None
+            if leader is None:
+                repair.busy = False
+                continue
+            self._requests += 1
+            answered = partial(self._answered, log_id, repair, done)
+            env.call(env.shard_of(leader.node, log_id), request, answered, wait_ms=COPY_TIMEOUT_MS)
 
-        key = env.shard_of(leader.node, log_id)
-        env.call(key, CopyLog(log_id, first), answered, wait_ms=COPY_TIMEOUT_MS)
+    def _answered(
+        self, log_id: LogId, repair: Repair, done: _OnCopied, reply: Reply | AegisError
+    ) -> None:
+        self._requests -= 1
+        repair.busy = False
+        if self._is_current(log_id, repair):
+            done(reply)
+        if not isinstance(reply, AegisError):  # a lost link fails each call at once
+            self._ask_next()
 
     def _fetch(self, log_id: LogId, partition: Partition, repair: Repair, leader: Member) -> None:
         """Fetch the start of the log and the state."""

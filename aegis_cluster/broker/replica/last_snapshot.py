@@ -18,6 +18,8 @@ TOPIC_SNAPSHOT_FRAMES: Final = 10_000
 no partition is served until all have done so. See also `replay_budget`."""
 FRAME_COST_BYTES: Final = 16 * KIB
 """Reading this many bytes takes about as long as applying one frame."""
+ANNOTATION_COST_BYTES: Final = 64
+"""So does applying this many bytes of annotations, which name a frame's streams and event ids."""
 
 
 class LastSnapshot:
@@ -37,6 +39,8 @@ class LastSnapshot:
         """The size of its state."""
         self.bytes_since = 0
         """The size of the frames that were applied after it."""
+        self.annotation_bytes = 0
+        """The part of that in annotations."""
         self.is_requested = False
         """Whether the shard needs the next one, to stay within its budget."""
 
@@ -45,6 +49,7 @@ class LastSnapshot:
         self.index = index
         self.offset = offset
         self.bytes_since = 0
+        self.annotation_bytes = 0
         self.is_requested = False
 
     def replay_cost(self, applied: LogIndex) -> int:
@@ -52,7 +57,8 @@ class LastSnapshot:
         is small beside the state, which would be written again and again."""
         if self.bytes_since < self.size_bytes // 2:
             return 0
-        return applied - self.index + self.bytes_since // FRAME_COST_BYTES
+        reading = self.bytes_since // FRAME_COST_BYTES
+        return applied - self.index + reading + self.annotation_bytes // ANNOTATION_COST_BYTES
 
     def is_due(self, applied: LogIndex) -> bool:
         """Whether there are enough new frames for the next one."""

@@ -82,6 +82,7 @@ from aegis_cluster.wire.protocol import WireBuffer, encode_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
+    from aegis_cluster.broker.replica.catch_ups import CatchUps
     from aegis_cluster.broker.replica.leader_changes import LeaderChanges
     from aegis_cluster.broker.replica.move_throttle import MoveThrottle
     from aegis_cluster.broker.replica.settled import CleanPoint
@@ -110,6 +111,10 @@ class Manager(Protocol):
     @property
     def pace(self) -> MoveThrottle:
         """The limit for copies of partitions that move."""
+
+    @property
+    def catch_ups(self) -> CatchUps:
+        """The budget for frames that followers need from disk."""
 
     @property
     def changes(self) -> LeaderChanges:
@@ -170,7 +175,15 @@ class Partition:
         """The newest round on disk that has writes of this replica."""
         self.admission = DiskSpaceGuard(name, log.log_id, store)
         self.integrity = Integrity(name, replica, log, run_in_thread, self.due)
-        self.sending = RaftSender(replica, log, self.integrity, manager.pace, send)
+        self.sending = RaftSender(
+            replica,
+            log,
+            self.integrity,
+            manager.pace,
+            manager.catch_ups,
+            send,
+            is_urgent=self.is_internal,
+        )
         self.copying: dict[Member, LogIndex] = {}
         """The next index of the new members that copy this log by themselves; see `repair`."""
         self.highest_requested_offset = 0
@@ -330,6 +343,7 @@ class Partition:
         elif type(message) in _SCREENED and not self._passes(sender, message):
             return
         replica.receive(sender, message)
+        self.sending.note_answer(sender, message)
         self.step()
 
     def _receive_frames(self, leader: Member, request: AppendRequest, frames: WireBuffer) -> None:
@@ -878,6 +892,7 @@ class Partition:
         """Apply a frame. If that fails, stop this partition and return False."""
         header = framed.header
         settled = self.state.settled.committed
+        unused_before_ms = self.state.settled.unused_before_ms
         try:
             self.applier.apply(framed)
         except ScratchDamaged:
@@ -888,10 +903,13 @@ class Partition:
             self.replica.mark_damaged()  # the frame may be partly applied
             return False
         self.snapshot.bytes_since += header.size
+        self.snapshot.annotation_bytes += header.annotation_size
         if header.kind is DATA:
             return True
         if header.kind is FrameKind.POSITION:
             self.integrity.check_settled(self.settled, settled)
+            if self.state.settled.unused_before_ms != unused_before_ms:
+                self.snapshot.is_requested = True  # the last one has the forgotten producers
         elif header.kind is FrameKind.MEMBERSHIP and self.leads:
             self.copying.clear()
             self._offers.membership_applied(header.index)

@@ -61,6 +61,8 @@ class ProducerState:
     """The first offset of its open transaction in `epoch`; None if it has none here."""
     serial: int = 0
     """The number of its last ended transaction in `epoch`; 0 if each one gets a new epoch."""
+    ended_ms: int = 0
+    """While it has no batches, the append time of its last marker; 0 if that is not known."""
     index: LogIndex = NO_INDEX
     """The index of its newest entry, which may be uncommitted."""
     used_ms: int = 0
@@ -68,7 +70,14 @@ class ProducerState:
 
     def copy(self, captures: int = 0) -> ProducerState:
         batches = self.batches.copy()
-        return ProducerState(self.epoch, batches, captures, self.open_since, self.serial)
+        return ProducerState(
+            self.epoch, batches, captures, self.open_since, self.serial, self.ended_ms
+        )
+
+    @property
+    def written_ms(self) -> int:
+        """The append time of its last batch, or else of its marker; 0 if that is not known."""
+        return self.batches[-1].time_ms if self.batches else self.ended_ms
 
 
 class BatchDecision(NamedTuple):
@@ -91,12 +100,15 @@ APPEND: Final = BatchDecision()
 
 def to_row(producer: ProducerId, state: ProducerState) -> list[Any]:
     """Return a producer's row in a snapshot, or in the on-disk archive of idle producers."""
+    later = [state.serial] if state.serial else []
+    if state.ended_ms:
+        later = [state.serial, state.ended_ms]
     return [
         producer,
         state.epoch,
         [[*astuple(batch)] for batch in state.batches],
         NOT_OPEN if state.open_since is None else state.open_since,
-        *([state.serial] if state.serial else []),
+        *later,
     ]
 
 
@@ -108,6 +120,8 @@ def from_row(row: Any) -> ProducerState:
         state.open_since = RecordOffset(later[0])
     if len(later) > 1:
         state.serial = later[1]
+    if len(later) > 2:
+        state.ended_ms = later[2]
     return state
 
 
@@ -158,6 +172,7 @@ def record_batch(
     if batch.attributes & TRANSACTIONAL_BIT and state.open_since is None:
         state.open_since = offset
     first = batch.base_sequence
+    state.ended_ms = 0
     state.batches.append(KnownBatch(first, _last_sequence(batch), offset, index, time_ms))
 
 

@@ -230,7 +230,9 @@ class ProducerTable:
             self._open[producer] = state.open_since
         self._applied(producer, state, index, may_archive=is_new)
 
-    def end_transaction(self, marker: Marker, *, index: LogIndex, offset: RecordOffset) -> None:
+    def end_transaction(
+        self, marker: Marker, *, index: LogIndex, offset: RecordOffset, time_ms: int = 0
+    ) -> None:
         """Apply one committed marker."""
         producer = ProducerId(marker.producer_id)
         state = self._own_state(producer, marker.producer_epoch)
@@ -239,6 +241,7 @@ class ProducerTable:
         if first is not None and not marker.committed:
             self.aborted_ranges.append(Aborted(producer, first, offset))
         apply_marker(state, marker.producer_epoch, marker.serial)
+        state.ended_ms = 0 if state.batches else time_ms
         self._applied(producer, state, index, may_archive=True)
 
     def _own_state(self, producer: ProducerId, epoch: int) -> ProducerState:
@@ -277,6 +280,30 @@ class ProducerTable:
                 del self.applied_states[producer]
                 return True
         return False
+
+    def has_unused(self, before_ms: int) -> bool:
+        """Whether `forget_unused` would remove any producer."""
+        return next(self._unused(before_ms), None) is not None
+
+    def forget_unused(self, before_ms: int) -> None:
+        """Remove the producers without an open transaction that last wrote before this time."""
+        for _ in range(max(self._unused(before_ms), default=0)):
+            self._forgot_one()
+        if not self.applied_states:
+            self.applied_states.clear()  # a dictionary keeps its largest size otherwise
+        if self.memory is not None:
+            self.memory.changed(self)
+
+    def _unused(self, before_ms: int) -> Iterator[int]:
+        """Yield the rising numbers of the oldest idle producers that are known to be unused. One
+        without a time is older than all that follow it."""
+        archived = () if self._archive is None else _unpacked_rows(self._archive.rows())
+        states = map(itemgetter(1), chain(archived, self.applied_states.items()))
+        for count, state in enumerate((s for s in states if s.open_since is None), 1):
+            if state.written_ms >= before_ms:
+                return
+            if state.written_ms:
+                yield count
 
     def known(self) -> list[tuple[ProducerId, ProducerState]]:
         """Return the committed table, for reading."""

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.broker.replica.catch_ups import CatchUps
 from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.broker.replica.leader_changes import LeaderChanges
 from aegis_cluster.broker.replica.move_throttle import MoveThrottle
@@ -91,6 +92,7 @@ class ReplicaManager:
         self.want_snapshot = self.snapshots.want
         self.hurry = SlowCommits()  # sends to all followers if a bare majority is slow
         self.pace = MoveThrottle()  # throttles the copying of moving partitions
+        self.catch_ups = CatchUps(self.memory_share)
         self.changes = LeaderChanges()
         self._has_long_timeouts = False
         self._rotation = StaggeredCheck(self.partitions)
@@ -254,6 +256,7 @@ class ReplicaManager:
         """
         self._has_long_timeouts = has_long_timeouts
         self.changes.flush()
+        self.catch_ups.tick()
         self._ticks += 1
         self.store.rounds.write_behind()
         if self._ticks % LOOK_AT_ALL_TICKS == 0:

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 SETTLED: Final = "settled"
 """The key in the payload of a POSITION frame, and the name in a snapshot."""
+UNUSED_BEFORE: Final = "unused_before"
+"""The key of a POSITION frame by which replicas forget producers; see `producer_expiry`."""
 STEPS: Final = 4
 """Tombstones expire in at most this many sets per retention time, since each costs a pass."""
 
@@ -85,11 +87,18 @@ class CompactionStateMachine:
 
     def __init__(self, producers: ProducerTable) -> None:
         self.committed = NO_CLEAN_POINT
+        self.unused_before_ms = 0
+        """The time in the last such frame that this process has applied."""
         self._producers = producers
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
-        values = msgpack.unpackb(data).get(SETTLED) if batch is None else None
-        if values is not None:
+        if batch is not None:
+            return
+        entry = msgpack.unpackb(data)
+        if (before_ms := entry.get(UNUSED_BEFORE)) is not None:
+            self.unused_before_ms = before_ms
+            self._producers.forget_unused(before_ms)
+        if (values := entry.get(SETTLED)) is not None:
             self.committed = decode_clean_point(values)
             self._producers.forget_below(self.committed.clean_to)
 

@@ -109,7 +109,9 @@ class PartitionState:
     ) -> None:
         marker = decode_marker(payload)
         offset = RecordOffset(batch.base_offset)
-        self.producers.end_transaction(marker, index=header.index, offset=offset)
+        self.producers.end_transaction(
+            marker, index=header.index, offset=offset, time_ms=header.time_ms
+        )
         for state_machine in self.state_machines.values():
             state_machine.transaction_ended(header, marker)
 

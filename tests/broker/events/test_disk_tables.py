@@ -229,6 +229,18 @@ def test_memory_files_and_snapshots_do_not_grow_with_the_streams() -> None:
     assert replica.state_machine.hidden_events == 300
 
 
+def test_a_start_leaves_the_checksums_of_ids_to_the_first_append(monkeypatch) -> None:
+    replica, model, computed = Replica(), Model(), []
+    for name in NAMES:
+        append(replica, model, name, 3)
+    replica.save()
+    crc32 = known_ids.crc32
+    monkeypatch.setattr(known_ids, "crc32", lambda key: computed.append(key) or crc32(key))
+    replica.start()
+    assert not computed
+    model.check(replica.state_machine, NAMES)
+
+
 def test_every_damaged_byte_of_a_run_is_noticed() -> None:
     replica = Replica()
     model = Model()
