@@ -18,12 +18,14 @@ from aegis_cluster.bench import (
     events,
     groups,
     idle,
+    large_groups,
     machine,
     metadata,
     pipeline,
     quota,
     readers,
     rebuilds,
+    returning,
     rules,
     scale,
     start,
@@ -88,6 +90,13 @@ GROWTH: Final = (
     Scenario("new_topics", "a new topic beside 10,000 partitions", metadata.new_topics, {
         FSYNC: (Goal(metadata.GROWTH, None, 2.0), Goal(FAILED_TOPICS, None, 0.0)),
     }, apart=True, kafka=True),
+    Scenario("large_groups", "200 members start on 2,000 partitions", large_groups.large_groups, {
+        FSYNC: tuple(Goal(unit, None, 5.0) for unit in large_groups.GROWTH.values()),
+    }, apart=True, kafka=True),
+    Scenario("returning_node", "a node has missed 600 MB in 120 partitions",
+             returning.returning_node, {
+        FSYNC: (Goal(returning.READ, None, 1.3),),
+    } if returning.COUNTS_READS else {}, apart=True),
     Scenario("unused", "beside 100,000 unused transactional ids, producers and groups",
              unused.beside_unused, {
         FSYNC: (Goal(unused.LATENCY, None, 1.2), Goal(unused.IDLE, None, 1.2)),
