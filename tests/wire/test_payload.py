@@ -185,7 +185,7 @@ def test_a_small_object_that_encodes_to_a_huge_payload_is_refused(
         encode_payload(wide)
 
 
-@pytest.mark.parametrize("key", [5, 1.5, ("a",), bytearray(b"a"), Colour.RED])
+@pytest.mark.parametrize("key", [5, 1.5, ("a",), object(), Colour.RED])
 def test_a_key_of_another_type_is_refused(key: Any) -> None:
     with pytest.raises(UnsupportedPayload):
         encode_key(key)
