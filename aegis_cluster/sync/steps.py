@@ -28,7 +28,7 @@ _RUNS: Final[WeakSet[MessageRun]] = WeakSet()
 
 
 class _Fetched(codec.BlockingIterator):
-    """Returns the messages of its run, and None after them."""
+    """An iterator over the messages of a run, which gives None after them."""
 
     def read_next(self, *, has_frame: bool) -> None:
         return None

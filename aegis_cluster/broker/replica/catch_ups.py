@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, LogIndex, Member
     from aegis_cluster.raft.messages import AppendRequest
 
-PATIENCE_TICKS: Final = 10_000 // RAFT_TICK_MS
+GIVE_UP_TICKS: Final = 10_000 // RAFT_TICK_MS
 """An append is given up after this time in which its node has answered none."""
 
 
@@ -45,7 +45,7 @@ class CatchUp:
 
 
 @dataclass(slots=True)
-class _Node:
+class _NodeBudget:
     waiting: dict[LogId, CatchUp] = field(default_factory=dict)
     running: dict[LogId, CatchUp] = field(default_factory=dict)
     size: int = 0
@@ -58,7 +58,7 @@ class CatchUps:
 
     def __init__(self, memory_share: float = 1.0) -> None:
         self._bytes_max = max(RAFT_APPEND_BYTES_MAX, int(CATCH_UP_BYTES_MAX * memory_share))
-        self._nodes: defaultdict[Member, _Node] = defaultdict(_Node)
+        self._nodes: defaultdict[Member, _NodeBudget] = defaultdict(_NodeBudget)
         """By incarnation, because a log may have two members on a node whose disk was replaced."""
 
     def get(self, log_id: LogId, to: Member) -> CatchUp | None:
@@ -101,7 +101,7 @@ class CatchUps:
         """End the appends of former leaders and lost links, and those that nobody answers."""
         for to, node in list(self._nodes.items()):
             node.silent_ticks += 1
-            is_silent = node.silent_ticks % PATIENCE_TICKS == 0
+            is_silent = node.silent_ticks % GIVE_UP_TICKS == 0
             for catch_up in list(node.running.values()):
                 if not catch_up.is_awaited() or (is_silent and catch_up.sent_to is not None):
                     self._remove(node, catch_up.log_id)
@@ -109,12 +109,12 @@ class CatchUps:
             if not node.running:
                 del self._nodes[to]
 
-    def _remove(self, node: _Node, log_id: LogId) -> None:
+    def _remove(self, node: _NodeBudget, log_id: LogId) -> None:
         node.waiting.pop(log_id, None)
         if (running := node.running.pop(log_id, None)) is not None:
             node.size -= running.size
 
-    def _serve(self, node: _Node) -> None:
+    def _serve(self, node: _NodeBudget) -> None:
         while node.waiting and node.size + RAFT_APPEND_BYTES_MAX <= self._bytes_max:
             catch_up = node.waiting.pop(next(iter(node.waiting)))
             if catch_up.is_awaited():
