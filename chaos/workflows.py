@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 TOPIC: Final = "orders"
 RECEIPTS: Final = "receipts"
 SLEEP_S: Final = 1.5
+FINISH_US: Final = 45 * SECOND
 LIMITS: Final[tuple[dict[str, Any], ...]] = (
     {},
     {"limit": 2},
@@ -169,6 +170,8 @@ class Workflows(Workload):
         await asyncio.gather(*(patiently(partial(self._send_address, engine, n)) for n in stored))
         endless = [number for number in stored if number % 7 == 6 and number % 5 != 4]
         await self._until_final(engine, [f"{TOPIC}:{n}" for n in stored if n not in endless])
+        if self.problems:
+            return
         await asyncio.sleep(SLEEP_S + 2)
         for number in endless:
             self._orders[number].may_be_cancelled = True
@@ -188,7 +191,7 @@ class Workflows(Workload):
     async def _until_final(
         self, engine: StreamingEngine, ids: list[str], what: str = "wait for ever"
     ) -> list[TaskStatus]:
-        until_us = self.now_us + 4 * LATE_US
+        until_us = self.now_us + FINISH_US
         while True:
             statuses = await asyncio.gather(*(patiently(engine.task(id).status) for id in ids))
             left = {status.id: status.waiting_reason for status in statuses if not status.is_final}
@@ -249,5 +252,6 @@ def run_seed(seed: int) -> Report:
     """Run one seed to its end."""
     plan = plan_for(seed, "workflows")
     plan.safety_us = 9 * SECOND
+    plan.heal_us = max(plan.heal_us, 2 * FINISH_US)  # so that the checks can name what is stuck
     plan.fault_every_us = max(plan.fault_every_us, 1_500 * MS)  # so that steps run in between
     return WorkflowSimulation(seed, plan).run()

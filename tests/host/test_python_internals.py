@@ -402,3 +402,26 @@ def test_a_function_or_a_slice_that_stops_early_is_no_exception():
     for _ in islice(Endless(ends), 2):
         pass
     assert ends == [False, False]
+
+
+def test_the_futures_that_a_task_awaits_are_found():
+    async def in_group(inner):
+        async with asyncio.TaskGroup() as group:
+            inner.append(group.create_task(asyncio.Event().wait()))
+
+    async def gathering(task):
+        await asyncio.gather(task)
+
+    async def main():
+        inner = []
+        sleeper = asyncio.create_task(asyncio.sleep(3600))
+        waits = (asyncio.wait([sleeper]), in_group(inner), gathering(sleeper))
+        waiter, group, gatherer = map(asyncio.create_task, waits)
+        for _ in range(3):
+            await asyncio.sleep(0)
+        awaited_by = python_internals.awaited_by
+        assert (awaited_by(sleeper), awaited_by(inner[0])) == (None, [])
+        assert (awaited_by(waiter), awaited_by(group)) == ([sleeper], inner)
+        assert [awaited_by(future) for future in awaited_by(gatherer)] == [[sleeper]]
+
+    asyncio.run(main())

@@ -74,8 +74,7 @@ EXEMPT = {
         MySQLSource.check PostgresSource.check SQLiteSource.check planners_of
     """,
     "It passes its arguments to the call of `LeasedMessage`, or runs parts as `advance` does.": """
-        *TaskJob.ack *TaskJob.extend *TaskJob.nack *TaskJob.park *TaskJob.postpone
-        *TaskJob.progress Sandbox.run_with_crashes_async
+        *TaskJob.ack *TaskJob.progress Sandbox.run_with_crashes_async
     """,
     "It takes only a function, and `Worker`'s handler calls that; see test_task_queue.py.": """
         TaskQueue.task

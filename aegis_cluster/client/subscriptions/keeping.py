@@ -7,10 +7,17 @@ attempt that is followed by another has to tell the cluster, so other tasks pay 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.tasks.histories import HistoryClient, accepted, has_workflows
-from aegis_cluster.errors import Forbidden, LockLost, MessageTooLarge, TopicNotFound
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
+from aegis_cluster.client.tasks.histories import HistoryClient, accepted
+from aegis_cluster.errors import (
+    Forbidden,
+    LockLost,
+    MessageTooLarge,
+    TopicNotFound,
+    UnsupportedVersion,
+)
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.messages.workflows import ENTRY, Address, Entry, EntryKind
 
@@ -19,7 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.task_runs import TaskRun
 
-log = logging.getLogger("aegis_cluster.client.workflows")
+_WARNING: Final = RepeatedWarning(logging.getLogger("aegis_cluster.client.workflows"))
 
 
 async def keep_enqueued(
@@ -31,10 +38,8 @@ async def keep_enqueued(
     """
     enqueued = [Address(*child) for child in task.enqueued]
     task.enqueued = {}
-    if not await has_workflows(session.cluster, session.deadline(None)):
-        return
-    client = await HistoryClient.of(session, queue, task.id, lock)
     try:
+        client = await HistoryClient.of(session, queue, task.id, lock)
         history = (await client.read(begins=False)).history
         kept = {child for stored in history for child in ENTRY.decode(stored.data).children}
         new = [child for child in enqueued if child not in kept]
@@ -43,6 +48,6 @@ async def keep_enqueued(
             accepted(await client.write([Entry(EntryKind.KEEP, "", children=children)]))
     except LockLost:  # its next attempt does this
         return
-    except (Forbidden, MessageTooLarge, TopicNotFound) as error:
-        text = "The task %s cannot keep the IDs that it has enqueued for as long as it lives. %s"
-        log.warning(text, task.id, error)
+    except (Forbidden, MessageTooLarge, TopicNotFound, UnsupportedVersion) as error:
+        text = f"The task {task.id} cannot keep the IDs that it has enqueued while it lives."
+        _WARNING.warn(queue[0], f"{text} {error}")

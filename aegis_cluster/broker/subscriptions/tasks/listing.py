@@ -60,7 +60,7 @@ def _in_queue(queue: Deliveries | None, log: LogId, state: str, below: int) -> I
         yield from ((offset, offset + 1) for offset in progress.parked)
     elif state not in (State.RUNNING, State.RETRYING):
         return
-    if state in (State.RETRYING, UNFINISHED):
+    if is_waiting or state == State.RETRYING:  # suspended workflows are waiting
         yield from progress.spilled
     for offset in progress.open:
         if offset < below and state in (UNFINISHED, queue.status_of((log, offset)).state):
