@@ -419,7 +419,7 @@ def test_the_futures_that_a_task_awaits_are_found():
         waiter, group, gatherer = map(asyncio.create_task, waits)
         for _ in range(3):
             await asyncio.sleep(0)
-        awaited_by = python_internals.awaited_by
+        awaited_by = internals.awaited_by
         assert (awaited_by(sleeper), awaited_by(inner[0])) == (None, [])
         assert (awaited_by(waiter), awaited_by(group)) == ([sleeper], inner)
         assert [awaited_by(future) for future in awaited_by(gatherer)] == [[sleeper]]
