@@ -679,11 +679,8 @@ IMPORTS: Final = FormatFeature(
     "topics that are being imported from Kafka; the times of their cutovers",
     7,
 )
-PRODUCER_END_TIMES: Final = FormatFeature(
-    "the snapshots of partitions", "when a producer's last transaction has ended", 7, True
-)
 PRODUCER_EXPIRY: Final = FormatFeature(
-    "the logs of compacted topics", "the time before which producers are forgotten", 7
+    "the logs and snapshots of compacted topics", "the times by which producers are forgotten", 7
 )
 
 FORMAT_FEATURES: Final = tuple(

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 
 import pytest
 
+from aegis_cluster import StreamingEngine
 from aegis_cluster.broker.maintenance import producer_expiry
 from aegis_cluster.broker.replica import producer_memory
 from aegis_cluster.broker.replica.producers import ProducerTable
+from aegis_cluster.broker.replica.settled import CompactionStateMachine
 from aegis_cluster.limits import RAFT_TICK_MS
+from aegis_cluster.testing import simulated
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT, batch_header
@@ -71,6 +75,40 @@ def test_transactions_count_from_their_end_and_open_ones_stay():
     loaded = ProducerTable()
     for chunk in table.slices():
         loaded.add(chunk)
-    assert not loaded.has_unused(20), "the age of a row without a time is not known"
-    loaded.forget_unused(25)
+    assert loaded.forget_unused(15, unknown_ms=15) == 0
+    assert loaded.forget_unused(25, unknown_ms=15) == 2
     assert [producer for producer, _ in loaded.known()] == [1, 4]
+
+
+def test_transactional_producers_expire_too(monkeypatch):
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await engine.create_topic("t", partitions=1, cleanup="compact")
+            for number in range(20):
+                producer = engine.producer(transactional_id=f"job-{number}")
+                async with producer, producer.transaction() as tx:
+                    await tx.send("t", number, key="key")
+            await asyncio.sleep(15)
+            assert not any(forgotten)
+            await asyncio.sleep(40)
+            assert sum(forgotten) == 20
+
+    def counted(table, *times):
+        forgotten.append(forget(table, *times))
+        return forgotten[-1]
+
+    forgotten, forget = [], ProducerTable.forget_unused
+    monkeypatch.setattr(ProducerTable, "forget_unused", counted)
+    monkeypatch.setattr(producer_expiry, "EXPIRY_MS", 30_000)
+    with simulated(1, nodes=1) as world:
+        world.run(main())
+
+
+def test_a_snapshot_keeps_since_when_markers_are_timed():
+    saved, loaded = (CompactionStateMachine(ProducerTable()) for _ in range(2))
+    saved.timed_since_ms = 5
+    loader = loaded.loader()
+    for chunk in saved.slices():
+        loader.add(chunk)
+    loader.finish()
+    assert loaded.timed_since_ms == 5

@@ -27,6 +27,8 @@ EVERY_MS = 10_000
 EXPIRY_MS = PRODUCER_EXPIRY_MS
 STEPS: Final = 28
 """Producers expire in at most this many sets within that time, since each costs a snapshot."""
+UNTIMED_MAX: Final = 16
+"""Transactional producers have no age before the first such frame, which so many are worth."""
 
 
 class ProducerExpiry:
@@ -48,12 +50,13 @@ class ProducerExpiry:
 
     def _is_due(self, partition: Partition) -> bool:
         topic = self._env.topic_of(partition.log_id)
-        return (
-            topic is not None
-            and topic.settings.compacts
-            and partition.is_ready_leader
-            and not partition.is_internal
-            and partition.state.producers.has_unused(
-                partition.time.ago(EXPIRY_MS + EXPIRY_MS // STEPS)
-            )
-        )
+        is_compacted = topic is not None and topic.settings.compacts and not partition.is_internal
+        if not (is_compacted and partition.is_ready_leader):
+            return False
+        producers = partition.state.producers
+        oldest_ms = producers.oldest_write_ms()
+        if oldest_ms is None:
+            return False
+        if oldest_ms := oldest_ms or partition.state.settled.timed_since_ms:
+            return oldest_ms < partition.time.ago(EXPIRY_MS + EXPIRY_MS // STEPS)
+        return producers.in_memory + producers.archived >= UNTIMED_MAX

@@ -892,7 +892,7 @@ class Partition:
         """Apply a frame. If that fails, stop this partition and return False."""
         header = framed.header
         settled = self.state.settled.committed
-        unused_before_ms = self.state.settled.unused_before_ms
+        forgotten = self.state.settled.forgotten
         try:
             self.applier.apply(framed)
         except ScratchDamaged:
@@ -908,7 +908,7 @@ class Partition:
             return True
         if header.kind is FrameKind.POSITION:
             self.integrity.check_settled(self.settled, settled)
-            if self.state.settled.unused_before_ms != unused_before_ms:
+            if self.state.settled.forgotten != forgotten:
                 self.snapshot.is_requested = True  # the last one has the forgotten producers
         elif header.kind is FrameKind.MEMBERSHIP and self.leads:
             self.copying.clear()

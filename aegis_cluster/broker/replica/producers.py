@@ -25,7 +25,7 @@ import heapq
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterator
-from itertools import chain, islice, starmap
+from itertools import chain, islice, starmap, takewhile
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -281,29 +281,31 @@ class ProducerTable:
                 return True
         return False
 
-    def has_unused(self, before_ms: int) -> bool:
-        """Whether `forget_unused` would remove any producer."""
-        return next(self._unused(before_ms), None) is not None
+    def oldest_write_ms(self) -> int | None:
+        """Return `written_ms` of the next producer to forget; None if there is none."""
+        return next(self._idle_write_times(), None)
 
-    def forget_unused(self, before_ms: int) -> None:
-        """Remove the producers without an open transaction that last wrote before this time."""
-        for _ in range(max(self._unused(before_ms), default=0)):
+    def forget_unused(self, before_ms: int, unknown_ms: int) -> int:
+        """Remove the oldest producers without an open transaction that last wrote before a time,
+        and return their number.
+
+        unknown_ms: the time of those whose own is not known.
+        """
+        times = (time_ms or unknown_ms for time_ms in self._idle_write_times())
+        count = sum(1 for _ in takewhile(lambda time_ms: time_ms < before_ms, times))
+        for _ in range(count):
             self._forgot_one()
         if not self.applied_states:
             self.applied_states.clear()  # a dictionary keeps its largest size otherwise
         if self.memory is not None:
             self.memory.changed(self)
+        return count
 
-    def _unused(self, before_ms: int) -> Iterator[int]:
-        """Yield the rising numbers of the oldest idle producers that are known to be unused. One
-        without a time is older than all that follow it."""
+    def _idle_write_times(self) -> Iterator[int]:
         archived = () if self._archive is None else _unpacked_rows(self._archive.rows())
-        states = map(itemgetter(1), chain(archived, self.applied_states.items()))
-        for count, state in enumerate((s for s in states if s.open_since is None), 1):
-            if state.written_ms >= before_ms:
-                return
-            if state.written_ms:
-                yield count
+        for _, state in chain(archived, self.applied_states.items()):
+            if state.open_since is None:
+                yield state.written_ms
 
     def known(self) -> list[tuple[ProducerId, ProducerState]]:
         """Return the committed table, for reading."""

@@ -87,8 +87,11 @@ class CompactionStateMachine:
 
     def __init__(self, producers: ProducerTable) -> None:
         self.committed = NO_CLEAN_POINT
-        self.unused_before_ms = 0
-        """The time in the last such frame that this process has applied."""
+        self.timed_since_ms = 0
+        """The append time of the first `UNUSED_BEFORE` frame. Only from then on do producers keep
+        the times of their markers, because replicas of earlier releases would not."""
+        self.forgotten = 0
+        """The producers that such frames have removed in this process."""
         self._producers = producers
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
@@ -96,8 +99,8 @@ class CompactionStateMachine:
             return
         entry = msgpack.unpackb(data)
         if (before_ms := entry.get(UNUSED_BEFORE)) is not None:
-            self.unused_before_ms = before_ms
-            self._producers.forget_unused(before_ms)
+            self.timed_since_ms = self.timed_since_ms or header.time_ms
+            self.forgotten += self._producers.forget_unused(before_ms, self.timed_since_ms)
         if (values := entry.get(SETTLED)) is not None:
             self.committed = decode_clean_point(values)
             self._producers.forget_below(self.committed.clean_to)
@@ -118,16 +121,26 @@ class CompactionStateMachine:
         return None if self.committed == NO_CLEAN_POINT else again.encode()
 
     def slices(self) -> Iterator[list[Any]]:
-        return iter([] if self.committed == NO_CLEAN_POINT else [list(self.committed)])
+        chunks: list[list[Any]] = [] if self.committed == NO_CLEAN_POINT else [list(self.committed)]
+        if self.timed_since_ms:
+            chunks.append([UNUSED_BEFORE, self.timed_since_ms])
+        return iter(chunks)
 
     def loader(self) -> SliceLoader:
-        loaded = [NO_CLEAN_POINT]
+        loaded = CompactionStateMachine(self._producers)
         return SliceLoader(
-            lambda chunk: loaded.append(decode_clean_point(chunk)), partial(self._replace, loaded)
+            partial(CompactionStateMachine._add, loaded), partial(self._replace, loaded)
         )
 
-    def _replace(self, loaded: list[CleanPoint]) -> None:
-        self.committed = loaded[-1]
+    def _add(self, chunk: list[Any]) -> None:
+        if chunk[:1] == [UNUSED_BEFORE]:
+            _, self.timed_since_ms = chunk
+        else:
+            self.committed = decode_clean_point(chunk)
+
+    def _replace(self, loaded: CompactionStateMachine) -> None:
+        self.committed = loaded.committed
+        self.timed_since_ms = loaded.timed_since_ms
 
 
 def decode_clean_point(values: Any) -> CleanPoint:

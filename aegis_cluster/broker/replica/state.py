@@ -109,9 +109,8 @@ class PartitionState:
     ) -> None:
         marker = decode_marker(payload)
         offset = RecordOffset(batch.base_offset)
-        self.producers.end_transaction(
-            marker, index=header.index, offset=offset, time_ms=header.time_ms
-        )
+        time_ms = header.time_ms if self.settled.timed_since_ms else 0
+        self.producers.end_transaction(marker, index=header.index, offset=offset, time_ms=time_ms)
         for state_machine in self.state_machines.values():
             state_machine.transaction_ended(header, marker)
 
