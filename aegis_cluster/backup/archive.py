@@ -54,6 +54,8 @@ class Archive(ArchiveSource, Protocol):
     """
 
     parallel_reads: int
+    has_cold_storage: bool
+    """Whether an old file may be listed, and yet not be readable."""
 
     def entries(self, folder: str) -> Iterator[ArchiveEntry]:
         """Yield the files below a folder, in any order."""
@@ -74,6 +76,7 @@ class Directory:
     """An archive in a directory. Only its owner may read it, because it has users' credentials."""
 
     parallel_reads = 4
+    has_cold_storage = False
 
     def __init__(self, path: Path) -> None:
         self._path = path

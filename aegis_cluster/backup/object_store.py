@@ -12,10 +12,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.backup.archive import FREE_SPACE, ArchiveEntry, no_check
+from aegis_cluster.backup.aws_profile import profile_options
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.errors import ConfigError, StorageFailed
@@ -29,6 +31,7 @@ FIRST_CONTACT_S = 30.0
 """The limit while no connection has ever been made, because the address may be wrong."""
 RETRIES = Backoff(0.1, 5.0)
 WARN_EVERY_S: Final = 30.0
+PAGE_ENTRIES: Final = 1_000
 CA_VARIABLE: Final = "AWS_CA_BUNDLE"
 _CLIENT_OPTIONS: Final = (
     "allow_http", "allow_invalid_certificates", "connect_timeout", "default_content_type",
@@ -38,6 +41,14 @@ _CLIENT_OPTIONS: Final = (
 _CHECK_ACCESS: Final = (
     "Check that the bucket exists, and the address and credentials in the environment."
 )
+_RESTORE_OBJECTS: Final = (
+    "A lifecycle rule has moved it to cold storage. Restore the objects in the store, and end that"
+    " rule. `aegis backup create` writes the files that a new backup needs again."
+)
+_BUSY_CODES: Final = (
+    "RequestTimeout|SlowDown|InternalError|OperationAborted|.*(Throttl|RequestLimitExceeded).*"
+    "|KMS.*(Internal|DependencyTimeout|Unavailable).*"
+)
 
 log = logging.getLogger(__name__)
 
@@ -46,6 +57,7 @@ class ObjectStore:
     """An `Archive` in a bucket. Raises `ConfigError`."""
 
     parallel_reads = 8
+    has_cold_storage = True
 
     def __init__(self, url: str) -> None:
         scheme, _, path = url.partition("://")
@@ -67,7 +79,11 @@ class ObjectStore:
         self._warn_at_s = 0.0
         self._stopped = threading.Event()
         self._open: Callable[..., Any] = partial(
-            store.from_url, self._url, retry_config={"max_retries": 0}, **_private_ca(scheme)
+            store.from_url,
+            self._url,
+            retry_config={"max_retries": 0},
+            **_private_ca(scheme),
+            **(profile_options() if scheme == "s3" else {}),
         )
         try:
             self._store = self._open()
@@ -78,14 +94,28 @@ class ObjectStore:
         return self._url
 
     def entries(self, folder: str) -> Iterator[ArchiveEntry]:
-        def list_all() -> list[ArchiveEntry]:
-            return [
-                ArchiveEntry(item["path"], item["size"], item["last_modified"].timestamp())
-                for page in self._store.list(folder, chunk_size=1_000)
-                for item in page
-            ]
+        found: list[ArchiveEntry] = []
+        pages: Any = None
 
-        return iter(self._retried("read", list_all))
+        def next_page() -> list[Any]:
+            nonlocal pages
+            if pages is None:
+                if any(one.name >= other.name for one, other in pairwise(found)):
+                    found.clear()  # a store that lists in no order cannot resume
+                after = found[-1].name if found else None
+                pages = iter(self._store.list(folder, offset=after, chunk_size=PAGE_ENTRIES))
+            try:
+                return next(pages, [])
+            except self._errors:
+                pages = None
+                raise
+
+        while page := self._retried("read", next_page):
+            found += (
+                ArchiveEntry(item["path"], item["size"], item["last_modified"].timestamp())
+                for item in page
+            )
+        return iter(found)
 
     def read(self, name: str) -> bytes | None:
         def get() -> bytes | None:
@@ -161,7 +191,8 @@ class ObjectStore:
 
     def _failed(self, verb: str, failure: _StoreFailure) -> StorageFailed:
         return StorageFailed(
-            f"The backups in {self} cannot be {verb}: {failure.reason}. {failure.advice}"
+            f"The backups in {self} cannot be {verb}: {failure.reason}. {failure.advice}",
+            **({"is_in_cold_storage": True} if failure.advice == _RESTORE_OBJECTS else {}),
         )
 
 
@@ -224,13 +255,15 @@ def _failure_of(text: str) -> _StoreFailure:
     if kind and "kind: Builder" not in text:
         return _StoreFailure("the connection broke", again, True)
     status = found(r"status code: (\d+)")
-    code = found(r"(?:<Code>|\(code: )(\w+)")
+    code = found(r"(?:<Code>|\(code: )([\w.]+)")
     reason = found(r"<Message>(.+?)</Message>") or found(r"(.*)")
     if status == "507" or "Quota" in code:
         return _StoreFailure(reason, FREE_SPACE)
     is_busy = re.fullmatch(r"408|429|5(?!01)\d\d", status)
-    if is_busy or code in ("RequestTimeout", "SlowDown", "InternalError", "OperationAborted"):
+    if is_busy or re.fullmatch(_BUSY_CODES, code):
         return _StoreFailure(f"{reason} ({status or code})", again, True)
+    if code in ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"):
+        return _StoreFailure("a file is archived", _RESTORE_OBJECTS)
     if code == "AccessDenied":
         return _StoreFailure(reason, "Check the permissions of the credentials in the environment.")
     return _StoreFailure(reason, _CHECK_ACCESS)

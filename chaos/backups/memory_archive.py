@@ -12,6 +12,7 @@ class MemoryArchive:
     """See `Archive`. Its times are simulated within a simulation."""
 
     parallel_reads = 1  # a simulation has no threads
+    has_cold_storage = False
 
     def __init__(self) -> None:
         self.files: dict[str, tuple[bytes, float]] = {}

@@ -70,7 +70,7 @@ def store(monkeypatch):
 def test_transient_failures_are_retried_and_logged(store, monkeypatch, caplog):
     monkeypatch.setenv("AWS_TIMEOUT", "500ms")
     store.script += [(503, "SlowDown")] * 20 + [(429, "Many"), (400, "RequestTimeout")]
-    store.script += [(200, "stall"), (200, "cut")]
+    store.script += [(200, "stall"), (200, "cut"), (400, "KMS.ThrottlingException")]
     assert store.open().read("a")
     assert not store.script
     assert "Retrying for up to 600 s" in caplog.text

@@ -22,6 +22,9 @@ TOLD = {
     "JSON nesting depth": limits.PAYLOAD_DEPTH_MAX,
     "topic name": limits.TOPIC_NAME_CHARS_MAX,
     "partitions per topic": limits.TOPIC_PARTITIONS_MAX,
+    "earlier partition counts of a topic that still has their records, in sum": (
+        limits.BOUNDARY_OFFSETS_MAX
+    ),
     "replicas per partition": limits.REPLICATION_FACTOR_MAX,
     "producers tracked per partition": limits.PRODUCERS_PER_PARTITION_MAX,
     "members per group": limits.GROUP_MEMBERS_MAX,
