@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
+VERSION: Final = "4.3.1"
 RECORDS: Final = 3_000_000
 FEWER: Final = 4
 """The topic against which memory is compared has so many times fewer records."""
@@ -123,9 +124,9 @@ def _import(old: kafka.Kafka, new: gateway.Gateways, topic: str) -> list[str]:
 
 def _mirror(name: Path, old: kafka.Kafka, new: gateway.Gateways) -> list[str | Path]:
     jars = install.jars(
-        f"mirror-{kafka.VERSION}",
-        f"org.apache.kafka:connect-mirror:{kafka.VERSION}",
-        f"org.apache.kafka:connect-runtime:{kafka.VERSION}",
+        f"mirror-{VERSION}",
+        f"org.apache.kafka:connect-mirror:{VERSION}",
+        f"org.apache.kafka:connect-runtime:{VERSION}",
         "org.slf4j:slf4j-simple:1.7.36",
     )
     target = new.at["bootstrap.servers"]

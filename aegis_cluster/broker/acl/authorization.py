@@ -383,13 +383,13 @@ class Authorization:
         table = self._env.metadata
         if table.acls.mode is not Mode.ENFORCE:
             return fields
-        reply = convert(request.reply(), msgspec.to_builtins(fields, builtin_types=(bytes,)))
+        reply = convert(request.reply(), _plain(fields))
         reply_filter(Visibility(self._authorizer, caller, table), reply)
         return list(reply)
 
     def _report_dead_letter(self, caller: Caller, fields: list[Any]) -> list[Any]:
         """Report a missing ACL now that a worker would miss only after a job has failed."""
-        opened = convert(OpenReply, msgspec.to_builtins(fields, builtin_types=(bytes,)))
+        opened = convert(OpenReply, _plain(fields))
         if topic := opened.rules.dead_letter:
             need = Permission(Operation.WRITE, Kind.TOPIC, topic)
             self._authorizer.allows(caller, OpenSubscription.api.name, need)
@@ -404,13 +404,18 @@ class Authorization:
         """
         if before is not Mode.OFF or self._env.metadata.acls.mode is not Mode.OFF:
             listener = "http" if client.caller is client.named else ""
-            for operation, kind, name, detail in changes_of(request, fields):
+            for operation, kind, name, detail in changes_of(request, _plain(fields)):
                 named = self._topic_of(LogId(name)) if isinstance(name, int) else name
                 what = request.api.name, Permission(operation, kind, str(named or ""))
                 self._authorizer.report(
                     AuditEvent(client.caller, *what, AccessResult.DONE, None, detail, listener)
                 )
         return fields
+
+
+def _plain(fields: list[Any]) -> Any:
+    """Return the fields of a reply with its nested messages as lists."""
+    return msgspec.to_builtins(fields, builtin_types=(bytes, bytearray, memoryview))
 
 
 def _then_edit(exchange: Exchange, edit: Callable[[list[Any]], Iterable[Any]]) -> None:
