@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.cli.app import CommandFailed
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
     from aegis_cluster.cli.runner.program import Host
     from aegis_cluster.migration.options import ImportOptions
     from aegis_cluster.migration.source import ImportSource
+
+GC_THRESHOLD: Final = 200_000
+"""More than the objects of the records in flight, which have no cycles."""
 
 
 class _SourceProgram(Program):
@@ -65,6 +69,7 @@ class ImportProgram(_SourceProgram):
         self._importer: KafkaImport | None = None
 
     async def run(self, engine: StreamingEngine, host: Host) -> None:
+        gc.set_threshold(GC_THRESHOLD)
         with ProgressLine("Copying", "offsets") as progress, suppress_failure_logs(log):
             self._importer = KafkaImport(
                 self._source, self._options, follow=self._follows, on_progress=progress.show
