@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock
 
 import click
 import pytest
@@ -19,7 +20,7 @@ from aegis_cluster.cli import app, bench, connection, event_commands
 from aegis_cluster.cli.app import run
 from aegis_cluster.cli.nodes import cluster_commands
 from aegis_cluster.cli.output import tables
-from aegis_cluster.cli.topics import consume
+from aegis_cluster.cli.topics import consume, topic_commands
 from aegis_cluster.errors import (
     InvariantBroken,
     Unavailable,
@@ -292,7 +293,8 @@ class TestTopics:
         assert run(["topic", "list", "--json"]) == 0
         assert capsys.readouterr().out == "deleted flights\n[]\n"
 
-    def test_alter(self, flights: FakeEngine, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_alter(self, flights: FakeEngine, capsys, monkeypatch) -> None:
+        monkeypatch.setattr(topic_commands, "_effects", AsyncMock(return_value=[]))
         wanted = ["--retention", "1d", "--partitions", "12"]
         assert run(["topic", "alter", "flights", *wanted]) == 0
         assert capsys.readouterr().out == "altered flights\n"

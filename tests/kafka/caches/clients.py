@@ -126,7 +126,10 @@ class Transactions:
             data = batch(value, base_sequence=sequence, attributes=TRANSACTIONAL_BIT, **self.own)
             request = produce(name, data, number)
             request.transactional_id = "t"
-            row = produced(self.model.admins[self.model.leader(log)].ask(request))
+            leader = self.model.admins[self.model.leader(log)]
+            row = produced(leader.ask(request))
+            if "has more partitions now" in (row.error_message or ""):  # once for each growth
+                row = produced(leader.ask(request))
             assert (row.error_code, row.base_offset) == (0, log.end()), row
             self.logs[log] = None
             log.open_offsets.append(log.end())
