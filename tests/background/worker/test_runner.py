@@ -36,7 +36,7 @@ class Script(NamedTuple):
 class Queue:
     """Stands in for the consumer. events: by job, what has happened to it and when."""
 
-    is_closed, moment_s, abandoned = False, 0.1, ()
+    is_closed, renewal_interval_s, abandoned = False, 0.1, ()
 
     def __init__(self, scripts, most=3, **refusals):
         """refusals: the errors of the first calls of each name."""
