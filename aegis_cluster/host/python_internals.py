@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
 import asyncio
+import gc
 import inspect
 import logging
 import opcode
@@ -16,10 +17,12 @@ import sys
 import threading
 import traceback
 import warnings
-from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AsyncExitStack, _AsyncGeneratorContextManager, suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor
@@ -76,6 +79,52 @@ def awaited_by(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]] | None:
         case "asyncio.locks" | "asyncio.queues", _:
             return []
     return None
+
+
+class ActiveTimeout(NamedTuple):
+    """A timeout of asyncio that has not fired.
+
+    owner: identifies it.
+    when: its end on the clock of the event loop.
+    """
+
+    owner: object
+    when: float
+    fire: Callable[[], object]
+
+
+def timeouts_in(task: asyncio.Task[Any]) -> list[ActiveTimeout]:
+    """Return the timeouts of `asyncio.timeout`, `wait_for` and `wait` within which a task waits,
+    the outermost first. The task must not be the current one."""
+    found: dict[object, ActiveTimeout] = {}
+    coroutine: Any = task.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        for limit in _timeouts_entered(gc.get_referents(coroutine)):
+            if limit._timeout_handler is not None:  # type: ignore[attr-defined]  # noqa: SLF001
+                found[limit] = ActiveTimeout(limit, limit.when() or 0, partial(limit.reschedule, 0))
+        if _module(frame) == "asyncio.tasks" and (handle := frame.f_locals.get("timeout_handle")):
+            waiter = frame.f_locals["waiter"]
+            if not waiter.done():
+                found[waiter] = ActiveTimeout(waiter, handle.when(), partial(_release, waiter))
+        coroutine = coroutine.cr_await
+    return list(found.values())
+
+
+def _timeouts_entered(values: Iterable[Any]) -> Iterator[asyncio.Timeout]:
+    """Find timeouts among the values of a frame, which has the `__aexit__` of each `async with`."""
+    for value in values:
+        manager: Any = value.__self__ if type(value) is MethodType else value
+        if issubclass(type(manager), asyncio.Timeout):
+            yield manager
+        elif issubclass(type(manager), AsyncExitStack):
+            yield from _timeouts_entered(leave for _, leave in manager._exit_callbacks)  # noqa: SLF001
+        elif type(manager) is _AsyncGeneratorContextManager:
+            yield from _timeouts_entered(gc.get_referents(manager.gen))
+
+
+def _release(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 def can_run_nested(loop: asyncio.AbstractEventLoop) -> bool:

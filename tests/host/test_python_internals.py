@@ -425,3 +425,25 @@ def test_the_futures_that_a_task_awaits_are_found():
         assert [awaited_by(future) for future in awaited_by(gatherer)] == [[sleeper]]
 
     asyncio.run(main())
+
+
+def test_the_timeouts_of_a_waiting_task_are_found_and_fired():
+    async def waiting(never):
+        async with asyncio.timeout(300), asyncio.timeout(None), asyncio.timeout(200):
+            await asyncio.wait([never], timeout=100)
+            await never
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        task = asyncio.create_task(waiting(loop.create_future()))
+        await asyncio.sleep(0)
+        found = internals.timeouts_in(task)
+        assert [round(timeout.when - found[-1].when, -2) for timeout in found] == [200, 100, 0]
+        found[2].fire()
+        await asyncio.sleep(0)
+        assert len(internals.timeouts_in(task)) == 2
+        found[1].fire()
+        with pytest.raises(TimeoutError):
+            await task
+
+    asyncio.run(main())

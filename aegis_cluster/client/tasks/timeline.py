@@ -72,7 +72,7 @@ def steps_in(history: Sequence[StoredEntry]) -> list[TaskStep]:
             place = spawns.get(entry.children[0][::2])
             if place is not None and lines[place].state != EntryState.DONE:
                 lines[place] = _reported(lines[place], entry, at)
-        elif entry.kind not in (EntryKind.JOIN, EntryKind.KEEP):
+        elif entry.kind not in (EntryKind.JOIN, EntryKind.TIMEOUT, EntryKind.KEEP):
             line = _line(entry, stored, lines.get(place))
             if entry.children:
                 spawns[entry.children[0][::2]] = place

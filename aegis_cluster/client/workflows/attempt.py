@@ -20,7 +20,9 @@ import msgspec
 from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.client.subscriptions.persistent import session_of
 from aegis_cluster.client.tasks.histories import HistoryClient, accepted
+from aegis_cluster.client.workflows.cleanup import warn_of_cleanup
 from aegis_cluster.client.workflows.history import History
+from aegis_cluster.client.workflows.timeouts import Timeouts
 from aegis_cluster.client.workflows.waiting import Waits, pass_turns
 from aegis_cluster.errors import AegisError, LockLost, MessageTooLarge, Misuse, WorkflowChanged
 from aegis_cluster.limits import WORKFLOW_BYTES_MAX, WORKFLOW_ENTRIES_MAX
@@ -62,6 +64,7 @@ class Attempt:
         self.message = message
         self.history = History()
         self.waits = Waits(main)
+        self.timeouts = Timeouts(self.history, main)
         self._job = job
         self._main = main
         self._loop = asyncio.get_running_loop()
@@ -227,10 +230,19 @@ class Attempt:
                 if self._news > self.history.news or self._unstored:
                     await self.catch_up(asks=False)
                     await self._store_failures()
+                    continue
+                timeouts = self.timeouts.around(waits.waiting.values())
+                first = min(timeouts, key=lambda timeout: timeout.until, default=None)
+                if fired := [timeout for timeout in timeouts if timeout.fires_here]:
+                    fired[-1].fire()
                 elif actions := [wait.on_idle for wait in waits.waiting if wait.on_idle]:
                     actions[0]()
+                elif new := [timeout for timeout in timeouts if not timeout.is_stored]:
+                    await self.store([timeout.begin(self._loop.time()) for timeout in new])
+                elif first is not None and first.until <= self._loop.time():
+                    await self.store([first.end()])
                 else:
-                    self._suspend()
+                    self._suspend(math.inf if first is None else first.until)
 
     async def _follow_news(self) -> None:
         """Wake calls that wait beside a long step."""
@@ -241,9 +253,10 @@ class Attempt:
                 await self._client.until_news(self.history.news)
                 await self.catch_up(asks=True)
 
-    def _suspend(self) -> None:
+    def _suspend(self, at_most_until: float) -> None:
         info = self.session.cluster.metadata.topics.get(self.message.topic)
         awaited, until = self.waits.awaited(0 if info is None else info.identity)
+        until = min(until, at_most_until)
         left_s = max(0.0, until - self._loop.time())
         wake_in_ms = None if until == math.inf else math.ceil(left_s * 1000)
         self._begin_halt(Halt(suspend=Suspend(self.history.news, awaited, wake_in_ms)))
@@ -295,6 +308,8 @@ class Attempt:
             self._tasks.cancel()
         if halt is not None and not self._job.is_interrupted:
             if halt.error is None:
+                if halt.suspend is not None:
+                    warn_of_cleanup(error)
                 data = None if halt.suspend is None else msgspec.msgpack.encode(halt.suspend)
                 await self.message.subscription.release(self.message, data)
                 return False

@@ -7,7 +7,7 @@ import math
 from collections import Counter, defaultdict
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from aegis_cluster.client.tasks.planned import PlannedTask
     from aegis_cluster.client.workflows.attempt import Attempt
     from aegis_cluster.wire.messages.workflows import Mail
+
+WAITS: Final = (EntryKind.SLEEP, EntryKind.WAIT, EntryKind.JOIN)
 
 
 @dataclass(slots=True)
@@ -96,6 +98,8 @@ class Execution:
             stored = self._history.reach(call, occurrence)
         except WorkflowChanged as error:
             attempt.stop(error)
+        if call.kind in WAITS:
+            await attempt.timeouts.reach((call.kind, (stored or call).name, occurrence))
         if stored is None:
             await self._check_new(call)
             names = {"former": call.former or (), "arguments": call.arguments, "call": call.digest}

@@ -45,6 +45,8 @@ class History:
         """The number of signals and reports that are known here."""
         self.timers: dict[Place, float] = {}
         """When each timer ends, on the clock of the event loop."""
+        self.timeouts: defaultdict[str, dict[int, Entry]] = defaultdict(dict)
+        """The timeouts around waits, by their names and occurrences."""
         self.reports: dict[Address, Entry] = {}
         self._latest: dict[Place, Entry] = {}
         self._renamed: dict[Place, Place] = {}
@@ -71,6 +73,8 @@ class History:
         for name, signals in self._signals.items():
             signals[:] = [signal for signal in signals if (name, signal.signal) not in received]
         for place, entry in self._latest.items():
+            if entry.kind is EntryKind.TIMEOUT:
+                self.timeouts[entry.name][entry.occurrence] = entry
             for name in entry.former:
                 self._renamed[entry.kind, name, entry.occurrence] = place
             if entry.call and entry.state is EntryState.DONE:

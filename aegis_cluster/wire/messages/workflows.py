@@ -41,6 +41,8 @@ class EntryKind(StrEnum):
     WAIT = "wait"
     SPAWN = "spawn"
     JOIN = "join"
+    TIMEOUT = "timeout"
+    """A timeout of asyncio around a wait, which is done once it has fired."""
     KEEP = "keep"
     """The task has enqueued others by their IDs, which have to stay known."""
     SIGNAL = "signal"
