@@ -270,6 +270,16 @@ class Dispatcher:
             return False
         return not self.state.of(log).open[offset].at_ms
 
+    def deliveries(self, log: LogId, offset: int) -> int:
+        """Return the number of attempts at an open message, as programs are told it."""
+        progress = self.state.of(log)
+        uncounted = self.uncounted(log, offset) if progress.is_replayed(offset) else 0
+        return progress.deliveries(offset) - uncounted
+
+    def uncounted(self, log: LogId, offset: int) -> int:
+        """Return how many deliveries of a failed or replayed message are known to be no tries."""
+        return 0
+
     def _split(self, run: DeliveredRange) -> Iterator[DeliveredRun]:
         """Split a run where the delivery counts of its messages differ."""
         log, start, end, _ = run
@@ -278,7 +288,7 @@ class Dispatcher:
         while start < end:
             count, not_counted, _, label = opened[start]
             most = self.max_deliveries_of(opened[start])
-            deliveries = progress.deliveries(start)
+            deliveries = self.deliveries(log, start)
             is_unanswered = (log, start) in self._unanswered
             stop = start + 1
             while stop < end:
@@ -289,7 +299,7 @@ class Dispatcher:
                     break
                 if count > 1 and (delivery.key is None) != (label is None):
                     break
-                if not_counted and progress.deliveries(stop) != deliveries:
+                if not_counted and self.deliveries(log, stop) != deliveries:
                     break
                 if count > 1 and self.max_deliveries_of(delivery) != most:
                     break
@@ -322,7 +332,7 @@ class Dispatcher:
                 chosen.append(message)
         letters = []
         for log, offset in chosen:
-            counts = self.state.of(log).open[offset].count, self.state.of(log).deliveries(offset)
+            counts = self.state.of(log).open[offset].count, self.deliveries(log, offset)
             letters.append(DeadLetter(log, offset, *counts, *self.failure_of(log, offset)))
             del self._unwritten[log, offset]
             self.locks.add(log, range(offset, offset + 1), lock)

@@ -340,7 +340,8 @@ def _resolve_without_letter(
     if request.dismisses:
         _dismiss(live, lookup, [position], commands)
     else:
-        reopened = Reopened(log, offset, max(1, request.attempts), label)
+        count = max(1, request.attempts) + live.dispatcher.uncounted(log, offset)
+        reopened = Reopened(log, offset, count, label)
         _revive(
             live,
             lookup,

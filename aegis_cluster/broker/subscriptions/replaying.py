@@ -116,5 +116,6 @@ def _reopened(live: LiveSubscription, letters: list[WrittenLetter]) -> tuple[Reo
         progress = state.of(log)
         if progress.is_settled(offset) and offset not in progress.parked:
             label = live.label_of(letter.key, letter.digest, letter.options)
-            reopened[log, offset] = Reopened(log, offset, letter.deliveries, label)
+            count = letter.deliveries + live.dispatcher.uncounted(log, offset)
+            reopened[log, offset] = Reopened(log, offset, count, label)
     return tuple(reopened.values())

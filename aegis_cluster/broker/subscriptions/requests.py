@@ -20,6 +20,7 @@ from aegis_cluster.broker.subscriptions.offers import answer_poll
 from aegis_cluster.broker.subscriptions.progress import LogProgress
 from aegis_cluster.broker.subscriptions.repairs import FailedMessageRequests
 from aegis_cluster.broker.subscriptions.tasks.store import RowStore
+from aegis_cluster.broker.subscriptions.workflows.table import Workflows
 from aegis_cluster.errors import NotReady, PeerViolation, SubscriptionNotFound
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId
 from aegis_cluster.limits import (
@@ -267,12 +268,14 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         state = coordinator.committed(key)
         logs = self._logs_of(key.topic)
         page = islice(state.parked_after(request.log, request.offset), request.count)
+        manager = coordinator.managers.get(key)
+        workflows = Workflows() if manager is None else manager.table.workflows
         rows = [
             subscription_admin.Parked(
                 partition=logs.get(log, -1),
                 log=log,
                 offset=at,
-                count=parked.count,
+                count=max(1, parked.count - workflows.uncounted((log, at))),
                 reason=parked.reason,
                 time_ms=parked.time_ms,
             )
@@ -316,7 +319,7 @@ def _consumers(live: LiveSubscription) -> Iterator[subscription_admin.ConsumerSt
 def _running(live: LiveSubscription, count: int) -> Iterator[subscription_admin.RunningMessage]:
     for since_ms, log, offset, consumer in nsmallest(count, live.dispatcher.locks.running()):
         if (partition := live.logs.get(log)) is not None:
-            deliveries = live.state.of(log).deliveries(offset)
+            deliveries = live.dispatcher.deliveries(log, offset)
             for_ms = live.now_ms - since_ms
             yield subscription_admin.RunningMessage(
                 partition, offset, consumer, deliveries, max(0, for_ms)
@@ -334,7 +337,7 @@ def _unwritten(
             partition=live.logs.get(log, -1),
             log=log,
             offset=offset,
-            count=progress.deliveries(offset),
+            count=live.dispatcher.deliveries(log, offset),
             reason=error,
             time_ms=progress.open[offset].at_ms or live.log_ms,
         )

@@ -242,6 +242,9 @@ class TaskDispatcher(Dispatcher):
     def _split(self, run: DeliveredRange) -> Iterator[DeliveredRun]:
         return self.workflows.without_expiry(super()._split(run))
 
+    def uncounted(self, log: LogId, offset: int) -> int:
+        return 0 if self.task_table is None else self.task_table.workflows.uncounted((log, offset))
+
     def max_deliveries_of(self, delivery: Delivery) -> int:
         return max_deliveries_in(delivery.key) or self.state.rules.max_deliveries
 

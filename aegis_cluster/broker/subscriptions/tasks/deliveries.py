@@ -86,7 +86,7 @@ class Deliveries:
         is_prefetched = lock is not None and lock.unseen
         status = TaskSnapshot(
             State.RETRYING if progress.open[offset].tries > is_prefetched else State.WAITING,
-            progress.deliveries(offset) - is_prefetched,
+            dispatcher.deliveries(log, offset) - is_prefetched,
             is_held=lock is not None,
             is_replay=progress.is_replayed(offset),
         )
@@ -143,7 +143,7 @@ def finish_deliveries(
             continue
         mark = marks.get((log, offset, delivery.count))
         key = key_at(log, offset)
-        attempts = progress.deliveries(offset)
+        attempts = dispatcher.deliveries(log, offset)
         worker, started_ms = ("", 0) if lock is None else workers[lock]
         ran = (attempts, worker, started_ms)
         result: Outcome | Attempt | Deferral | None = None
@@ -160,6 +160,7 @@ def finish_deliveries(
             error = dispatcher.failure_of(log, offset).error
             why = _failure(mark, error or parked.get(position)).encode()
             result = Outcome(key, now_ms, queue.failure_kept_ms, State.FAILED, *ran, why)
+            machine.note_uncounted(position, delivery.count - attempts)
             if position not in parked and not (mark and mark.reason):
                 failure = LetterFailure(error if mark is None else "")
                 failures.append(RecordFailure(state.key, log, (offset,), failure))
@@ -170,6 +171,8 @@ def finish_deliveries(
             result = Attempt(key, now_ms, until_ms, *ran, why)
         elif mark is not None and mark.kind == "release" and mark.reason:
             result = Deferral(key, now_ms, mark.delay_ms + TASK_RESULT_MS_DEFAULT, mark.reason)
+        if mark is not None and mark.kind == "release" and progress.is_replayed(offset):
+            machine.note_uncounted(position, delivery.count - attempts + 1)
         machine.conclude(position, result)
     return failures
 

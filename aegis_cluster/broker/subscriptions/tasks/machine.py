@@ -158,7 +158,7 @@ class TaskMachine:
         workflow = self._table.workflows.at(position) if status.state is State.RETRYING else None
         if workflow is not None and (suspension := workflow.suspension) is not None:
             why = Deferral(key, self.now_ms, 1, SUSPENDED + suspension.describe())
-            attempts = suspension.count - suspension.not_counted
+            attempts = suspension.count - workflow.uncounted
             return status._replace(state=State.WAITING, attempts=attempts, implied=why)
         # The queue has no count for a delivery that waits on disk, or that was purged.
         if status.state in (State.RETRYING, State.CANCELLED) and not status.attempts:
@@ -420,6 +420,13 @@ class TaskMachine:
             keep_ms = max(self._result_ttl_ms, TASK_RESULT_MS_DEFAULT)
             self.effects.records.append(Progress(key_at(*position), self.now_ms, keep_ms, value))
 
+    def note_uncounted(self, position: Position, deliveries: int) -> None:
+        """Remember for a workflow how many of its deliveries were no attempts."""
+        if (workflow := self._table.workflows.at(position)) is not None:
+            workflow = self.effects.workflows.get(workflow.key) or workflow
+            workflow.uncounted = deliveries
+            self.effects.workflows[workflow.key] = workflow
+
     def conclude(self, position: Position, result: Outcome | Attempt | Deferral | None) -> None:
         """Note that a worker no longer has a task.
 
@@ -455,6 +462,14 @@ class TaskMachine:
         self.check_capacity()
         self._check_cancelled_runs(key)
         return self._finish(key, status, state)
+
+    def end_if_removed(self, key: str) -> None:
+        """Let a task expire whose message is gone, since no worker may ever come to notice that."""
+        if (position := position_in(key)) is None or not self._is_removed(position):
+            return
+        status = self.status(key)
+        if status.state is State.EXPIRED and self._will_run(position) and not status.is_held:
+            self._finish(key, status, State.EXPIRED, REMOVED)
 
     def _check_cancelled_runs(self, key: str) -> None:
         """Without a queue, nothing else remembers a cancellation."""

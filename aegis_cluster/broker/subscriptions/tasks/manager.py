@@ -167,6 +167,10 @@ class TaskManager:
     def _note_for_workflows(self, command: SubscriptionCommand) -> None:
         if isinstance(command, TaskChanges):
             self.review_workflows([row.key for row in command.rows if row.state])
+            # A child that no worker has met is cancelled at a position that is not known here.
+            if self.agenda.unplaced and any(row.state == State.CANCELLED for row in command.rows):
+                self.agenda.to_review |= self.agenda.unplaced
+                self.agenda.unplaced.clear()
             if command.purge is not None:
                 self.check_workflows()
         elif isinstance(command, Reset | Drop | Ownership):

@@ -429,7 +429,8 @@ class TaskRequests:
             del coordinator.managers[manager.key]
         elif manager.is_here:
             self.keeper.sweep(coordinator, manager)
-            if manager.table.claims or manager.watchers:
+            has_runs = manager.table.workflows.suspended and manager.key in coordinator.live
+            if manager.table.claims or manager.watchers or has_runs:
                 sweep(self._rows, coordinator, manager)
 
 

@@ -67,7 +67,8 @@ def sweep(
         seen = dict.fromkeys(watched[start : start + TASKS_AT_ONCE_MAX], 0)
         notify_of_ended(store, coordinator, manager, seen, lambda _: None)
     placed = [key_at(*claim.position) for claim in claims if claim.position]
-    _ask_for_log_starts(store, coordinator, manager, [*placed, *watched])
+    needed = [key_at(log, 0) for log, at in manager.table.workflows.needed.items() if at]
+    _ask_for_log_starts(store, coordinator, manager, [*placed, *watched, *needed])
 
 
 def _reconcile(

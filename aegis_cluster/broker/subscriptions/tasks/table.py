@@ -36,6 +36,7 @@ from aegis_cluster.limits import (
     TASK_CANCELLED_RUNS_MAX,
     TASK_KEPT_MS_MAX,
     TASK_PURGES_KEPT,
+    TASK_RESULT_MS_DEFAULT,
 )
 from aegis_cluster.wire.messages.tasks import State, is_history
 from aegis_cluster.wire.task_records import Outcome
@@ -208,12 +209,13 @@ class TaskTable:
         return self.next_version(now_ms)
 
     def _keep_outcomes_of_children(self, effects: Effects) -> None:
-        """Let no `result_ttl` remove an outcome that a parent has yet to get."""
+        """Let no `result_ttl` remove an outcome that a parent or a child has yet to hear of."""
         for record in effects.records:
             if isinstance(record, Outcome) and record.state is not State.FAILED:
                 stored = self.workflows.get(record.key)
                 workflow = stored and effects.workflows.get(stored.key, stored)
-                if workflow is not None and workflow.parents:
+                is_brief = record.keep_ms < TASK_RESULT_MS_DEFAULT
+                if workflow is not None and (workflow.parents or is_brief):
                     record.keep_ms = TASK_KEPT_MS_MAX
 
     def apply(self, command: TaskCommand) -> None:

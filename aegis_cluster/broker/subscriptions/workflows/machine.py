@@ -392,6 +392,7 @@ class WorkflowMachine:
         if (records := self._lookup.records_of(workflow.task_key)) is None:
             self.unclear.append(key)  # it has got its position during the lookup
             return
+        self._tasks.end_if_removed(workflow.task_key)
         status = self._tasks.status(workflow.task_key)
         outcome = status.implied if isinstance(status.implied, Outcome) else records.outcome
         if outcome is not None and outcome.state is not status.state:

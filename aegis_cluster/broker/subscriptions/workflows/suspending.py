@@ -66,6 +66,8 @@ def suspend(
         workflow = workflows.at((log, offset))
         assert workflow is not None
         count, not_counted, _, label = state.of(log).open[offset]
+        is_replayed = state.of(log).is_replayed(offset)
+        workflow.uncounted = (workflow.uncounted if is_replayed else not_counted) + 1
         workflow.suspension = Suspension(count, not_counted + 1, label, request.awaited)
         workflow.timer = None if request.wake_in_ms is None else clock.start(request.wake_in_ms)
         workflow.writer = 0

@@ -53,6 +53,7 @@ class Workflow(msgspec.Struct, array_like=True, gc=False):
     timer: wakes it if it is suspended. Otherwise it expires then, or its failure is forgotten.
     ending: the state in which it has ended or failed, and its attempts, as its parents know them.
     is_orphaned: its parent was cancelled, so it has to be cancelled too.
+    uncounted: its deliveries that were no attempts. The queue forgets that number at a replay.
     """
 
     key: str
@@ -69,6 +70,7 @@ class Workflow(msgspec.Struct, array_like=True, gc=False):
     parents: tuple[Parent, ...] = ()
     ending: tuple[str, int] | None = None
     is_orphaned: bool = False
+    uncounted: int = 0
 
     @property
     def task_key(self) -> str:
@@ -133,6 +135,10 @@ class Workflows:
     def has_begun(self, task_key: str) -> bool:
         workflow = self.get(task_key)
         return workflow is not None and workflow.has_begun
+
+    def uncounted(self, position: Position) -> int:
+        workflow = self.at(position)
+        return 0 if workflow is None else workflow.uncounted
 
     def put(self, key: str, data: bytes) -> None:
         """Replace a workflow, or remove it if there is no data."""
