@@ -39,6 +39,7 @@ from chaos.bootstrap import run as bootstrap
 from chaos.gateways import simulation as gateways
 from chaos.recovery import run as recovery
 from chaos.restore import run as restore
+from chaos.restore import workflows as restored_workflows
 from chaos.rolling.simulated import RolledSimulation, older_is_there
 
 if TYPE_CHECKING:
@@ -112,6 +113,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "scavenged_backups": Row(3, partial(backups.run_seed, plan=backups.scavenged)),
     "killed_backups": Row(3, partial(backups.run_seed, plan=backups.killed_commands)),
     "restore": Row(20, reporting(restore.run_seed)),
+    "restored_workflows": Row(10, reporting(restored_workflows.run_seed)),
     "recovery": Row(10, reporting(recovery.run_seed)),
     "growth": Row(5, growth.run_seed),
     "founding": Row(15, bootstrap.run_seed),

@@ -4,17 +4,20 @@ import uuid
 
 import pytest
 
+from aegis_cluster.backup.restore.workflows import WorkflowRestore
 from aegis_cluster.broker.subscriptions.workflows.agenda import TimerClock
 from aegis_cluster.broker.subscriptions.workflows.machine import WorkflowMachine
 from aegis_cluster.client.workflows.execution import Execution
 from aegis_cluster.client.workflows.history import History
 from aegis_cluster.testing.report import Verdict
+from chaos.restore import workflows as restored
 from chaos.workflows import run_seed
-from tests.planted import find, shared
+from tests.planted import assert_found, find, shared
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(900)]
 
 run_seed = shared(run_seed)
+run_restore = shared(restored.run_seed)
 
 
 def an_attempt_finds_no_stored_step(patch):
@@ -69,3 +72,32 @@ def test_without_a_mistake_all_promises_are_kept(seed):
     report = run_seed(seed)
     assert report.verdict is Verdict.OK, report.problems
     assert report.counts["succeeded"] > 0
+
+
+def a_restore_leaves_out_the_histories(patch):
+    async def skip(*_):
+        pass
+
+    patch.setattr(WorkflowRestore, "_send_history", skip)
+
+
+def a_restored_parent_has_the_children_of_the_old_topic(patch):
+    patch.setattr(WorkflowRestore, "_readdressed", lambda _, row: row)
+
+
+@pytest.mark.mistakes
+@pytest.mark.parametrize(
+    ("mistake", "says"),
+    [
+        (a_restore_leaves_out_the_histories, "have run again"),
+        (a_restored_parent_has_the_children_of_the_old_topic, "is stuck"),
+    ],
+)
+def test_a_mistake_in_a_restore_is_found(mistake, says):
+    assert_found(mistake, lambda seed: any(says in text for text in run_restore(seed)), (1, 3, 5))
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("seed", range(4))
+def test_workflows_go_on_after_a_restore(seed):
+    assert run_restore(seed) == []
