@@ -12,6 +12,7 @@ from aegis_cluster.cluster.metadata import (
     AlterTopic,
     AssignReplicas,
     ChangeGrants,
+    ChangeGrowth,
     ChangeRules,
     ChangeTokens,
     Command,
@@ -49,6 +50,7 @@ from aegis_cluster.wire.descriptions import (
     TopicInfo,
     TopicSettings,
 )
+from aegis_cluster.wire.growth import Growth
 from aegis_cluster.wire.messages.quotas import Entity, Quota
 from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import Credential, User
@@ -155,6 +157,10 @@ STORED_FIELDS = [
     (
         Recover((Recovery(8, Member(1, "a"), 2**20, 5, 6, 7),), PLACEMENTS),
         [3, "recover", [[8, [1, "a"], 2**20, 5, 6, 7]], PLACED],
+    ),
+    (
+        ChangeGrowth("t", Growth(1, 0, ((5, 6),)), PLACEMENTS),
+        [7, "change_growth", "t", [1, 0, [[5, 6]]], PLACED],
     ),
     (SetRebalancing(True), [3, "set_rebalancing", True]),
     (SetMoveRate(1_000), [3, "set_move_rate", 1_000]),

@@ -471,9 +471,11 @@ def applied_state(partition: Partition) -> tuple[object, ...]:
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
         for producer, state in producers.known()
     ]
-    auxiliary_states = [
-        _content(name, table) for name, table in partition.state.auxiliary_machines.items()
-    ]
+    auxiliary_states = {
+        name: content
+        for name, machine in partition.state.auxiliary_machines.items()
+        if (content := _content(name, machine))  # one that an earlier release lacks must be empty
+    }
     state_machine = partition.state.state_machine
     slices = [] if state_machine is None else list(state_machine.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
