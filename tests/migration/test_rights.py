@@ -26,7 +26,7 @@ async def move_all(engine):
 
 def test_a_user_with_the_rights_of_the_guide_moves_a_topic():
     with keyed(nodes=1) as cluster:
-        orders = allow("mover", "create write read alter", "topic", "orders")
+        orders = allow("mover", "create write read alter alter_configs", "topic", "orders")
         cluster.enforce([*orders, *GROUP, *STATUS])
         result = cluster.run("mover", move_all)
     assert (result.opened, result.groups) == (["orders"], ["billing"])
