@@ -31,7 +31,7 @@ async def read_quotas(
             bootstrap_servers=address,
             security_protocol=protocol,
             ssl_context=_context(settings) if protocol.endswith("SSL") else None,
-            sasl_mechanism=settings.get("sasl.mechanism", "GSSAPI"),
+            sasl_mechanism=settings.get("sasl.mechanism", "PLAIN"),
             sasl_plain_username=settings.get("sasl.username"),
             sasl_plain_password=settings.get("sasl.password"),
         )
@@ -44,7 +44,8 @@ async def read_quotas(
             await client.close()
     except (KafkaError, OSError, ValueError, AssertionError) as error:
         raise SourceError(
-            f"Cannot read the quotas at {address}: {error}. Set them by `aegis quota set` instead."
+            f"Cannot read the quotas at {address}: {error}. Check its certificate and the login, or"
+            " set them by `aegis quota set`."
         ) from error
     if reply.error_code:
         raise SourceError(f"Cannot read the quotas at {address}: {reply.error_message}")

@@ -1,5 +1,6 @@
 """Each outgoing TLS connection verifies what its options say, as the server's own client does."""
 
+import asyncio
 import ipaddress
 import shutil
 import socket
@@ -11,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.parse import parse_qsl
 
 import pytest
 from cryptography import x509
@@ -22,10 +24,13 @@ from aegis_cluster import AegisError, ConfigError
 from aegis_cluster.backup.object_store import ObjectStore
 from aegis_cluster.cdc import MySQLSource, PostgresSource, PostgresTarget
 from aegis_cluster.cdc.mysql.connection import Address
+from aegis_cluster.migration.kafka_source import KafkaSource
+from aegis_cluster.migration.schemas import _HttpRegistry
 from aegis_cluster.schemas import registering
 from aegis_cluster.stream.views.dialects.source_query import session_at
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.servers.mariadb_server import mariadb
+from tests.gateway_nodes import gateway_nodes
 from tests.needs import needs_mariadb, needs_postgres
 
 pytestmark = pytest.mark.slow
@@ -122,6 +127,14 @@ def postgresql(certificate):
         yield f"postgresql://postgres@127.0.0.1:{port}/postgres"
 
 
+@contextmanager
+def kafka(certificate):
+    tls = f'certificate = "{certificate}"\nkey = "{certificate.with_suffix(".key")}"\n'
+    lines = 'kafka = "{address}"\n[node.tls]\n' + tls
+    with tempfile.TemporaryDirectory() as name, gateway_nodes(Path(name), lines) as nodes:
+        yield nodes.addresses[0]
+
+
 @pytest.fixture(scope="module")
 def address_of(files):
     with ExitStack() as running:
@@ -154,6 +167,27 @@ def registry(url):
     registering._post(url, "subject", "{}", 60)
 
 
+def imported_registry(url):
+    _HttpRegistry(url, {})._get("/config", missing={})
+
+
+def source_at(url):
+    address, _, query = url.partition("?")
+    return KafkaSource(address, {"security.protocol": "SSL", **dict(parse_qsl(query, True))})
+
+
+def imported_topics(url):
+    asyncio.run(source_at(url).topics())
+
+
+def imported_quotas(url):
+    asyncio.run(source_at(url).quotas())
+
+
+KAFKA = {
+    "ssl.truststore.location={ca}": FAULTS,
+    "ssl.ca.location={ca}&ssl.endpoint.identification.algorithm=": [AUTHORITY, EXPIRY],
+}
 MYSQL = {
     "ssl_mode=REQUIRED": [],
     "ssl_ca={ca}": [AUTHORITY, EXPIRY],
@@ -177,6 +211,12 @@ CONNECTIONS = [
         for client in (capture, view, target)
         for case in POSTGRES.items()
     ),
+    *(
+        pytest.param(kafka, client, *case, marks=pytest.mark.processes)
+        for client in (imported_topics, imported_quotas)
+        for case in KAFKA.items()
+    ),
+    (https, imported_registry, "SSL_CERT_FILE", FAULTS),
     (https, backup, "AWS_CA_BUNDLE", FAULTS),
     (https, backup, "SSL_CERT_FILE", FAULTS),
     (https, registry, "SSL_CERT_FILE", FAULTS),
@@ -213,6 +253,7 @@ def test_a_trust_option_is_enforced(
 def test_the_table_has_every_module_that_opens_such_a_connection():
     package = Path(aegis_cluster.__file__).parent
     calls = "HTTPSConnection", "urlopen(", "from_url", "driver().connect", "driver.connect", "httpx"
+    calls += "admin.AdminClient", "AIOKafkaClient("
     modules = {
         file.relative_to(package).as_posix()
         for file in package.rglob("*.py")
@@ -222,6 +263,9 @@ def test_the_table_has_every_module_that_opens_such_a_connection():
         "backup/object_store.py",
         "cdc/mysql/connection.py",
         "databases/postgres.py",
+        "migration/kafka_source.py",
+        "migration/quotas.py",
+        "migration/schemas.py",
         "schemas/registering.py",
     }
 
