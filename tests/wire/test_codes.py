@@ -32,7 +32,7 @@ NEVER_SENT = {
     errors.SubjectKeyMissing,
     errors.WindowTooLarge, errors.BackupDamaged, errors.IncompatibleSchema, errors.QueryFailed,
     errors.ResultTimeout, errors.TaskCancelled, errors.TaskExpired, errors.TaskFailed,
-    errors.TaskNotFound,
+    errors.TaskNotFound, errors.SignalTimeout, errors.WorkflowChanged,
 }  # fmt: skip
 """Backups, event stores, processors, models and tasks raise these only in their own program."""
 

@@ -70,8 +70,8 @@ SENT: list[tuple[Message, list[Any]]] = [
     (records.ListOffsets([LOG]), [[7]]),
     (records.ListOffsets([LOG], 1_000), [[7], 1_000]),
     (records.Fetch(500, [records.FetchItem(LOG, RecordOffset(5), 100)]), [500, [[7, 5, 100, 0]]]),
-    (records.Produce([records.Batch(LOG, "t", 0)]), [[[7, "t", 0]]]),
-    (records.Produce([records.Batch(LOG, "t", 0)], Acks.LEADER), [[[7, "t", 0]], 1]),
+    (records.Produce([records.Batch(LOG, "t", 0)]), [[[7, "t", 0, 0]]]),
+    (records.Produce([records.Batch(LOG, "t", 0, 4)], Acks.LEADER), [[[7, "t", 0, 4]], 1]),
     (feeds.AppendToFeed(LOG, 1, "w", 2, 3, b"mark"), [7, 1, "w", 2, 3, b"mark"]),
     (
         events.AppendEvents(
@@ -80,6 +80,12 @@ SENT: list[tuple[Message, list[Any]]] = [
         [[[7, [["s", -1, bytes(16), None]], None, 0, [], 0]]],
     ),
 ]
+
+
+def test_a_batch_of_an_earlier_release_names_no_partition_count() -> None:
+    assert read(records.Produce, [[[7, "t", 0]]]) == records.Produce(
+        [records.Batch(LOG, "t", 0, 0)]
+    )
 
 
 def requests(kind: type = Request) -> list[type[Request[Any]]]:

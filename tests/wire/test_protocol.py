@@ -252,6 +252,8 @@ def test_api_numbers_never_change() -> None:
     of_tasks = "USE BIND ENQUEUE DESCRIBE END WATCH PROGRESS PASS FILE FIND VALUES"
     of_tasks += " LIST OUTCOMES CANCEL RESOLVE LOG_START REMOVED"
     later |= {f"TASK_{name}": number for number, name in enumerate(of_tasks.split(), 150)}
+    later |= {"TASK_OPEN": 167, "TASK_RECORD": 168, "TASK_SIGNAL": 169}
+    later |= {"TASK_HISTORY": 178, "TASK_NOTES": 179, "TASK_RESTORE": 180}
     backups = ("PIN", "HOLD", "CUT", "STATE", "FRAMES", "NOTE")
     later |= {f"BACKUP_{name}": 170 + at for at, name in enumerate(backups)}
     assert {api.name: api.value for api in Api} == first | later
