@@ -40,8 +40,8 @@ EARLY_FLUSHES: Final = ((store, "EVERY_MS", 150), (table, "PAGE_BYTES", 300))
 
 
 @dataclass
-class Ledger:
-    """What programs were told is stored.
+class Acknowledged:
+    """The writes that programs know to be stored.
 
     steps: the orders and names of the steps after which a workflow has gone on.
     signals: their orders and names.
@@ -56,7 +56,7 @@ class Checkouts:
     """The programs. At any time, some orders wait at each of their calls."""
 
     def __init__(self, rng: random.Random, label_topic: str) -> None:
-        self.known = Ledger()
+        self.known = Acknowledged()
         self.ran: set[tuple[int, str]] = set()
         self._rng = rng
         self._label_topic = label_topic
@@ -110,7 +110,7 @@ class Checkouts:
                 self.known.signals.add((number, "early"))
             await asyncio.sleep(self._rng.random() / 2)
 
-    async def finish(self, engine: StreamingEngine, before: Ledger) -> None:
+    async def finish(self, engine: StreamingEngine, before: Acknowledged) -> None:
         """Send the signals that the backup may lack, and check the ends. Raises `Broken`."""
 
         async def finish_order(number: int) -> None:
@@ -141,7 +141,9 @@ def run_seed(seed: int) -> list[str]:
     return []
 
 
-def _back_up(seed: int, rng: random.Random, checkouts: Checkouts) -> tuple[SavedCluster, Ledger]:
+def _back_up(
+    seed: int, rng: random.Random, checkouts: Checkouts
+) -> tuple[SavedCluster, Acknowledged]:
     """Return a backup that was taken while all programs ran, and what was known before it."""
     archive = MemoryArchive()
     with simulated(seed, nodes=rng.choice((1, 3)), faults=rng.choice((None, FAULTS))) as world:
@@ -164,7 +166,12 @@ def _back_up(seed: int, rng: random.Random, checkouts: Checkouts) -> tuple[Saved
 
 
 def _restore_and_go_on(
-    seed: int, saved: SavedCluster, checkouts: Checkouts, before: Ledger, nodes: int, is_whole: bool
+    seed: int,
+    saved: SavedCluster,
+    checkouts: Checkouts,
+    before: Acknowledged,
+    nodes: int,
+    is_whole: bool,
 ) -> None:
     disk = new_disk()
     if is_whole:
@@ -196,7 +203,7 @@ async def _restore_topic(saved: SavedCluster, engine: StreamingEngine) -> None:
     await engine.persistent_subscription(TOPIC, "workers").resume()
 
 
-async def _stored_steps(before: Ledger, engine: StreamingEngine) -> set[tuple[int, str]]:
+async def _stored_steps(before: Acknowledged, engine: StreamingEngine) -> set[tuple[int, str]]:
     """Return the finished steps of orders, with those that were stored during the backup."""
     stored = set()
     for number in sorted(before.orders):
