@@ -108,7 +108,7 @@ class Copier:
         self.plans = await plan_topics(self._cluster, self._source, self._options)
         obstacles = [obstacle for plan in self.plans for obstacle in plan.obstacles]
         if obstacles := obstacles + self._vanished(local):
-            raise SourceError("\n".join(obstacles))
+            raise SourceError(" ".join(obstacles))
         importing = [plan for plan in self.plans if plan.state != "cut over"]
         infos = await map_concurrently(self._copy_of, importing)
         self._progress.topics = {info.name for info in infos}

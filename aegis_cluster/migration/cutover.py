@@ -98,7 +98,6 @@ class Cutover:
     async def _switch(self, plans: list[TopicPlan]) -> None:
         partitions = _partitions_of(plans)
         first = await observe(self._source, partitions)
-        _refuse_changes(first, first)
         await asyncio.sleep(self._quiet_s)
         quiet = await observe(self._source, partitions)
         _refuse_changes(first, quiet)
@@ -278,6 +277,4 @@ def _refuse_changes(before: Observation, after: Observation) -> None:
 
 def _refuse(blockers: list[str]) -> None:
     if blockers:
-        raise SourceError(
-            "\n".join(["No topic was opened, because:", *blockers]), blockers=blockers
-        )
+        raise SourceError(" ".join(["No topic was opened.", *blockers]), blockers=blockers)

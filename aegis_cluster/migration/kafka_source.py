@@ -188,10 +188,12 @@ class KafkaSource:
 
         def ask() -> dict[TopicPartition, SourceBounds]:
             starts = offsets(admin.OffsetSpec.earliest(), kafka.IsolationLevel.READ_UNCOMMITTED)
-            stable = offsets(admin.OffsetSpec.latest(), kafka.IsolationLevel.READ_COMMITTED)
             ends = offsets(admin.OffsetSpec.latest(), kafka.IsolationLevel.READ_UNCOMMITTED)
+            # Asked last, or a record that is written meanwhile would look uncommitted.
+            stable = offsets(admin.OffsetSpec.latest(), kafka.IsolationLevel.READ_COMMITTED)
             return {
-                each: SourceBounds(starts[each], stable[each], ends[each]) for each in partitions
+                each: SourceBounds(starts[each], stable[each], max(stable[each], ends[each]))
+                for each in partitions
             }
 
         return await self._ask("the offsets", ask) if partitions else {}

@@ -163,7 +163,9 @@ def test_an_application_moves_while_processes_are_killed(apache, ours):
                 wait_until(lambda: len(shop.handled) > 100, "the group has begun")
                 refusal = ours.run("kafka", "cutover", *source, code=1)
                 assert "Group billing still reads orders" in refusal
-            assert "orders is still written" in ours.run("kafka", "cutover", *source, code=1)
+                assert "orders is still written" in refusal
+                assert "transaction" not in refusal
+            shop.go_on()
         assert len(shop.handled) < shop.sent
         (ours.path / "one.txt").write_text("1\n")
         assert "being imported" in ours.run("publish", "orders", "one.txt", code=1)

@@ -49,7 +49,7 @@ class PreviewProgram(_SourceProgram):
         plan = await preview(engine, self._source, self._options)
         print_output((asdict(plan), lambda: report.show_preview(plan)), as_json=self._as_json)
         if plan.obstacles:
-            raise CommandFailed("\n".join(["The import would be refused:", *plan.obstacles]))
+            raise CommandFailed(" ".join(["The import would be refused.", *plan.obstacles]))
         host.reporter.ready()
 
 
