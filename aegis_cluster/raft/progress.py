@@ -107,6 +107,8 @@ class MemberProgress:
         """Whether a refusal belongs to an append that no longer matters."""
         if self.state is REPLICATE:
             return prev_index <= self.matched
+        if self.state is ReplicationState.CATCH_UP:  # it may follow a pipeline that has a gap
+            return not self.matched < prev_index == self.next_index - 1
         return self.state is not ReplicationState.PROBE or prev_index != self.next_index - 1
 
     def keeps_up(self, commit_index: LogIndex) -> bool:

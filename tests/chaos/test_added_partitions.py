@@ -13,7 +13,7 @@ run = shared(added_partitions.run_seed)
 
 
 @pytest.mark.simulation
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, 2, 102])
 def test_a_topic_grows_under_writers_readers_and_faults(seed):
     report = run(seed)
     assert report.verdict is Verdict.OK, report.problems

@@ -16,7 +16,7 @@ from aegis_cluster.raft.lazy_replication import (
     SLOW_MAX,
     SlowCommits,
 )
-from aegis_cluster.raft.messages import AppendReply, AppendRequest, Heartbeat
+from aegis_cluster.raft.messages import AppendRefusal, AppendReply, AppendRequest, Heartbeat
 from tests.raft.harness import DATA, Cluster, member, role_of
 
 if TYPE_CHECKING:
@@ -52,6 +52,16 @@ def acknowledge(leader: Replica, sender: Member, index: int) -> None:
 def propose(leader: Replica, count: int = 1, size: int = 100) -> None:
     for _ in range(count):
         leader.propose(DATA, size)
+
+
+def test_a_catch_up_goes_back_to_an_append_that_its_pipeline_has_lost() -> None:
+    _, leader = established()
+    for index in (2, 3):
+        propose(leader)
+        assert asked(leader)[2] == (index, index)
+    leader.slow_down(TWO, LogIndex(3))
+    leader.receive(TWO, AppendRefusal(leader.term, LogIndex(2), LogIndex(1), leader.term))
+    assert asked(leader)[2][0] == 2
 
 
 def test_one_follower_of_two_is_enough_for_a_commit() -> None:

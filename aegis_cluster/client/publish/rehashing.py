@@ -82,7 +82,8 @@ class KeyLayouts:
             batches += target.queue.take_hashed_by_fewer(count)
         for batch in batches:
             self._move(batch, info)
-        self._sender.wake()
+        if targets:  # or the sender would spin until the metadata shows the growth
+            self._sender.wake()
         return True
 
     def _move(self, batch: PendingBatch, info: TopicInfo) -> None:

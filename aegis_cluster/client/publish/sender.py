@@ -83,6 +83,7 @@ EXPIRY_STEP_S: Final = 0.05
 STALL_S: Final = 0.15
 """A producer with records has a turn after `EXPIRY_STEP_S`. If it has had none for this time, the
 event loop is blocked."""
+OUTDATED_PAUSE_S: Final = 0.02
 LOCATE_S: Final = 1.0
 """Seconds to wait for the metadata of a topic before the next request for it."""
 RENEW_S: Final = 5.0
@@ -623,6 +624,8 @@ class Sender:
             else:
                 await self.cluster.refresh([topic], self.loop.time() + LOCATE_S)
             self._check_topic(topic)
+        if self._has_outdated:  # the node that answered may not know the growth yet
+            await asyncio.sleep(OUTDATED_PAUSE_S)
 
     def _check_topic(self, topic: str) -> None:
         """Refuse waiting batches if their topic was deleted, even if it was created again."""
