@@ -271,7 +271,7 @@ class Dispatcher:
         return not self.state.of(log).open[offset].at_ms
 
     def deliveries(self, log: LogId, offset: int) -> int:
-        """Return the number of attempts at an open message, as programs are told it."""
+        """Return the number of attempts at an open message, as programs see it."""
         progress = self.state.of(log)
         uncounted = self.uncounted(log, offset) if progress.is_replayed(offset) else 0
         return progress.deliveries(offset) - uncounted

@@ -143,7 +143,7 @@ class Sender:
         self.stored_at = -math.inf
         """When a batch was last stored."""
         self._progress: dict[str, float] = {}
-        """By address, when a batch was last stored, until the waiting ones have been told."""
+        """By address, when a batch was last stored, until the waiting ones have noted it."""
         self._delayed_s = cluster.delays.total_s
         self.producer_id: int | None = None if txn is None else txn.producer_id
         self.first_epoch = 0 if txn is None else txn.epoch

@@ -1,7 +1,7 @@
 """Keeps the tasks that a task has enqueued by their IDs, for as long as that one may run again.
 
 Such a parent enqueues the same IDs in each attempt, and counts on their being known. Only an
-attempt that is followed by another has to tell the cluster, so other tasks pay nothing.
+attempt that is followed by another has to notify the cluster, so other tasks pay nothing.
 """
 
 from __future__ import annotations

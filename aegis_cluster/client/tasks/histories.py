@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 TIMEOUT_S: Final = 60.0
 """A finished step is worth waiting out a failover."""
 OPEN_BYTES: Final = 2_000
-"""Counts for each history that is opened, so that a lookup has room for most of them."""
+"""Counts for each history that is opened, so that a lookup has space for most of them."""
 _ENCODE: Final = msgspec.msgpack.Encoder().encode
 
 

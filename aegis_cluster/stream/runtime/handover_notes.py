@@ -1,4 +1,4 @@
-"""The notes by which the tasks of a grown source tell each other how far their handover is.
+"""The notes by which the tasks of a grown source report the progress of their handover.
 
 They are records of the application's offsets topic, committed with the state that they describe.
 """

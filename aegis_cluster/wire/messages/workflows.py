@@ -197,7 +197,7 @@ class WorkflowReply(Message):
 
     refusal: the name of an error's class and its text, if nothing was done.
     news: the number of its signals and reports.
-    is_cut: the reply had no room for the history; ask for it alone.
+    is_cut: the reply had no space for the history; ask for it alone.
     """
 
     refusal: tuple[str, str] | None = None

@@ -177,7 +177,7 @@ class TaskManager:
             self.check_workflows()
 
     def workflow_changed(self, key: str, workflow: Workflow | None, now_ms: int) -> None:
-        """Set its timer, and tell a worker that waits for its news."""
+        """Set its timer, and notify a worker that waits for it."""
         self.agenda.schedule(key, None if workflow is None else workflow.timer)
         if workflow is not None and workflow.news and history_key(key) in self.watchers.by_key:
             self.watchers.notify(TaskView(history_key(key), State.UNKNOWN))

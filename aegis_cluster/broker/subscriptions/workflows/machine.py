@@ -79,7 +79,7 @@ _ENCODE: Final = msgspec.msgpack.Encoder().encode
 
 
 class Incomplete(NotReady):
-    """The lookup had no room for the data of a workflow, so nothing was decided about it."""
+    """The lookup had no space for the data of a workflow, so nothing was decided about it."""
 
 
 def keys_for(key: str, workflow: Workflow | None) -> list[str]:

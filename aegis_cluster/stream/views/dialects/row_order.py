@@ -39,7 +39,7 @@ class RowOrder:
     """A total order of the rows of a query, or of its FROM.
 
     written: the terms that an ORDER BY has asked for.
-    tie_breakers: SQL for values that tell all different rows apart.
+    tie_breakers: SQL for values that distinguish all different rows.
     """
 
     written: Sequence[SortTerm] = ()
