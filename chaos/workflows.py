@@ -1,4 +1,4 @@
-"""Checkouts with durable steps under faults, which are checked against a ledger.
+"""Checkouts with durable steps under faults, which are checked against a record of their effects.
 
 Workers are killed, paused and replaced while they are paused, so that two run one workflow. Half of
 them have newer code, in which a step is renamed. An operator cancels, retries and purges.
@@ -43,7 +43,7 @@ class OutOfPaper(Exception):
 
 @dataclass
 class Order:
-    """The ledger of one checkout.
+    """The effects of one checkout.
 
     charges: the keys with which its charge has run.
     seen: the results of its charge that any attempt has gone on with.

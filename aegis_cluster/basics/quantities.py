@@ -166,6 +166,11 @@ def duration_text(length_ms: int) -> str:
     return "".join(parts) or "0s"
 
 
+def seconds_text(value: object) -> str:
+    """Write a caller's `Seconds` with a unit."""
+    return f"{value} s" if is_number(value) else str(value)
+
+
 def format_value(value: object) -> str:
     """A value as it is written in a file, shortened to fit a sentence."""
     if isinstance(value, bool):

@@ -60,6 +60,20 @@ def test_an_old_standby_does_not_take_a_new_mask_off(shop, caplog):
     assert mails(shop) == {"***"}
 
 
+@pytest.mark.parametrize(
+    ("settings", "hidden"),
+    [({"masks": {"mail": "***"}}, "mail"), ({"columns": ["id"]}, "the columns that were not")],
+)
+def test_a_rollback_that_shows_hidden_values_gets_a_warning(shop, settings, hidden):
+    hiding = started(shop.connector(tables={"users": CDCConfig(**settings)}))
+    shop.settle(hiding)
+    hiding.stop()
+    (warning,) = shop.connector().plan().warnings
+    assert warning.startswith(f"The settings of users no longer hide {hidden}")
+    left_out = shop.connector(tables={"users": CDCConfig(columns=["id", "name"])})
+    assert not any("no longer hide" in warning for warning in left_out.plan().warnings)
+
+
 def test_rows_that_only_the_mirror_has_stay_until_their_loss_is_accepted(shop):
     def deployed(**settings):
         version = shop.connector(tables={"users": CDCConfig(**settings)})

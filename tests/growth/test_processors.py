@@ -587,6 +587,19 @@ def test_a_plan_and_the_list_of_readers_say_what_will_happen(place: Place, tmp_p
     place.run_with_engine(work)
 
 
+@pytest.mark.parametrize("grace", [0, "5s"])
+def test_the_preview_names_windows_without_a_grace(tmp_path: Path, grace: Any) -> None:
+    async def work(_: Any, engine: StreamingEngine) -> None:
+        await engine.create_topic("clicks")
+        app = StreamProcessor(engine, "clicks", state_dir=tmp_path)
+        app.source("clicks").window("1m", grace=grace).aggregate(Count(), name="counts").sink(print)
+        async with await app.start():
+            (reader,) = await affected_processors(engine, "clicks")
+        assert ("Without a grace, counts may drop" in reader.effect) == (grace == 0)
+
+    in_cluster(work)
+
+
 # ---- state that cannot move
 
 

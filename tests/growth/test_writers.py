@@ -188,3 +188,31 @@ def test_a_cluster_that_may_go_back_grows_without_a_boundary_and_says_so(caplog)
 
     in_cluster(work, finalized=6)
     assert "`aegis cluster finalize`" in caplog.text
+
+
+@pytest.mark.parametrize("has_outage", [False, True])
+def test_delayed_messages_that_fall_due_during_growths_keep_their_order(has_outage):
+    rounds = 150
+
+    async def work(world, engine):
+        for number in range(rounds):
+            await asyncio.gather(*(engine.publish(TOPIC, number, key=k, delay=60) for k in KEYS))
+            await asyncio.sleep(0.005)
+        async with engine.subscribe(TOPIC, start="earliest") as subscriber:
+            await anext(subscriber)
+        for count in (3, 5, 8):
+            await engine.alter_topic(TOPIC, partitions=count)
+            if has_outage and count == 5:
+                for node in world.nodes:
+                    node.kill("an outage")
+                    node.start()
+        await asyncio.sleep(30)
+        return await described(engine), await read_all(engine)
+
+    topic, messages = in_cluster(work)
+    counts = [2, 3, 5, 8]
+    generations = [topic.growth.generation_of(m.partition, m.offset) for m in messages]
+    assert len(set(generations)) > 2
+    for message, generation in zip(messages, generations, strict=True):
+        assert message.partition == partition_for(message.key.encode(), counts[generation])
+    assert by_key(messages) == in_order(rounds)

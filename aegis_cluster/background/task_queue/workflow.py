@@ -172,12 +172,17 @@ class Workflow:
         await self.execution.sleep(call, for_ms)
 
     async def wait_for(self, name: str, timeout_ms: int | None, kind: Any) -> Any:
-        value = decode_value(await self.execution.wait_for(name, timeout_ms))
-        try:
-            return value if kind is Any else decode_as(kind, value)
-        except CorruptRecord as error:
-            why = f"The signal {name!r} has a value of another type: {error}."
-            raise self.execution.attempt.final(CorruptRecord(why)) from None
+        def decode(data: bytes) -> Any:
+            value = decode_value(data)
+            try:
+                return value if kind is Any else decode_as(kind, value)
+            except CorruptRecord as error:
+                raise CorruptRecord(
+                    f"The signal {name!r} has a value of another type: {error}. Send one that fits,"
+                    " or let the type accept this one, and retry the task."
+                ) from error
+
+        return await self.execution.wait_for(name, timeout_ms, decode)
 
     def milliseconds(self, duration: Seconds | datetime, what: str) -> int:
         """Convert a duration, or the time until a moment. Raises `Misuse`."""

@@ -6,7 +6,8 @@ The timetable also holds staged tasks, which a transaction has enqueued, and `FI
 which are never delivered.
 
 The rules it protects: no message is sent before its time, and none is both sent and cancelled. Each
-log has one outbox batch at a time, so a partition that takes nothing holds up no other.
+log has one outbox batch at a time, so a partition that takes nothing holds up no other. Only a
+batch from before its topic grew does, since later messages of its keys go to other partitions.
 """
 
 from __future__ import annotations
@@ -18,7 +19,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.delayed.commands import Cancel, CopyForward, Send, Sent
 from aegis_cluster.broker.delayed.departures import DepartingTask, departing_tasks
-from aegis_cluster.broker.delayed.timetable import CANCELLED, FILED, SENDING, STAGED, within
+from aegis_cluster.broker.delayed.timetable import (
+    CANCELLED,
+    FILED,
+    SENDING,
+    STAGED,
+    WAITING,
+    within,
+)
 from aegis_cluster.limits import KIB, MIB, TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.delayed import SCHEDULE
@@ -49,6 +57,7 @@ class Route(NamedTuple):
 
     logs: tuple[LogId, ...] = ()
     compression: str = "none"
+    has_grown: bool = False
 
 
 class RoundInputs(NamedTuple):
@@ -74,6 +83,8 @@ class RoundInputs(NamedTuple):
     """The staged tasks that their coordinators have stored."""
     forwarding: Collection[LogId] = ()
     """The targets whose staged tasks are on their way, or wait for another attempt."""
+    refused: Collection[LogId] = ()
+    """The logs that will never take their outbox batches, because their topic has grown."""
 
 
 class DueBatch(NamedTuple):
@@ -81,11 +92,15 @@ class DueBatch(NamedTuple):
 
     first: its first message, which names its log and the frame that has decided it.
     tasks: those of its messages that are tasks with a caller-chosen id (named tasks).
+    partitions: the topic's number of partitions.
+    is_placed: whether that number puts all its messages into its log.
     """
 
     first: TimetableEntry
     batch: bytes
     tasks: Sequence[DepartingTask] = ()
+    partitions: int = 1
+    is_placed: bool = True
 
 
 @dataclass(slots=True)
@@ -176,8 +191,8 @@ def _cancel(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[i
 
 
 def _ship(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[LogId]:
-    """End the outbox batches that have arrived, and read those to send. Returns the logs with
-    one."""
+    """End the outbox batches that have arrived, and read those to send. Returns the logs that
+    can get no new one."""
     busy = set()
     size = 0
     for first in timetable.due_batches():
@@ -188,20 +203,42 @@ def _ship(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[Log
             plan.commands.append(Sent(log))
             continue
         busy.add(log)
-        if route is None or log in inputs.held:
+        if route is None:
             continue
-        if not route.logs:
+        is_placed = _is_placed(timetable, log, route)
+        if not is_placed:
+            busy.update(route.logs)
+        if log in inputs.held:
+            continue
+        if log in inputs.refused:
+            busy.update(route.logs)
+            plan.commands += map(_taken_back, timetable.due_batch(log))
+        elif not route.logs:
             _drop(plan, [entry.id for entry in timetable.due_batch(log)])
         elif size < ROUND_BYTES:
             entries = list(timetable.due_batch(log))
             rows = [_row_of(entry, inputs.now) for entry in entries]
             tasks = departing_tasks(timetable, zip(entries, (row[3] for row in rows), strict=True))
             batch = encode_batch(rows, compression=route.compression)
-            plan.due_batches.append(DueBatch(first, batch, tuple(tasks)))
+            plan.due_batches.append(
+                DueBatch(first, batch, tuple(tasks), len(route.logs), is_placed)
+            )
             size += len(batch) + len(rows) * (ROUND_BYTES // ROUND_MESSAGES)
         else:
             plan.next_ms = 0
     return busy
+
+
+def _is_placed(timetable: Timetable, log: LogId, route: Route) -> bool:
+    if not route.logs:
+        return True
+    if log not in route.logs:  # an earlier leader had newer metadata
+        return False
+    return not route.has_grown or timetable.is_placed(log, route.logs.index(log), len(route.logs))
+
+
+def _taken_back(entry: TimetableEntry) -> CopyForward:
+    return CopyForward(entry._replace(state=WAITING, log=None, term=0, frame=0))
 
 
 def _row_of(entry: TimetableEntry, now: ClockReading) -> Row:

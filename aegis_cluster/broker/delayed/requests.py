@@ -29,6 +29,7 @@ from aegis_cluster.broker.delayed.outbox import OutboxSender
 from aegis_cluster.broker.delayed.scheduler import Scheduler
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.broker.index_file import IndexUnavailable
+from aegis_cluster.broker.records.fencing import check_partition_count
 from aegis_cluster.broker.subscriptions.commands import CODEC
 from aegis_cluster.errors import AegisError, DiskFull, NotReady
 from aegis_cluster.ids import DELAYED_TOPIC, SUBSCRIPTIONS_TOPIC
@@ -145,10 +146,18 @@ class DelayRequests(Coordinators[Scheduler]):
                 returns = [CODEC.decode(value or b"") for value in decode_columns(batch).values]
                 long_delays = self._subscriptions.leading(partition).long_delays
                 return long_delays.take_returns(returns, note.encode()), 0
+            if ship.hashed_by:
+                check_partition_count(partition, self._env.topic_of(ship.log), ship.hashed_by)
             appended = arrivals.append_to_topic(self._env, partition, batch, note)
             return appended.index, appended.base_offset
 
-        arrivals.receive(partition, exchange, ship, append)
+        try:
+            arrivals.receive(partition, exchange, ship, append)
+        except NotReady as error:
+            if "partitions" not in error.details:
+                raise
+            # The sender takes the batch back, so a deposed leader must not say that it has none.
+            partition.after_read_index(partial(exchange.refuse, error), exchange.refuse)
 
     # ---- the rows of tasks
 

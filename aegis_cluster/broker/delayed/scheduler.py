@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.delayed import departures, planning
 from aegis_cluster.broker.delayed.clock import DelayStateMachine, ElapsedClock
@@ -101,6 +102,7 @@ class Scheduler(Coordinator[Any]):
         self._cancels: list[tuple[Exchange, CancelDelayed]] = []
         self._under_way: set[LogId] = set()
         self._arrived: set[LogId] = set()
+        self._refused: set[LogId] = set()
         self._is_in_round = False
         self._planned: tuple[int, int] | None = None
         """The indexes of this log and of the metadata that the last round has seen."""
@@ -162,7 +164,8 @@ class Scheduler(Coordinator[Any]):
         next one is due."""
         partition = self.partition
         is_planned = self._planned == (partition.log.last_index, self._env.metadata.index)
-        is_sending = self._under_way or self._arrived or self._failing or self._forwarder.is_busy
+        is_answered = self._arrived or self._refused
+        is_sending = self._under_way or is_answered or self._failing or self._forwarder.is_busy
         is_committing = partition.last_stable_offset < partition.high_watermark
         if not is_planned or self._is_in_round or is_sending or is_committing:
             return 0
@@ -201,7 +204,7 @@ class Scheduler(Coordinator[Any]):
 
     def _has_work(self, now_ms: int) -> bool:
         return (
-            bool(self._cancels or self._arrived)
+            bool(self._cancels or self._arrived or self._refused)
             or self._planned != (self.partition.applied, self._env.metadata.index)
             or (self._due_ms != NEVER and self._due_ms <= self.clock.now().lived_ms)
             or any(failing.again_ms <= now_ms for failing in self._failing.values())
@@ -233,6 +236,7 @@ class Scheduler(Coordinator[Any]):
             self._env.metadata.acls.mode is Mode.ENFORCE,
             frozenset(self._forwarder.forwarded),
             self._forwarder.begin_round(self._targets),
+            frozenset(self._refused),
         )
         exchanges = [exchange for exchange, _ in cancels]
         work = partial(planning.plan_round, inputs=inputs)
@@ -247,13 +251,14 @@ class Scheduler(Coordinator[Any]):
         if is_internal_topic(topic.name):
             return Route((target,))
         logs = tuple(partition.log_id for partition in topic.partitions)
-        return Route(logs, topic.settings.compression)
+        return Route(logs, topic.settings.compression, bool(topic.growth.boundaries))
 
     def _apply_plan(
         self, inputs: RoundInputs, exchanges: list[Exchange], plan: RoundPlan | AegisError
     ) -> None:
         def committed(answers: list[bool]) -> None:
             self._arrived -= set(inputs.arrived)
+            self._refused -= set(inputs.refused)
             self._forwarder.forwarded -= set(inputs.forwarded)
             for exchange, in_time in zip(exchanges, answers, strict=True):
                 exchange.reply(Cancelled(in_time=in_time))
@@ -329,9 +334,11 @@ class Scheduler(Coordinator[Any]):
                     self._note_departures(first.target, due_batch.tasks, (log_id, reply))
                 except AegisError as refusal:
                     error = refusal
-            if error is None:
+            # Only under the present number is it certain that no other copy can still arrive.
+            is_refused = error and error.details.get("partitions") == due_batch.partitions
+            if error is None or is_refused:
                 self._failing.pop(log_id, None)
-                self._arrived.add(log_id)
+                (self._refused if is_refused else self._arrived).add(log_id)
                 self._begin_round()
                 return
             now_ms = self._env.now_ms
@@ -346,6 +353,9 @@ class Scheduler(Coordinator[Any]):
             self._failing[log_id].again_ms = NEVER
         # The receiver of this request deduplicates by source, term and index.
         ship = ForwardBatch(log_id, self.partition.log_id, first.term, first.frame)
+        if versions.supports_feature(versions.GROWTH, self._env.metadata.release):
+            hashed_by = due_batch.partitions if due_batch.is_placed else 1
+            ship = replace(ship, target=None, hashed_by=hashed_by)
         self._batch_forwarder.send(ship, due_batch.batch, done)
 
     def _note_departures(

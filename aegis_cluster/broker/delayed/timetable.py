@@ -498,6 +498,12 @@ class Timetable:
     def due_batch(self, log: LogId) -> Iterator[TimetableEntry]:
         return self._entries(f"state = {SENDING} AND log = ? ORDER BY due, id", log)
 
+    def is_placed(self, log: LogId, partition: int, partitions: int) -> bool:
+        """Whether all messages of an outbox batch belong to this one of so many partitions."""
+        query = f"SELECT 1 FROM messages WHERE state = {SENDING} AND log = ? AND spread % ? != ?"
+        with self.file.opened() as db:
+            return db.execute(f"{query} LIMIT 1", (log, partitions, partition)).fetchone() is None
+
     def page(
         self, target: LogId, after: tuple[int, int], count: int, size: int
     ) -> list[TimetableEntry]:

@@ -1,8 +1,8 @@
-"""Asks the coordinators of queues before retention deletes records by age.
+"""Asks the coordinators of queues before retention deletes records.
 
-A queue with `keep_unfinished` holds back the deletion of its unacknowledged messages. It may be in
-any partition of `__subscriptions`, so all are asked, once for all logs of this shard that have
-something to delete.
+A queue with `keep_unfinished` holds back the deletion of its unacknowledged messages by age, and a
+workflow that of its message by age and size. A queue may be in any partition of `__subscriptions`,
+so all are asked, once for all logs of this shard that have something to delete.
 
 The rule it protects: no record is deleted by age without a fresh answer from every coordinator.
 """
@@ -38,6 +38,8 @@ HELD_MS: Final = 5_000
 """The pause before the coordinators are asked again about a log that a queue holds."""
 LOGS_AT_ONCE: Final = 1_000
 WARN_MS: Final = 60_000
+SIZE_WAIT_MS: Final = 600_000
+"""After so long without an answer, a limit of size applies regardless of workflows."""
 
 log = logging.getLogger(__name__)
 
@@ -49,24 +51,39 @@ class _Round:
     partitions: list[Partition]
     unanswered: int
     lowest: dict[LogId, int] = field(default_factory=dict)
+    workflows: dict[LogId, int] = field(default_factory=dict)
     error: AegisError | None = None
 
 
 class HoldChecker:
     """Collects the logs that have old records, and asks about them together.
 
-    delete: gets a partition, and the lowest offset that a queue needs there, or None. Returns
-        whether old records remain.
+    delete: gets a partition, and the lowest offsets that a queue and a workflow need there, or
+        None. Returns whether old records remain.
     """
 
-    def __init__(self, env: Environment, delete: Callable[[Partition, int | None], bool]) -> None:
+    def __init__(
+        self, env: Environment, delete: Callable[[Partition, int | None, int | None], bool]
+    ) -> None:
         self._env = env
         self._delete = delete
         self._leaders = LeaderCache(env)
         self._wanted: dict[LogId, Partition] = {}
         self._held_until_ms: dict[LogId, int] = {}
         self._warn_ms: int | None = None
+        self._failing_since_ms: int | None = None
         self.is_asking = False
+
+    @property
+    def holds_by_size(self) -> bool:
+        """Whether a deletion by size waits for the answer too. It must not cost the node's disk."""
+        env = self._env
+        since_ms = self._failing_since_ms
+        return (
+            versions.supports_feature(versions.WORKFLOWS, env.metadata.release)
+            and not env.store.space.is_full
+            and (since_ms is None or env.now_ms < since_ms + SIZE_WAIT_MS)
+        )
 
     @property
     def is_needed(self) -> bool:
@@ -119,8 +136,11 @@ class HoldChecker:
             asking.error = reply
         else:
             try:
-                for held, offset in read(RetentionHolds, reply.fields).lowest:
+                holds = read(RetentionHolds, reply.fields)
+                for held, offset in holds.lowest:
                     asking.lowest[held] = min(offset, asking.lowest.get(held, offset))
+                for held, offset in holds.workflows:
+                    asking.workflows[held] = min(offset, asking.workflows.get(held, offset))
             except PeerViolation as error:
                 asking.error = error
         asking.unanswered -= 1
@@ -131,13 +151,16 @@ class HoldChecker:
     def _conclude(self, asking: _Round) -> None:
         now_ms = self._env.now_ms
         if asking.error is not None:
+            self._failing_since_ms = self._failing_since_ms or now_ms
             self._warn(asking.error)
             return
         self._warn_ms = None
+        self._failing_since_ms = None
         self._held_until_ms = {at: ms for at, ms in self._held_until_ms.items() if ms > now_ms}
         for partition in asking.partitions:
-            if self._delete(partition, asking.lowest.get(partition.log_id)):
-                self._held_until_ms[partition.log_id] = now_ms + HELD_MS
+            log_id = partition.log_id
+            if self._delete(partition, asking.lowest.get(log_id), asking.workflows.get(log_id)):
+                self._held_until_ms[log_id] = now_ms + HELD_MS
 
     def _warn(self, error: AegisError) -> None:
         """Log a failure that lasts longer than an election."""

@@ -12,7 +12,8 @@ frame begins the next segment. The cluster's own logs are cut to their snapshots
 An imported topic follows its source's start. For one period after its cutover, records go by their
 timestamps instead, as far as all imported groups had read them.
 
-Queues with `keep_unfinished` hold back the deletion by age, but not that by size; see `holds`.
+Queues with `keep_unfinished` hold back the deletion by age, and workflows also that by size; see
+`holds`.
 
 A follower whose disk is full lags, so it does not get that frame. It asks its leader for the start.
 
@@ -179,13 +180,18 @@ class Retention:
             return
         start = self._wanted_start(partition, settings)
         if start > partition.log_start_offset and self._holds.is_needed:
+            if self._holds.holds_by_size:
+                self._holds.add(partition)
+                return
             by_size = self._wanted_start(partition, replace(settings, retention_ms=None))
             if start > by_size:
                 self._holds.add(partition)
             start = by_size
         self._set_start(partition, start)
 
-    def _delete_aged(self, partition: Partition, needed: int | None) -> bool:
+    def _delete_aged(
+        self, partition: Partition, needed: int | None, by_workflow: int | None
+    ) -> bool:
         """Delete old records below the offset that queues need. Returns whether others remain."""
         topic = self._env.topic_of(partition.log_id)
         is_usable = (
@@ -195,9 +201,12 @@ class Retention:
             return False
         try:
             start = self._wanted_start(partition, topic.settings)
+            by_size = self._wanted_start(partition, replace(topic.settings, retention_ms=None))
         except Corruption as error:
             partition.integrity.record_corruption(error)
             return False
+        if needed is not None:
+            needed = max(needed, by_size if by_workflow is None else min(by_size, by_workflow))
         if needed is None or needed >= start:
             self._set_start(partition, start)
             return False

@@ -28,16 +28,23 @@ def holds_of(
     by_topic: defaultdict[str, list[AgedLog]] = defaultdict(list)
     for aged in logs:
         by_topic[aged.topic].append(aged)
-    lowest: dict[LogId, int] = {}
+    unfinished: list[tuple[LogId, int]] = []
+    workflows: list[tuple[LogId, int]] = []
     for queue in queues:
-        needed = list(_needed_by(queue, by_topic)) if queue.rules.keep_unfinished else []
+        if queue.rules.keep_unfinished:
+            unfinished += _needed_by(queue, by_topic)
         if (table := tables.get(queue.key)) is not None:
             firsts = ((log, offsets.first) for log, offsets in table.workflows.needed.items())
             asked = {aged.log for aged in by_topic[queue.key.topic]}
-            needed += [(log, at) for log, at in firsts if at is not None and log in asked]
-        for log, offset in needed:
-            lowest[log] = min(offset, lowest.get(log, offset))
-    return RetentionHolds(lowest=tuple(StartOffset(log, offset) for log, offset in lowest.items()))
+            workflows += [(log, at) for log, at in firsts if at is not None and log in asked]
+    return RetentionHolds(lowest=_lowest(unfinished + workflows), workflows=_lowest(workflows))
+
+
+def _lowest(needed: Iterable[tuple[LogId, int]]) -> tuple[StartOffset, ...]:
+    lowest: dict[LogId, int] = {}
+    for log, offset in needed:
+        lowest[log] = min(offset, lowest.get(log, offset))
+    return tuple(StartOffset(log, offset) for log, offset in lowest.items())
 
 
 def _needed_by(

@@ -271,6 +271,12 @@ class _TableEdit:
             )
         if self._needs_rows or self._leftovers:
             self._read_again(decision)
+        if unmasked := self._unmasked:
+            decision.warnings.append(
+                f"The settings of {name} no longer hide {unmasked}, so all readers of the feed"
+                f" {decision.feed} get the real values, also those of earlier rows. If this version"
+                " is a rollback, give it the newer settings first."
+            )
         if hidden := self._hidden:
             decision.warnings.append(
                 f"The history of the feed {decision.feed} keeps the earlier values of {hidden} in"
@@ -366,6 +372,19 @@ class _TableEdit:
     def _hidden(self) -> str:
         masked = (name for name in self._masks if self._new.is_masked(name))
         return listed(dict.fromkeys((*masked, *self._dropped_columns)))
+
+    @property
+    def _unmasked(self) -> str:
+        columns = self._new.columns or self._table.columns
+        unmasked = [
+            name
+            for name in self._masks
+            if not self._new.is_masked(name)
+            and (not columns or self._names([name]) <= self._names(columns))
+        ]
+        if self._old.columns is not None and self._new.columns is None:
+            unmasked.append("the columns that were not listed")
+        return listed(unmasked)
 
     def _names(self, columns: Collection[str]) -> set[str]:
         return {normalize_case(self._table.source, name) for name in columns}

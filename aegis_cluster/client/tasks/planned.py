@@ -13,6 +13,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.options import parse_options
+from aegis_cluster.basics.quantities import seconds_text
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.fixed_messages import frozen_payload
@@ -219,7 +220,8 @@ class ExpectedTask(Task):
         except TimeoutError:
             if (await self.status()).state == "unknown":
                 raise ResultTimeout(
-                    f"The task {self.id} has not been stored within {timeout}. Its transaction is"
+                    f"The task {self.id} has not been stored within {seconds_text(timeout)}."
+                    " Its transaction is"
                     " open or rolled back, or no router reads its outbox."
                 ) from None
         return None if deadline is None else max(0.001, deadline - self._session.cluster.now())

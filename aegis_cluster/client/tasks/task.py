@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
+from aegis_cluster.basics.quantities import seconds_text
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.message import now_ms
@@ -227,7 +228,9 @@ class Task:
             _, lookup = await self._look_up_task(self._session.deadline(SEARCH_S))
             if lookup.view.state in FINAL_STATES:
                 return lookup
-        raise ResultTimeout(f"The task {self.id} has not finished within {timeout}; it goes on.")
+        raise ResultTimeout(
+            f"The task {self.id} has not finished within {seconds_text(timeout)}; it goes on."
+        )
 
     async def _watch(self, *, with_details: bool) -> TaskLookup:
         session = self._session

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Literal
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import invalid_option, text
+from aegis_cluster.basics.quantities import seconds_text
 from aegis_cluster.client.tasks.calls import (
     TaskClient,
     task_client_for_reading,
@@ -89,7 +90,9 @@ class Values:
                     ):
                         return value.data or b""
         except TimeoutError:
-            raise ResultTimeout(f"There is no value for {id} within {timeout}.") from None
+            raise ResultTimeout(
+                f"There is no value for {id} within {seconds_text(timeout)}."
+            ) from None
 
     async def delete(self, id: str) -> None:
         """Remove the value and the count of an ID."""

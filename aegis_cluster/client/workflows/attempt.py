@@ -124,6 +124,7 @@ class Attempt:
                     "Durable steps need a task. Enqueue this message instead of publishing it, and"
                     " let only one queue run the tasks of its topic."
                 )
+            topic = self.session.cluster.metadata.topics.get(message.topic)
             try:
                 if consumer is None:
                     raise LockLost("The worker has stopped.")
@@ -133,6 +134,12 @@ class Attempt:
                 reply = await client.read()
             except AegisError as error:
                 self.stop(error)
+            if topic is not None and topic.settings.compacts and not _has_begun(reply):
+                why = (
+                    f"The topic {message.topic!r} is compacted, so a later task with the same key"
+                    " would end this workflow. Give workflows a topic that is not compacted."
+                )
+                self.stop(self.final(Misuse(why)))
             self.history.load(reply, self._loop.time())
             self._note(reply, asked_at)
             self._client = client
@@ -324,6 +331,10 @@ class Attempt:
         if isinstance(error, BaseExceptionGroup):
             return any(map(self._is_final, error.exceptions))
         return any(error is known for known in self._final)
+
+
+def _has_begun(reply: WorkflowReply) -> bool:
+    return reply.entries > reply.news
 
 
 def _is_long(history: History) -> bool:

@@ -7,7 +7,8 @@ import math
 from collections import Counter, defaultdict
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -19,6 +20,7 @@ from aegis_cluster.client.workflows.outputs import mail_for, stable_key
 from aegis_cluster.client.workflows.waiting import Wait
 from aegis_cluster.errors import (
     AegisError,
+    CorruptRecord,
     Misuse,
     SignalTimeout,
     TaskCancelled,
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
     from aegis_cluster.client.tasks.planned import PlannedTask
     from aegis_cluster.client.workflows.attempt import Attempt
     from aegis_cluster.wire.messages.workflows import Mail
+
+R = TypeVar("R")
 
 WAITS: Final = (EntryKind.SLEEP, EntryKind.WAIT, EntryKind.JOIN)
 
@@ -230,31 +234,73 @@ class Execution:
                 until = await self._timer(entry, for_ms, is_stored=is_stored)
                 await self.attempt.wait(Wait(lambda: False, until, sleep=call.name))
 
-    async def wait_for(self, name: str, timeout_ms: int | None) -> bytes:
-        """Return the value of the next signal with this name. Raises `SignalTimeout`."""
-        history = self._history
+    async def wait_for(self, name: str, timeout_ms: int | None, decode: Callable[[bytes], R]) -> R:
+        """Return the value of the next signal with this name.
+
+        Raises `SignalTimeout`, and the `CorruptRecord` of `decode` if no signal's value fits.
+        """
         with self._active():
             entry, is_stored = await self._reach(Call(EntryKind.WAIT, name))
             if is_stored and entry.state is EntryState.DONE:
-                return history.value_of(entry)
+                return self._received(entry, decode)
             with self._noting_failure(entry):
-                if not history.has_signal(name):
-                    until = await self._timer(entry, timeout_ms, is_stored=is_stored)
-                    wait = Wait(lambda: history.has_signal(name), until, signal=name)
-                    await self.attempt.wait(wait)
-                if not history.has_signal(name):
-                    await self.attempt.catch_up(asks=True)
-                if not history.has_signal(name):
-                    why = f"The signal {name!r} has not come within its timeout."
-                    raise self.attempt.final(SignalTimeout(why))
-                signal = history.take_signal(name)
-                done = replace(entry, state=EntryState.DONE, signal=signal.signal, timer_ms=None)
+                signal = await self._next_signal(entry, timeout_ms, decode, is_stored=is_stored)
+            self._history.take_signal(signal)
+            ended = replace(entry, signal=signal.signal, timer_ms=None)
+            try:
+                value = decode(signal.value)
+            except CorruptRecord as error:
+                # The signal is used up only if the workflow goes on, so a retry can take another.
+                failure = failures.encode_error(error)
+                failed = replace(ended, state=EntryState.FAILED, value=failure)
+                self.attempt.note_failure(failed, error)
+                self.attempt.final(error)
+                raise
+            with self._noting_failure(entry):
                 try:
-                    await self._store(done)
+                    await self._store(replace(ended, state=EntryState.DONE))
                 except asyncio.CancelledError:
-                    history.put_back(signal)
+                    self._history.put_back(signal)
                     raise
-                return signal.value
+            return value
+
+    async def _next_signal(
+        self,
+        entry: Entry,
+        timeout_ms: int | None,
+        decode: Callable[[bytes], object],
+        *,
+        is_stored: bool,
+    ) -> Entry:
+        def fits(value: bytes) -> bool:
+            try:
+                decode(value)
+            except CorruptRecord:
+                return False
+            return True
+
+        find = partial(self._history.next_signal, entry.name, fits)
+        if find() is None:
+            until = await self._timer(entry, timeout_ms, is_stored=is_stored)
+            await self.attempt.wait(Wait(lambda: find() is not None, until, signal=entry.name))
+        if find() is None:
+            await self.attempt.catch_up(asks=True)
+        if (signal := find()) is None:
+            why = f"The signal {entry.name!r} has not come within its timeout."
+            raise self.attempt.final(SignalTimeout(why))
+        return signal
+
+    def _received(self, wait: Entry, decode: Callable[[bytes], R]) -> R:
+        try:
+            return decode(self._history.value_of(wait))
+        except CorruptRecord as error:
+            self.attempt.stop(
+                WorkflowChanged(
+                    f"This run has received the signal {wait.name!r}, which does not fit the type"
+                    f" that it waits for now: {error.__cause__}. Let that type accept it, and retry"
+                    " the task."
+                )
+            )
 
     # ---- children
 

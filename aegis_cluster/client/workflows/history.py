@@ -10,6 +10,8 @@ from aegis_cluster.wire.messages.tasks import State
 from aegis_cluster.wire.messages.workflows import ENTRY, NEWS, Entry, EntryKind, EntryState
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aegis_cluster.wire.messages.workflows import Address, WorkflowReply
 
 Place = tuple[EntryKind, str, int]
@@ -54,6 +56,9 @@ class History:
         self._signals: defaultdict[str, list[Entry]] = defaultdict(list)
         """The signals that no wait has received, by name."""
         self._values: dict[tuple[str, str], bytes] = {}
+        self._arrivals: dict[tuple[str, str], int] = {}
+        """The number of each signal among the news."""
+        self._newest_received: Counter[str] = Counter()
         self._reached: dict[Place, str] = {}
         """The stored calls that the code has made again, with their present names."""
         self._unreached: defaultdict[bytes, dict[Place, None]] = defaultdict(dict)
@@ -71,6 +76,9 @@ class History:
                     self.timers[place_of(entry)] = now + stored.left_ms / 1000
         received = {(entry.name, entry.signal) for entry in self._latest.values()}
         for name, signals in self._signals.items():
+            for signal in signals:
+                if (name, signal.signal) in received:
+                    self._note_received(signal)
             signals[:] = [signal for signal in signals if (name, signal.signal) not in received]
         for place, entry in self._latest.items():
             if entry.kind is EntryKind.TIMEOUT:
@@ -87,6 +95,7 @@ class History:
             if entry.kind is EntryKind.SIGNAL:
                 self._signals[entry.name].append(entry)
                 self._values[entry.name, entry.signal] = entry.value
+                self._arrivals[entry.name, entry.signal] = self.news
             elif (known := self.reports.get(entry.children[0])) is None or (
                 known.name != State.SUCCEEDED
             ):
@@ -145,11 +154,21 @@ class History:
 
     # ---- signals
 
-    def has_signal(self, name: str) -> bool:
-        return bool(self._signals.get(name))
+    def next_signal(self, name: str, fits: Callable[[bytes], bool]) -> Entry | None:
+        """Return the oldest signal whose value fits, or else one that no other has overtaken."""
+        signals = self._signals.get(name, [])
+        fitting = (signal for signal in signals if fits(signal.value))
+        newest = self._newest_received[name]
+        unfit = (signal for signal in signals if self._arrivals[name, signal.signal] > newest)
+        return next(fitting, None) or next(unfit, None)
 
-    def take_signal(self, name: str) -> Entry:
-        return self._signals[name].pop(0)
+    def take_signal(self, signal: Entry) -> None:
+        self._signals[signal.name].remove(signal)
+        self._note_received(signal)
+
+    def _note_received(self, signal: Entry) -> None:
+        arrival = self._arrivals[signal.name, signal.signal]
+        self._newest_received[signal.name] = max(self._newest_received[signal.name], arrival)
 
     def value_of(self, wait: Entry) -> bytes:
         """Return the value of the signal that a stored wait has received."""

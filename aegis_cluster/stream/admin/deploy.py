@@ -34,7 +34,7 @@ from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.conversion import unconverted
-from aegis_cluster.stream.deployments.decisions import DeploymentStatus
+from aegis_cluster.stream.deployments.decisions import BEGINS_EMPTY, DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import (
     Deployment,
     sink_name,
@@ -241,6 +241,8 @@ async def _deploy(
         return None
     await app.remove_views(but=comparison.topology)
     for step in comparison.plan.steps:
+        if step.detail == BEGINS_EMPTY:
+            continue
         level = logging.WARNING if step.action in ("partial", "dropped") else logging.INFO
         detail = f" ({step.detail})" if step.detail else ""
         LOG.log(level, "%s: the state of %s is %s%s.", app.id, step.name, step.action, detail)

@@ -13,7 +13,7 @@ from aegis_cluster.client.plans import Definition, Outcome, PartPlan, Planner
 from aegis_cluster.errors import ConfigError, TopologyChanged
 from aegis_cluster.stream.admin.deploy import planned
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.deployments.decisions import DeploymentStatus
+from aegis_cluster.stream.deployments.decisions import BEGINS_EMPTY, DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.deployments.plan import (
     DeploymentComparison,
@@ -27,6 +27,12 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
+
+
+def _action_of(step: StepPlan) -> str:
+    if step.detail == BEGINS_EMPTY:
+        return f"{step.name}: begins empty"
+    return f"{step.name}: {step.action}" + (f" ({step.detail})" if step.detail else "")
 
 
 def _is_changed(step: StepPlan) -> bool:
@@ -98,7 +104,7 @@ class ProcessorPlanner(Planner):
             plan.is_new,
             plan.changes,
             tuple(
-                f"{step.name}: {step.action}" + (f" ({step.detail})" if step.detail else "")
+                _action_of(step)
                 for step in plan.steps
                 if step.action != "kept" or _is_changed(step)
             ),

@@ -44,8 +44,17 @@ async def affected_processors(engine: StreamingEngine, topic: str) -> list[Affec
                 stored = await Application(engine, application_id).deployment()
                 if topic in stored.sources:
                     effect, stops = _effect(stored, topic, has_boundary=has_boundary)
+                    effect += "" if stops else _lateness(stored)
                     affected.append(AffectedProcessor(application_id, effect, stops))
     return affected
+
+
+def _lateness(stored: Deployment) -> str:
+    names = ", ".join(step.name for step in stored.steps if " grace 0 ms " in step.shape)
+    return names and (
+        f". Without a grace, {names} may drop records as late that are sent during the change:"
+        " deploy a grace of some seconds first, or pause the producers"
+    )
 
 
 def _effect(stored: Deployment, topic: str, *, has_boundary: bool) -> tuple[str, bool]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.deployments import fill_paths
@@ -206,6 +206,8 @@ def _missed_by(diff: Diff, status: DeploymentStatus, old: StoredStep, new: Store
 
 # ---- new steps
 
+BEGINS_EMPTY: Final = "it begins empty"
+
 
 def _add(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     if other := _confusable_with(diff, name):
@@ -219,7 +221,7 @@ def _add(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     edges = fill_paths.paths_to(diff.topology, node, status.read, diff.new_outputs)
     # `AwaitTable` only buffers changes during a CDC snapshot, so it needs no old records.
     if not edges or isinstance(node.spec, AwaitTable):
-        return StepDecision("filled", "as its sources are read")
+        return StepDecision("filled", BEGINS_EMPTY)
     if obstacle := _obstacle(diff, edges):
         return _partial(name, diff, status, f"it cannot be filled, because {obstacle}", Backfill())
     sources = fill_paths.sources_of(diff.topology, edges)

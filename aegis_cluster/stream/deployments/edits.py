@@ -116,6 +116,8 @@ def _outdated(diff: Diff, status: DeploymentStatus) -> set[str]:
 
 def unjudged(diff: Diff) -> Iterator[str]:
     """Yield a sentence for the edits that `on_edit` turns into a warning or a refusal."""
+    if diff.settings.revision < diff.stored.revision:
+        return  # the start is rejected for that
     streams = diff.edited_streams
     if names := [*(name.partition("/")[0] for name in diff.edited), *streams]:
         text = (
@@ -141,7 +143,8 @@ def warnings(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
                 f"Step {name!r} keeps its state, so its new field {listed(map(repr, fields))}"
                 " counts only the records from now on."
             )
-    behind = (later for name in diff.converted for later in diff.new[name].behind)
+    explained = [*diff.converted, *diff.added_fields]
+    behind = (later for name in explained for later in diff.new[name].behind)
     tables = {name for name in behind if name in diff.new and diff.new[name].is_table_sink}
     if names := diff.accepted_edits - diff.converted.keys() - tables:
         yield (

@@ -172,6 +172,8 @@ class ForwardBatch(Request[BatchForwarded]):
 
     source, term, index: the Raft log entry that has decided it. Those of one source rise.
     target: the name and first log of the topic for which a batch for `__later+` has tasks.
+    hashed_by: a number of partitions that puts all its messages into `log`; 1 if the newest that
+        the sender knows does not. A batch of an outdated number is refused as a producer's is.
     """
 
     api = Api.LATER_SHIP
@@ -179,4 +181,5 @@ class ForwardBatch(Request[BatchForwarded]):
     source: Log
     term: Number
     index: Number
-    target: tuple[TopicName, Log] | UnsetType = UNSET
+    target: tuple[TopicName, Log] | UnsetType | None = UNSET
+    hashed_by: Number | UnsetType = UNSET

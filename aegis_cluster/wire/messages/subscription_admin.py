@@ -365,9 +365,13 @@ class AgedLog(Message):
 
 
 class RetentionHolds(Message):
-    """The lowest offset that a queue still needs, for each log that has one."""
+    """The lowest offset that a queue still needs, for each log that has one.
+
+    workflows: the lowest that its workflows need, which also holds against a limit of size.
+    """
 
     lowest: tuple[StartOffset, ...]
+    workflows: tuple[StartOffset, ...] = ()
 
 
 class AskRetentionHolds(ListRequest[RetentionHolds]):

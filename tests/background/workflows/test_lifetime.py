@@ -50,18 +50,64 @@ def test_no_wait_counts_as_an_attempt_after_a_retry(dead_letter):
     play(test, nodes=1)
 
 
-@pytest.mark.parametrize("cause", ["size", "compaction"])
-def test_a_run_whose_message_is_removed_expires_and_wakes_its_parent(cause):
+def test_a_limit_of_size_spares_a_waiting_run_until_it_ends():
     async def test(site):
         engine = site.engine
-        limit = {"retention_bytes": 8_000} if cause == "size" else {"cleanup": "compact"}
-        await engine.create_topic("labels", partitions=1, **limit)
+        await engine.create_topic("runs", partitions=1, retention_bytes=8_000)
+
+        async def flow(job, number):
+            if number == 0:
+                await job.step("charge", site.note, "charge")
+                return await job.wait_for("approval")
+
+        async def first_offset():
+            await asyncio.sleep(20)
+            async with engine.subscribe("runs", start="earliest") as subscriber:
+                return (await anext(subscriber)).offset
+
+        worker = site.start(flow)
+        task = await site.enqueue()
+        await site.until("charge")
+        for _ in range(60):
+            call = {"headers": {"function": "run", "filler": "x" * 1_000}}
+            await (await engine.enqueue("runs", {"number": 1}, **call)).result()
+        assert await first_offset() == 0
+        worker.kill()
+        site.restart_nodes()
+        site.start(flow)
+        assert await first_offset() == 0
+        await task.signal("approval", "yes")
+        assert await task.result(60) == "yes"
+        assert await first_offset() > 0
+
+    play(test, nodes=1)
+
+
+def test_no_run_begins_in_a_compacted_topic():
+    async def test(site):
+        await site.engine.create_topic("runs", partitions=2, cleanup="compact")
+
+        async def flow(job, _):
+            await job.step("charge", site.note, "charge")
+
+        site.start(flow)
+        with pytest.raises(TaskFailed, match="attempt 1: Misuse: The topic 'runs' is compacted"):
+            await (await site.enqueue(key="ann")).result(30)
+        assert not site.ran
+
+    play(test, nodes=1)
+
+
+def test_a_run_whose_message_is_removed_expires_and_wakes_its_parent():
+    async def test(site):
+        engine = site.engine
+        await engine.create_topic("labels", partitions=1)
         labels = TaskQueue("labels")
 
         @labels.task
         async def label() -> None:
             await labels.current_job.step("print", site.note, "print")
-            await labels.current_job.sleep("drying", 120 if cause == "compaction" else "1d")
+            await labels.current_job.sleep("drying", 120)
 
         @labels.task
         async def other(filler: str) -> None:
@@ -74,6 +120,7 @@ def test_a_run_whose_message_is_removed_expires_and_wakes_its_parent(cause):
         async with Background(engine, labels):
             parent = await site.enqueue()
             await site.until("print")
+            await engine.alter_topic("labels", cleanup="compact")
             for _ in range(60):
                 await (await other.using(key="one").enqueue("x" * 1_000)).result()
         async with Background(engine, labels):  # which has no copy of the message
@@ -158,4 +205,39 @@ def test_a_parent_hears_at_once_of_a_cancelled_child_that_no_worker_has_met(monk
             await parent.result(5)
 
     monkeypatch.setattr(WorkflowKeeper, "sweep", lambda *_: None)
+    play(test, nodes=1)
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_runs_go_on_after_the_rollback_of_a_renamed_queue(ordered):
+    async def test(site):
+        def deployed(name):
+            tasks = TaskQueue("runs", name, ordered=ordered, concurrency=5)
+
+            @tasks.task
+            async def run(number: int) -> None:
+                await tasks.current_job.step("charge", site.note, number)
+                await tasks.current_job.wait_for("approval")
+
+            return Background(site.engine, tasks)
+
+        async with deployed("workers"):
+            runs = [await site.enqueue(number, key=f"k{number}") for number in range(3)]
+            await asyncio.sleep(5)
+        async with deployed("renamed"):
+            await runs[0].signal("approval")
+            await runs[0].result(30)
+        await runs[1].signal("approval")  # it wakes in the queue that nobody runs any more
+        await asyncio.sleep(5)
+        async with deployed("workers"):
+            await runs[1].result(30)
+            await runs[2].signal("approval")
+            await runs[2].result(30)
+            for number in range(3):
+                await (await site.enqueue(10 + number, key=f"k{number}")).signal("approval")
+            await asyncio.sleep(5)
+            queue = site.engine.persistent_subscription("runs", "workers")
+            assert not any((await queue.lag()).values())
+        assert sorted(site.ran) == [0, 1, 2, 10, 11, 12]
+
     play(test, nodes=1)

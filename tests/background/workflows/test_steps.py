@@ -21,6 +21,7 @@ from aegis_cluster import (
     TaskQueue,
 )
 from aegis_cluster.cli.app import run
+from aegis_cluster.errors import CorruptRecord
 
 
 @dataclass
@@ -545,3 +546,80 @@ def test_the_commands_show_where_a_run_waits(aegis, tasks, ran, capsys):
     assert '"2 to Oslo"' in says("show", handle.id)
     assert "was not stored" in says("signal", handle.id, "address", code=1)
     assert "no task" in says("signal", "orders:unknown", "address", code=1)
+
+
+def test_a_retry_passes_over_a_signal_of_another_type(aegis, tasks):
+    @tasks.task
+    async def votes() -> list[int]:
+        return [await tasks.current_job.wait_for("vote", type=int) for _ in range(2)]
+
+    task = votes.enqueue_blocking()
+    task.signal("vote", "yes")
+    aegis.run_until_idle(tasks, allow_failures=True)
+    with pytest.raises(TaskFailed, match="Send one that fits"):
+        task.result()
+    task.signal("vote", 1)
+    task.retry()
+    aegis.run_until_idle(tasks)
+    assert task.status().waiting_reason == "It waits for the signal 'vote'."
+    task.signal("vote", 2)
+    aegis.run_until_idle(tasks)
+    assert task.result() == [1, 2]
+
+
+def test_a_caught_signal_of_another_type_is_received_once(aegis, tasks):
+    @tasks.task
+    async def votes() -> list[object]:
+        seen = []
+        for _ in range(3):
+            try:
+                seen.append(await tasks.current_job.wait_for("vote", type=int))
+            except CorruptRecord:
+                seen.append("invalid")
+        return seen
+
+    task = votes.enqueue_blocking()
+    for vote in ("yes", 1, "no"):
+        task.signal("vote", vote)
+        aegis.run_until_idle(tasks)
+    assert task.result() == ["invalid", 1, "invalid"]
+
+
+def test_a_received_signal_that_no_longer_fits_takes_no_other_branch(aegis, tasks, ran):
+    kind = str
+
+    @tasks.task
+    async def approve() -> None:
+        try:
+            await tasks.current_job.wait_for("approval", type=kind)
+        except CorruptRecord:
+            await tasks.current_job.step("refund", ran.append, "refund")
+        await tasks.current_job.sleep("pause", "1h")
+
+    task = approve.enqueue_blocking()
+    task.signal("approval", "yes")
+    aegis.run_until_idle(tasks)
+    kind = int
+    aegis.advance("2h", tasks, allow_failures=True)
+    with pytest.raises(TaskFailed, match="WorkflowChanged: This run has received the signal"):
+        task.result()
+    assert not ran
+
+
+@pytest.mark.parametrize("before", ["wait", "sleep"])
+def test_a_signal_that_only_newer_code_waits_for_wakes_the_run(aegis, tasks, before):
+    is_deployed = False
+
+    @tasks.task
+    async def approve() -> str:
+        job = tasks.current_job
+        if is_deployed:
+            return await job.wait_for("decision")
+        return await (job.wait_for("approval") if before == "wait" else job.sleep("pause", "9d"))
+
+    task = approve.enqueue_blocking()
+    aegis.run_until_idle(tasks)
+    is_deployed = True
+    task.signal("decision", "yes")
+    aegis.run_until_idle(tasks)
+    assert task.status().result == "yes"

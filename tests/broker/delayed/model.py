@@ -175,6 +175,9 @@ class Model:
                 plan.commands.append(Sent(log))
             elif route is None or log in inputs.held:
                 continue
+            elif log in inputs.refused:
+                back = {"state": WAITING, "log": None, "term": 0, "frame": 0}
+                plan.commands += [CopyForward(e._replace(**back)) for e in entries]
             elif not route.logs:
                 _drop(plan, entries)
             elif capacity <= 0:
@@ -182,7 +185,10 @@ class Model:
             else:
                 rows = [_row(SCHEDULE.decode(e.schedule), inputs.now) for e in entries]
                 batch = encode_batch(rows, compression=route.compression)
-                plan.due_batches.append(planning.DueBatch(entries[0], batch))
+                is_placed = all(_is_placed(e, route) for e in entries)
+                plan.due_batches.append(
+                    planning.DueBatch(entries[0], batch, (), len(route.logs), is_placed)
+                )
                 capacity -= len(batch) + planning.ROUND_BYTES // planning.ROUND_MESSAGES * len(rows)
 
     def _send(self, inputs, plan, cancelled):
@@ -192,6 +198,11 @@ class Model:
                 count = len(inputs.routes[e.target].logs) or plan.targets[e.target].partitions
                 queues.setdefault((e.target, e.spread % count), []).append(e)
         busy = {e.log for e in self.having(SENDING)} - inputs.arrived
+        for e in self.having(SENDING):
+            route = inputs.routes.get(e.target)
+            is_open = route and route.logs and e.log not in inputs.arrived
+            if is_open and (e.log in inputs.refused or not _is_placed(e, route)):
+                busy |= {*route.logs}
         for target, partition in sorted(queues, key=lambda key: (queues[key][0].due_ms, key)):
             queue, logs = queues[target, partition], inputs.routes[target].logs
             due = [e for e in queue if e.due_ms <= inputs.now.lived_ms][: planning.BATCH_MESSAGES]
@@ -206,6 +217,10 @@ class Model:
                 due = fitting(due, planning.BATCH_BYTES, 0)
                 plan.commands.append(Send(logs[partition], [e.id for e in due]))
                 sent += len(due)
+
+
+def _is_placed(entry, route):
+    return route.logs[entry.spread % len(route.logs)] == entry.log
 
 
 def _row(given, now):

@@ -92,7 +92,9 @@ class Play:
         target, new = self.living(), max(self.routes) + 10
         logs = self.routes[target].logs
         if len(logs) < 4 and self.rng.random() < 0.6:
-            self.routes[target] = self.routes[target]._replace(logs=(*logs, logs[-1] + 1))
+            self.routes[target] = self.routes[target]._replace(
+                logs=(*logs, logs[-1] + 1), has_grown=True
+            )
         else:
             self.routes |= {target: Route(), new: Route((new, new + 1))}
 
@@ -110,6 +112,7 @@ class Play:
         routes = dict(self.some(self.routes.items(), 0.9))
         horizon = self.rng.choice((0, model.needed_from + 2, model.log.ends[-1]))
         inputs = RoundInputs(self.now, routes, list(self.cancels()), arrived, held, horizon)
+        inputs = inputs._replace(refused={*self.some(logs, 0.2)} - arrived - held)
         wanted = model.plan(inputs, self.timetable.targets())
         assert plan_round(self.timetable, inputs) == wanted
         if self.rng.random() < 0.3:  # while the helper thread has planned

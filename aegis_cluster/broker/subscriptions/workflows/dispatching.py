@@ -47,9 +47,10 @@ class DispatchedWorkflows:
             scan.skip_reports(log, self._first_undelivered(log))
             spans = progress.spilled if state.rules.ordered else ()
             for offset in (offset for span in spans for offset in range(*span)):
-                if (workflow := table.workflows.at((log, offset))) and workflow.suspension:
-                    self._labels[log, offset] = workflow.suspension.label
-                    turns.hold(log, offset, workflow.suspension.label)
+                workflow = table.workflows.at((log, offset))
+                if workflow and (suspension := workflow.suspension_in(state.key.name)):
+                    self._labels[log, offset] = suspension.label
+                    turns.hold(log, offset, suspension.label)
 
     def _first_undelivered(self, log: LogId) -> int:
         self._delivered[log] = self._state.of(log).first_undelivered(self._delivered.get(log, 0))

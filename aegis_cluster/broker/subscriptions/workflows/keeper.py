@@ -104,10 +104,11 @@ class WorkflowKeeper:
                 continue
             if workflow.timer is not None:
                 agenda.schedule(key, workflow.timer)
-            if (suspension := workflow.suspension) and (
+            is_outdated = (suspension := workflow.suspension) and (
                 not suspending.is_suspended(state, workflow)
                 or any(map(is_deleted, suspension.awaited.logs))
-            ):
+            )
+            if is_outdated or suspending.is_left_behind(state, workflow):
                 stale.append(workflow)
             has_ended = workflow.ending is not None
             if (

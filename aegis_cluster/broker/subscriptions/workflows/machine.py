@@ -43,7 +43,6 @@ from aegis_cluster.wire.messages.tasks import (
     position_in,
 )
 from aegis_cluster.wire.messages.workflows import (
-    ANY_SIGNAL,
     ENTRY,
     NEWS,
     Address,
@@ -210,7 +209,7 @@ class WorkflowMachine:
             workflow.position = position
             self._keep_name(workflow)
         workflow.has_begun |= begins
-        workflow.suspension = None
+        workflow.end_suspension()
         workflow.timer = None  # its worker lets it expire from now on
         if workflow != self._table.workflows.get(task.key):
             self._put(workflow)
@@ -312,8 +311,7 @@ class WorkflowMachine:
                 f" task's history. {too_long(workflow.entries, workflow.size)}"
             )
         self._append(workflow, entry, data)
-        awaited = workflow.suspension.awaited.signals if workflow.suspension else ()
-        if entry.name in awaited or ANY_SIGNAL in awaited:
+        if workflow.suspension is not None:  # newer code may wait for other signals than it did
             self._wake(workflow)
         self.unclear.append(key)
         return True
@@ -461,7 +459,7 @@ class WorkflowMachine:
         records: Sequence[HistoryRecord],
     ) -> None:
         state = status.state
-        workflow.suspension = None
+        workflow.end_suspension()
         workflow.timer = None
         workflow.is_orphaned = False
         is_new = workflow.ending != (state.value, status.attempts)

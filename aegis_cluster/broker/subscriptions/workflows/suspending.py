@@ -68,7 +68,10 @@ def suspend(
         count, not_counted, _, label = state.of(log).open[offset]
         is_replayed = state.of(log).is_replayed(offset)
         workflow.uncounted = (workflow.uncounted if is_replayed else not_counted) + 1
-        workflow.suspension = Suspension(count, not_counted + 1, label, request.awaited)
+        workflow.end_suspension(state.key.name)
+        workflow.suspension = Suspension(
+            count, not_counted + 1, label, request.awaited, state.key.name
+        )
         workflow.timer = None if request.wake_in_ms is None else clock.start(request.wake_in_ms)
         workflow.writer = 0
         effects.workflows[workflow.key] = workflow
@@ -78,7 +81,18 @@ def suspend(
 
 def is_suspended(state: Subscription | None, workflow: Workflow) -> bool:
     """Whether the queue still has a workflow as it was suspended, which a reset changes."""
-    if state is None or workflow.suspension is None or workflow.position is None:
+    if state is None or workflow.suspension is None:
+        return False
+    return workflow.suspension.queue == state.key.name and _is_spilled(state, workflow)
+
+
+def is_left_behind(state: Subscription | None, workflow: Workflow) -> bool:
+    """Whether the queue had suspended a workflow that went on under another name of the queue."""
+    return state is not None and any(each.queue == state.key.name for each in workflow.left_behind)
+
+
+def _is_spilled(state: Subscription, workflow: Workflow) -> bool:
+    if workflow.position is None:
         return False
     log, offset = workflow.position
     return log in state.progress and offset in state.progress[log].spilled
@@ -90,12 +104,14 @@ def resume(
     """End the suspensions of these workflows, and return the commands for their queue."""
     returning: defaultdict[LogId, list[SpilledMessage]] = defaultdict(list)
     for workflow in due:
-        if (left := workflow.suspension) and workflow.position and is_suspended(state, workflow):
+        left = None if state is None else workflow.suspension_in(state.key.name)
+        if state is not None and left and workflow.position and _is_spilled(state, workflow):
             log, offset = workflow.position
             message = SpilledMessage(offset, left.count, left.not_counted, left.label, False)
             returning[log].append(message)
-        workflow.suspension = None
-        workflow.timer = None
+        if workflow.suspension is not None:
+            workflow.timer = None
+        workflow.end_suspension(None if state is None else state.key.name)
         effects.workflows[workflow.key] = workflow
     if state is None:
         return []

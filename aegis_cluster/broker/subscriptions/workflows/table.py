@@ -25,12 +25,16 @@ class Timer(NamedTuple):
 
 
 class Suspension(msgspec.Struct, array_like=True, gc=False):
-    """A workflow waits outside of its queue, with the counts and the label of its last delivery."""
+    """A workflow waits outside of its queue, with the counts and the label of its last delivery.
+
+    queue: the name of that queue.
+    """
 
     count: int
     not_counted: int
     label: int | None
     awaited: Awaited
+    queue: str = ""
 
     def describe(self) -> str:
         awaited = self.awaited
@@ -54,6 +58,7 @@ class Workflow(msgspec.Struct, array_like=True, gc=False):
     ending: the state in which it has ended or failed, and its attempts, as its parents know them.
     is_orphaned: its parent was cancelled, so it has to be cancelled too.
     uncounted: its deliveries that were no attempts. The queue forgets that number at a replay.
+    left_behind: its suspensions in queues that were renamed, to which a rollback may return.
     """
 
     key: str
@@ -71,6 +76,17 @@ class Workflow(msgspec.Struct, array_like=True, gc=False):
     ending: tuple[str, int] | None = None
     is_orphaned: bool = False
     uncounted: int = 0
+    left_behind: tuple[Suspension, ...] = ()
+
+    def suspension_in(self, queue: str) -> Suspension | None:
+        found = (each for each in (self.suspension, *self.left_behind) if each)
+        return next((each for each in found if each.queue == queue), None)
+
+    def end_suspension(self, queue: str | None = None) -> None:
+        """End the suspension, and forget that in this queue."""
+        known = (each for each in (self.suspension, *self.left_behind) if each)
+        self.left_behind = tuple([each for each in known if each.queue != queue])
+        self.suspension = None
 
     @property
     def task_key(self) -> str:
