@@ -28,6 +28,7 @@ from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.link_limits import HANDSHAKE_MS, HEARTBEAT_MS, PART_BYTES_MAX, STALL_MS
 from aegis_cluster.network.zmtp import DEALER, PING, ROUTER, Zmtp, encode
 from aegis_cluster.security.handshakes import FAILED_NO_DETAIL, FAILED_PROTOCOL, UNREACHABLE
+from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import WireBuffer
@@ -102,6 +103,8 @@ class PlainConnection:
         """The number of received bytes."""
         self.unsent = 0
         """The number of bytes that wait here to be sent."""
+        self.held = 0
+        """The memory of a message that has not arrived whole, in bytes."""
         self.wants_to_write = dials
         self.has_news = False
         """Whether `events` has something to report."""
@@ -145,11 +148,6 @@ class PlainConnection:
         return self._zmtp.name
 
     @property
-    def held(self) -> int:
-        """The memory of a message that has not arrived whole, in bytes."""
-        return self._zmtp.held
-
-    @property
     def was_silent(self) -> bool:
         """Whether the other end was silent before. If the connection has ended, this was probably
         the network's doing, and not that of its process."""
@@ -179,6 +177,7 @@ class PlainConnection:
                 messages += zmtp.filled(size)
             if not size:
                 break
+        self.held = zmtp.held
         if zmtp.has_news:
             self._react()
         return messages
@@ -232,20 +231,25 @@ class PlainConnection:
         """Send a message. Returns False if there is no connection, or if too much waits."""
         if not self.is_up or len(self._queue) >= QUEUE_FRAMES_MAX:
             return False
+        if (joined := codec.join_usual_zmtp(message)) is not None:
+            return self._write([joined], len(joined))
         frames, size = encode(message)
-        return self._write(frames, size)
+        return self._write([b"".join(frames)] if size < JOINED_BYTES else frames, size)
 
     def _write(self, frames: list[WireBuffer], size: int) -> bool:
         self._has_sent = True
         sent = 0
-        if size < JOINED_BYTES:
-            frames = [b"".join(frames)]
         self._sending.acquire()  # `with` is slow in compiled code
         try:
             if not self.wants_to_write:
-                sent = self._send_now(frames)
+                if len(frames) == 1:
+                    sent = self._handle.send(frames[0])
+                else:
+                    sent = system.send_parts(self._handle, frames[:FRAMES_PER_CALL])
                 if sent == size:
                     return True
+            self.wants_to_write = True
+        except BlockingIOError:
             self.wants_to_write = True
         except OSError:
             return self._stop_sending()
@@ -257,15 +261,6 @@ class PlainConnection:
         self.unsent += size
         self._sent(sent)
         return True
-
-    def _send_now(self, frames: list[WireBuffer]) -> int:
-        """Return how many bytes the kernel has taken."""
-        try:
-            if len(frames) == 1:
-                return self._handle.send(frames[0])
-            return system.send_parts(self._handle, frames[:FRAMES_PER_CALL])
-        except BlockingIOError:
-            return 0
 
     def ping_aside(self) -> None:
         """Let the other end hear something while the owner is busy. Another thread calls this."""

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.limits import KIB, READ_AHEAD_BYTES_MAX
+from aegis_cluster.network.large_buffers import LARGE_BUFFERS
 from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
@@ -138,9 +139,13 @@ class Zmtp:
 
     def receive(self, data: bytes) -> list[list[WireBuffer]]:
         """Take the next bytes, and return the messages that are whole now."""
-        messages: list[list[WireBuffer]] = []
         if self.failure is not None:
-            return messages
+            return []
+        if self.is_ready and not (self.held or self.missing):
+            usual = codec.split_usual_zmtp(data, self._part_bytes_max)
+            if usual is not None:
+                return usual
+        messages: list[list[WireBuffer]] = []
         if self.missing:
             data = self._fill(data, messages)
         elif self._rest:
@@ -197,7 +202,7 @@ class Zmtp:
         self._large_flags = flags
         self.missing = size - len(first)
         if self._trusts_sizes:
-            self.large = codec.new_buffer(size)
+            self.large = LARGE_BUFFERS.take(size)
             self.large[: len(first)] = first
         else:
             self._chunks = [first]

@@ -9,7 +9,8 @@ and a client never hands out records of a batch that fails its CRC (`decode_batc
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import repeat
 from typing import Any, Final
 
@@ -89,7 +90,7 @@ def check_client_batch(batch: Bytes, was_stored: bool = False) -> BatchHeader:
             have=header.magic,
             want=MAGIC,
         )
-    if header.size != size:
+    if header.batch_length + BATCH_LENGTH_END != size:
         raise InvalidBatch(
             f"A batch says that it has {header.size} bytes; it has {size}.",
             have=header.size,
@@ -127,12 +128,12 @@ def _check_claims(header: BatchHeader) -> None:
         )
     # Only the leader writes append times and control records.
     allowed = CODEC_MASK | TRANSACTIONAL_BIT
-    if header.attributes & ~allowed or header.codec not in CODEC_NUMBERS:
+    if header.attributes & ~allowed or header.attributes & CODEC_MASK not in CODEC_NUMBERS:
         raise InvalidBatch(
             f"A batch has the attributes {header.attributes:#x}, which a client may not set.",
             have=header.attributes,
         )
-    if header.is_transactional and header.producer_id < 0:
+    if header.producer_id < 0 and header.is_transactional:
         raise InvalidBatch(
             "The batch belongs to a transaction, but has no producer id.", have=header.producer_id
         )
@@ -182,6 +183,22 @@ class BatchBuilder:
     def __init__(self, *, compression: str = "none", codec: Any = None) -> None:
         self._compression = codec_number(compression)
         self.writer: Any = (codec or record_codec).RecordWriter()
+        self.compressed: tuple[int, Bytes] | None = None
+        """The result of the job from `compression`, which spares `pack` that work."""
+        self._finished: memoryview | None = None
+
+    @property
+    def compresses(self) -> bool:
+        return self._compression != CODEC_NONE
+
+    def compression(self) -> Callable[[], tuple[int, Bytes]]:
+        """Take no more records, and return a job that compresses them in any thread."""
+        return partial(compressed, self._compression, self._finish()[BATCH_HEADER_BYTES:])
+
+    def _finish(self) -> memoryview:
+        if self._finished is None:
+            self._finished = memoryview(self.writer.finish())
+        return self._finished
 
     def append_columns(
         self,
@@ -250,8 +267,10 @@ class BatchBuilder:
         count = writer.count
         if not count:
             raise Misuse("Cannot encode a batch without records.")
-        packed = memoryview(writer.finish())
-        compression, body = compressed(self._compression, packed[BATCH_HEADER_BYTES:])
+        packed = self._finish()
+        compression, body = self.compressed or compressed(
+            self._compression, packed[BATCH_HEADER_BYTES:]
+        )
         if compression != CODEC_NONE:
             packed = memoryview(bytearray().join((bytes(BATCH_HEADER_BYTES), body)))
         if len(packed) > limits.BATCH_BYTES_MAX:

@@ -1,7 +1,7 @@
 """The types of the extension. `plain_codec` documents the interface."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
 from aegis_cluster.wire.layout import BatchHeader, Bytes
 from aegis_cluster.wire.records import ArrowBuffers, Decoders, Header, RecordColumns, Row, Summary
@@ -70,3 +70,30 @@ class BlockingIterator:
     def __init__(self, run: Any, kind: type) -> None: ...
     def __iter__(self) -> Self: ...
     def __next__(self) -> Any: ...
+
+SPEEDS_UP_STEPS: bool
+
+class AsyncSteps:
+    run: Any
+
+def split_usual_zmtp(data: bytes, part_bytes_max: int) -> list[list[Any]] | None: ...
+def join_usual_zmtp(message: Sequence[Bytes]) -> bytes | None: ...
+def decode_usual_message(kind: type[_T], message: Sequence[Bytes]) -> _T | None: ...
+
+class UsualFrames(Generic[_T]):
+    def __init__(self, header_kind: type[_T], data_kind: int, version: int) -> None: ...
+    def decode_header(self, buffer: Bytes, position: int) -> _T | None: ...
+    def check(
+        self, log_id: int, buffer: Bytes, position: int, previous_chain: bytes | None
+    ) -> _T | None: ...
+    def encode(
+        self,
+        log_id: int,
+        index: int,
+        term: int,
+        time_ms: int,
+        previous_chain: bytes,
+        batch: Bytes,
+        base_offset: int,
+        annotation: bytes,
+    ) -> tuple[_T, bytes] | None: ...

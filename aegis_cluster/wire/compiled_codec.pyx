@@ -1,10 +1,12 @@
 # cython: language_level=3, wraparound=False, auto_pickle=False, binding=False
-"""The work on each record, compiled. `plain_codec` does the same, and documents the interface.
+"""The work on each record and request, compiled. `plain_codec` documents the interface.
 
 The rules it protects:
 
-- Input is read only through a `Cursor`, which checks each step against the end.
-- Output is written only into space that `Output.extend` has just returned.
+- Input is read only through a `Cursor`, which checks each step against the end. The fixed fields of
+  a frame are read after one check of its size.
+- Output is written only into space that `Output.extend` has just returned, or that was measured
+  for it.
 - It never releases the GIL, and keeps no state outside of its objects.
 """
 
@@ -15,21 +17,26 @@ from cpython.bytearray cimport PyByteArray_FromStringAndSize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
+from cpython.object cimport PyObject
 from cpython.pythread cimport PyThread_get_thread_ident
+from cpython.ref cimport Py_INCREF
 from cpython.type cimport PyType_IsSubtype
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
+from cpython.version cimport PY_VERSION_HEX
 from libc.math cimport floor, isfinite
 from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, int32_t, int64_t
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
 
 import time
+from hashlib import blake2b
 from types import MemberDescriptorType
 
 import msgspec
 
 from aegis_cluster import limits
 from aegis_cluster.wire import layout, records
+from aegis_cluster.wire.crc import crc32c
 
 cdef extern from "Python.h":
     """
@@ -40,6 +47,8 @@ cdef extern from "Python.h":
     #define set_slot(at, target, value) \\
         Py_XSETREF(*(PyObject **)((char *)target + at), Py_NewRef(value))
     #define new_instance(kind) ((PyTypeObject *)kind)->tp_alloc((PyTypeObject *)kind, 0)
+    #define set_send_slot(kind, function) \
+        (((PyTypeObject *)kind)->tp_as_async->am_send = (sendfunc)function)
     #ifdef __GNUC__
     #define prefetch(address) __builtin_prefetch(address)
     #else
@@ -63,6 +72,9 @@ cdef extern from "Python.h":
     Py_ssize_t offset_of(object slot)
     void set_slot(Py_ssize_t at, object target, object value)
     object new_instance(type kind)
+    void set_send_slot(type kind, void* function)
+    int PyIter_Send(object iterator, object value, PyObject** result) except -1
+    const int PYGEN_RETURN
     int PyByteArray_Resize(object data, Py_ssize_t size) except -1
     const unsigned long SOURCE_CRC  # defined by the build
 
@@ -765,6 +777,16 @@ cdef class PackedFields:
         memcpy(&span, PyByteArray_AS_STRING(self.spans.data) + index * sizeof(Span), sizeof(Span))
         return span
 
+    cdef inline void read_ahead(self, Py_ssize_t index) noexcept:
+        """Load a later record into the cache, which a whole batch does not fit."""
+        cdef Span value
+        cdef Py_ssize_t at
+        if <size_t>(2 * index + 1) < <size_t>self.spans.size // sizeof(Span):
+            at = (2 * index + 1) * sizeof(Span)
+            memcpy(&value, PyByteArray_AS_STRING(self.spans.data) + at, sizeof(Span))
+            for at in range(0, min(value.size + 64, 512), 64):
+                prefetch(value.data + at)
+
     def unpack(self):
         cdef Py_ssize_t count = self.parser.index
         keys = [bytes_of(self.span(2 * index)) for index in range(count)]
@@ -1035,6 +1057,7 @@ cdef class iter_messages:
             key = self.decode_key(span_of(stored_key), headers, form)
             value = self.values[index]
         else:
+            self.packed.read_ahead(index + 3)
             key = self.decode_key(self.packed.span(2 * index), headers, form)
             value = bytes_of(self.packed.span(2 * index + 1))
         payload = value if form == BYTES else self.decode_payload(value, headers, form)
@@ -1100,3 +1123,419 @@ cdef class BlockingIterator:
                 if not isinstance(error, Exception):
                     raise
         return self.read_next(has_frame=False)
+
+
+SPEEDS_UP_STEPS = PY_VERSION_HEX < 0x030C0000  # later versions do not call the slot `am_send`
+
+
+cdef class AsyncSteps:
+    cdef public object run
+
+    def __anext__(self):
+        cdef Step step = Step.__new__(Step)
+        step.steps = self
+        return step
+
+
+@cython.final
+@cython.internal
+@cython.freelist(4)
+cdef class Step:
+    """Behaves as the coroutine `steps.next_slowly()`, but creates it only if the run is empty."""
+
+    cdef AsyncSteps steps  # None once the step has begun
+    cdef object coroutine
+
+    cdef slowly(self):
+        if self.steps is not None:
+            self.coroutine = self.steps.next_slowly()
+            self.steps = None
+        if self.coroutine is None:
+            raise RuntimeError("cannot reuse already awaited coroutine")
+        return self.coroutine
+
+    def __await__(self):
+        return self
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        return self.slowly().send(None)
+
+    def send(self, value):
+        return self.slowly().send(value)
+
+    def throw(self, *error):
+        return self.slowly().throw(*error)
+
+    def close(self):
+        self.steps = None
+        if self.coroutine is not None:
+            self.coroutine.close()
+
+
+cdef int send_to_step(Step step, value, PyObject** result) except -1:
+    result[0] = NULL
+    cdef AsyncSteps steps = step.steps
+    if steps is not None and value is None:
+        try:
+            for message in steps.run.messages:
+                step.steps = None
+                Py_INCREF(message)
+                result[0] = <PyObject*>message
+                return PYGEN_RETURN
+        except BaseException as error:
+            steps.fail_run()
+            if not isinstance(error, Exception):
+                raise
+    return PyIter_Send(step.slowly(), value, result)
+
+
+set_send_slot(Step, <void*>send_to_step)
+
+
+# ---- requests and replies
+
+
+cdef enum:
+    USUAL_PARTS_MAX = 64
+    USUAL_BYTES_MAX = 65_535
+    USUAL_FIELDS_BYTES_MAX = 8_192
+    USUAL_DEPTH_MAX = 8
+    ZMTP_MORE = 1
+    ZMTP_LONG = 2
+
+
+cdef inline Cursor cursor_of(Span span) noexcept:
+    return Cursor(span.data, span.data + span.size, 0, 0)
+
+
+cdef inline const uint8_t* take(Cursor* cursor, uint64_t size) except NULL:
+    if size > <uint64_t>(cursor.end - cursor.at):
+        raise ValueError("it goes beyond the input")
+    cursor.at += size
+    return cursor.at - size
+
+
+cdef inline uint64_t big_endian(const uint8_t* data, int size) noexcept:
+    cdef uint64_t number = 0
+    cdef int at
+    for at in range(size):
+        number = number << 8 | data[at]
+    return number
+
+
+cdef inline uint8_t* put_big_endian(uint8_t* target, uint64_t number, int size) noexcept:
+    cdef int at
+    for at in range(size):
+        target[at] = <uint8_t>(number >> 8 * (size - 1 - at))
+    return target + size
+
+
+cdef inline uint8_t* put_little_endian(uint8_t* target, uint64_t number, int size) noexcept:
+    cdef int at
+    for at in range(size):
+        target[at] = <uint8_t>(number >> 8 * at)
+    return target + size
+
+
+def split_usual_zmtp(bytes data not None, uint64_t part_bytes_max):
+    cdef Cursor cursor = cursor_of(span_of(data))
+    cdef list messages = []
+    cdef list parts = []
+    cdef uint8_t flags
+    cdef int width
+    cdef uint64_t size
+    while cursor.at < cursor.end:
+        flags = take(&cursor, 1)[0]
+        width = 8 if flags & ZMTP_LONG else 1
+        if flags > ZMTP_LONG | ZMTP_MORE or width > cursor.end - cursor.at:
+            return None
+        size = big_endian(take(&cursor, width), width)
+        if size > part_bytes_max or size > <uint64_t>(cursor.end - cursor.at):
+            return None
+        parts.append(bytes_of(Span(take(&cursor, size), size)))
+        if not flags & ZMTP_MORE:
+            messages.append(parts)
+            parts = []
+    return None if parts else messages
+
+
+def join_usual_zmtp(message):
+    cdef Py_ssize_t size = 0
+    cdef Py_ssize_t length
+    cdef uint8_t more
+    cdef Py_buffer view
+    cdef list parts = list(message)
+    for part in parts:
+        if type(part) is not bytes and type(part) is not memoryview:
+            return None
+        length = len(part)
+        size += length + (2 if length <= 255 else 9)
+    if size > USUAL_BYTES_MAX:
+        return None
+    cdef bytes joined = PyBytes_FromStringAndSize(NULL, size)
+    cdef uint8_t* target = <uint8_t*>PyBytes_AS_STRING(joined)
+    cdef Py_ssize_t left = len(parts)
+    for part in parts:
+        left -= 1
+        more = ZMTP_MORE if left else 0
+        length = len(part)
+        target[0] = more if length <= 255 else more | ZMTP_LONG
+        target = put_big_endian(target + 1, length, 1 if length <= 255 else 8)
+        PyObject_GetBuffer(part, &view, PyBUF_SIMPLE)
+        if view.len != length:  # its items are not bytes
+            PyBuffer_Release(&view)
+            return None
+        if length:
+            memcpy(target, view.buf, length)
+        PyBuffer_Release(&view)
+        target += length
+    return joined
+
+
+cdef read_packed(Cursor* cursor, int depth):
+    """Read one msgpack value. Raises `ValueError`, also for maps, floats and extensions."""
+    cdef uint8_t tag = take(cursor, 1)[0]
+    cdef int width
+    cdef uint64_t number
+    if tag < 0x80 or tag >= 0xE0:
+        return <signed char>tag
+    if tag == 0xC0:
+        return None
+    if tag == 0xC2 or tag == 0xC3:
+        return tag == 0xC3
+    if 0xCC <= tag <= 0xCF:
+        width = 1 << (tag - 0xCC)
+        return big_endian(take(cursor, width), width)
+    if 0xD0 <= tag <= 0xD3:
+        width = 1 << (tag - 0xD0)
+        number = big_endian(take(cursor, width), width) << (64 - 8 * width)
+        return <int64_t>number >> (64 - 8 * width)
+    if 0xA0 <= tag <= 0xBF or tag == 0xD9 or tag == 0xDA:
+        width = 0 if tag <= 0xBF else tag - 0xD8
+        number = big_endian(take(cursor, width), width) if width else tag & 0x1F
+        return PyUnicode_DecodeUTF8(<const char*>take(cursor, number), number, NULL)
+    if tag == 0xC4 or tag == 0xC5:
+        width = tag - 0xC3
+        number = big_endian(take(cursor, width), width)
+        return bytes_of(Span(take(cursor, number), number))
+    if (0x90 <= tag <= 0x9F or tag == 0xDC) and depth < USUAL_DEPTH_MAX:
+        number = big_endian(take(cursor, 2), 2) if tag == 0xDC else tag & 0x0F
+        return [read_packed(cursor, depth + 1) for _ in range(number)]
+    raise ValueError("it is of an unusual type")
+
+
+def decode_usual_message(kind, message):
+    cdef Py_ssize_t size = 0
+    cdef int overflow = 0
+    cdef Py_ssize_t index
+    if type(message) is not list or not 0 < len(<list>message) <= USUAL_PARTS_MAX:
+        return None
+    for part in <list>message:
+        size += length_of(part)
+    first = message[0]
+    if size > USUAL_BYTES_MAX or type(first) is not bytes or len(first) > USUAL_FIELDS_BYTES_MAX:
+        return None
+    cdef Cursor cursor = cursor_of(span_of(first))
+    try:
+        decoded = read_packed(&cursor, 0)
+    except ValueError:
+        return None
+    if cursor.at != cursor.end or type(decoded) is not list or len(decoded) < 4:
+        return None
+    cdef list fields = decoded
+    for index in range(4):
+        number = fields[index]
+        if type(number) is not int or PyLong_AsLongLongAndOverflow(number, &overflow) < 0:
+            return None
+    return kind(fields[0], fields[1], fields[2], fields[3], fields[4:], (<list>message)[1:])
+
+
+# ---- frames
+
+
+cdef enum:
+    FRAME_HEADER_BYTES = 48
+    FRAME_COVERED_BYTES = 44  # the log id, and the header without its CRC and chain
+    BATCH_UNCOVERED_BYTES = 21
+    CHAIN_BYTES = 8
+
+
+cdef struct FrameFields:
+    uint32_t size
+    uint32_t crc
+    uint32_t annotation_size
+    uint64_t term
+    uint64_t index
+    int64_t time_ms
+
+
+cdef inline uint64_t little_endian_64(const uint8_t* data) noexcept:
+    return little_endian(data, 4) | <uint64_t>little_endian(data + 4, 4) << 32
+
+
+@cython.final
+cdef class UsualFrames:
+    cdef object header_kind, data_kind, empty_hash
+    cdef uint8_t version, kind_number
+    cdef uint32_t size_max, annotation_size_max
+
+    def __cinit__(self, header_kind, data_kind, uint8_t version):
+        self.header_kind = header_kind
+        self.data_kind = data_kind
+        self.kind_number = data_kind
+        self.version = version
+        self.size_max = limits.FRAME_BYTES_MAX
+        self.annotation_size_max = limits.ANNOTATION_BYTES_MAX
+        self.empty_hash = blake2b(digest_size=CHAIN_BYTES)
+
+    def decode_header(self, buffer, Py_ssize_t position):
+        cdef Py_buffer view
+        cdef FrameFields fields
+        cdef const uint8_t* frame
+        PyObject_GetBuffer(buffer, &view, PyBUF_SIMPLE)
+        try:
+            frame = self.read(&view, position, &fields)
+            return self.header(&fields, chain_in(frame)) if frame else None
+        finally:
+            PyBuffer_Release(&view)
+
+    def check(self, uint64_t log_id, buffer, Py_ssize_t position, bytes previous_chain):
+        cdef Py_buffer view
+        cdef FrameFields fields
+        cdef const uint8_t* frame
+        cdef const uint8_t* batch
+        cdef Py_ssize_t start
+        PyObject_GetBuffer(buffer, &view, PyBUF_SIMPLE)
+        try:
+            frame = self.read(&view, position, &fields)
+            if not frame or fields.size > view.len - position:
+                return None
+            start = FRAME_HEADER_BYTES + fields.annotation_size
+            batch = frame + start
+            if big_endian(batch + 8, 4) + 12 != <uint64_t>(fields.size - start):
+                return None
+            if frame_crc(log_id, frame, &fields) != fields.crc:
+                return None
+            start += position + BATCH_UNCOVERED_BYTES
+            covered = memoryview(buffer)[start : position + fields.size]
+            if crc32c(covered) != big_endian(batch + 17, 4):
+                return None
+            chain = chain_in(frame)
+            if previous_chain is not None and (
+                len(previous_chain) != CHAIN_BYTES
+                or self.link(previous_chain, fields.crc, batch) != chain
+            ):
+                return None
+            return self.header(&fields, chain)
+        finally:
+            PyBuffer_Release(&view)
+
+    def encode(
+        self, log_id, index, term, time_ms, previous_chain, batch, base_offset, annotation
+    ):
+        cdef FrameFields fields
+        if type(batch) is not bytes or type(annotation) is not bytes:
+            return None
+        if type(previous_chain) is not bytes:
+            return None
+        cdef Span notes = span_of(annotation)
+        cdef Span records = span_of(batch)
+        if (
+            records.size < BATCH_HEADER_BYTES
+            or notes.size > self.annotation_size_max
+            or FRAME_HEADER_BYTES + notes.size + records.size > self.size_max
+            or len(previous_chain) != CHAIN_BYTES
+            or not (0 < index <= INT64_MAX and 0 <= term <= INT32_MAX)
+        ):
+            return None
+        fields.size = FRAME_HEADER_BYTES + notes.size + records.size
+        fields.annotation_size = notes.size
+        fields.term = term
+        fields.index = index
+        fields.time_ms = time_ms
+        cdef bytes data = PyBytes_FromStringAndSize(NULL, fields.size)
+        cdef uint8_t* frame = <uint8_t*>PyBytes_AS_STRING(data)
+        cdef uint8_t* stamped = frame + FRAME_HEADER_BYTES + notes.size
+        self.put_header(frame, &fields)
+        memcpy(frame + FRAME_HEADER_BYTES, notes.data, notes.size)
+        memcpy(stamped, records.data, records.size)
+        put_big_endian(stamped, <int64_t>base_offset, 8)
+        put_big_endian(stamped + 12, fields.term, 4)
+        fields.crc = frame_crc(log_id, frame, &fields)
+        put_little_endian(frame + 4, fields.crc, 4)
+        cdef bytes chain = self.link(previous_chain, fields.crc, stamped)
+        memcpy(frame + FRAME_HEADER_BYTES - CHAIN_BYTES, PyBytes_AS_STRING(chain), CHAIN_BYTES)
+        return self.header(&fields, chain), data
+
+    cdef const uint8_t* read(
+        self, Py_buffer* view, Py_ssize_t position, FrameFields* fields
+    ) noexcept:
+        """Return the start of a usual header, or NULL. Its frame may end beyond the buffer."""
+        if not 0 <= position <= view.len - FRAME_HEADER_BYTES:
+            return NULL
+        cdef const uint8_t* frame = <const uint8_t*>view.buf + position
+        fields.size = little_endian(frame, 4)
+        fields.crc = little_endian(frame + 4, 4)
+        fields.annotation_size = little_endian(frame + 10, 2)
+        fields.term = little_endian_64(frame + 16)
+        fields.index = little_endian_64(frame + 24)
+        fields.time_ms = <int64_t>little_endian_64(frame + 32)
+        cdef Py_ssize_t least = FRAME_HEADER_BYTES + fields.annotation_size + BATCH_HEADER_BYTES
+        if (
+            frame[8] == self.version
+            and frame[9] == self.kind_number
+            and not little_endian(frame + 12, 4)
+            and least <= fields.size <= self.size_max
+            and 0 < fields.index <= <uint64_t>INT64_MAX
+            and fields.term <= <uint64_t>INT32_MAX
+        ):
+            return frame
+        return NULL
+
+    cdef void put_header(self, uint8_t* frame, FrameFields* fields) noexcept:
+        memset(frame, 0, FRAME_HEADER_BYTES)
+        put_little_endian(frame, fields.size, 4)
+        frame[8] = self.version
+        frame[9] = self.kind_number
+        put_little_endian(frame + 10, fields.annotation_size, 2)
+        put_little_endian(frame + 16, fields.term, 8)
+        put_little_endian(frame + 24, fields.index, 8)
+        put_little_endian(frame + 32, fields.time_ms, 8)
+
+    cdef header(self, FrameFields* fields, bytes chain):
+        return self.header_kind(
+            fields.size,
+            fields.crc,
+            self.data_kind,
+            fields.annotation_size,
+            fields.term,
+            fields.index,
+            fields.time_ms,
+            chain,
+        )
+
+    cdef bytes link(self, bytes previous_chain, uint32_t crc, const uint8_t* batch):
+        cdef uint8_t[16] linked  # the chain, and the CRCs of the frame and its batch
+        memcpy(linked, PyBytes_AS_STRING(previous_chain), CHAIN_BYTES)
+        memcpy(put_little_endian(linked + CHAIN_BYTES, crc, 4), batch + 17, 4)
+        state = self.empty_hash.copy()
+        state.update(PyBytes_FromStringAndSize(<const char*>linked, sizeof(linked)))
+        return state.digest()
+
+
+cdef inline bytes chain_in(const uint8_t* frame):
+    return bytes_of(Span(frame + FRAME_HEADER_BYTES - CHAIN_BYTES, CHAIN_BYTES))
+
+
+cdef int64_t frame_crc(uint64_t log_id, const uint8_t* frame, FrameFields* fields) except -1:
+    """Return the CRC of a whole frame with a batch."""
+    cdef Py_ssize_t head = fields.annotation_size + BATCH_UNCOVERED_BYTES
+    cdef bytes covered = PyBytes_FromStringAndSize(NULL, FRAME_COVERED_BYTES + head)
+    cdef uint8_t* target = put_little_endian(<uint8_t*>PyBytes_AS_STRING(covered), log_id, 8)
+    memcpy(target, frame, 4)
+    memcpy(target + 4, frame + 8, 32)
+    memcpy(target + 36, frame + FRAME_HEADER_BYTES, head)
+    return crc32c(covered)

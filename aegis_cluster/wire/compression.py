@@ -47,6 +47,10 @@ _LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
 _LZ4_HEADER: Final = _LZ4_MAGIC + b"\x60\x40\x82"
 """Independent blocks of 64 KiB without checksums, and the checksum of these two bytes."""
 _LZ4_BLOCK_BYTES: Final = 64 * limits.KIB
+_LZ4_LARGE_HEADER: Final = _LZ4_MAGIC + b"\x60\x60\x51"
+"""The same with blocks of 1 MiB. After each block, a thread has to wait for the GIL."""
+_LZ4_LARGE_BLOCK_BYTES: Final = limits.MIB
+_LZ4_LARGE_FROM_BYTES: Final = 4 * _LZ4_BLOCK_BYTES
 _LZ4_UNCOMPRESSED: Final = 0x8000_0000
 _LZ4_END: Final = bytes(4)
 _LZ4_INDEPENDENT: Final = 0x20
@@ -181,9 +185,11 @@ def _lz4(data: Bytes) -> bytes:
     """Frame the blocks here: cramjam's encoder copies the data twice and adds checksums, which
     the batch's own makes needless."""
     view = memoryview(data)
-    parts: list[Any] = [_LZ4_HEADER]
-    for start in range(0, len(view), _LZ4_BLOCK_BYTES):
-        plain = view[start : start + _LZ4_BLOCK_BYTES]
+    is_large = len(view) >= _LZ4_LARGE_FROM_BYTES
+    block_bytes = _LZ4_LARGE_BLOCK_BYTES if is_large else _LZ4_BLOCK_BYTES
+    parts: list[Any] = [_LZ4_LARGE_HEADER if is_large else _LZ4_HEADER]
+    for start in range(0, len(view), block_bytes):
+        plain = view[start : start + block_bytes]
         block = cramjam.lz4.compress_block(plain, store_size=False)
         if len(block) < len(plain):
             parts += (len(block).to_bytes(4, "little"), block)

@@ -25,6 +25,7 @@ from aegis_cluster.ids import LogId, LogIndex, RecordOffset
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.frame import (
     CHAIN_BYTES,
+    DATA,
     FRAME_HEADER_BYTES,
     FrameHeader,
     FrameKind,
@@ -104,7 +105,7 @@ def check_received(
         if first_index(buffer, header, position) < index <= header.index:
             return header
     header = check_frame(log_id, buffer, position, previous_chain=chain)
-    if first_index(buffer, header, position) != index:
+    if (header.index if header.kind is DATA else first_index(buffer, header, position)) != index:
         raise CorruptRecord(f"frame {header.index} was sent as {index}")
     return header
 

@@ -552,3 +552,50 @@ class BlockingIterator:
                 if not isinstance(error, Exception):  # `read_next` raises the others again
                     raise
         return self.read_next(has_frame=True)  # this method adds a Python stack frame
+
+
+SPEEDS_UP_STEPS: Final = False
+"""Whether `AsyncSteps` is faster than a coroutine for each step of `async for`."""
+
+
+class AsyncSteps:
+    """An `__anext__` that takes the messages in `run.messages` without a coroutine. A subclass has
+    the coroutine `next_slowly` for every other case, and `fail_run` for a record that fails."""
+
+    run: Any
+
+
+# The functions below take only usual, valid input, and return None for any other. Their callers
+# then handle it in Python, and word the errors. So in this codec, they take nothing.
+
+
+def split_usual_zmtp(data: bytes, part_bytes_max: int) -> list[list[Any]] | None:
+    """Return the messages in ZMTP frames, if all are whole and there is no command."""
+    return None
+
+
+def join_usual_zmtp(message: Sequence[Bytes]) -> bytes | None:
+    """Return the ZMTP frames of a message below 64 KiB."""
+    return None
+
+
+def decode_usual_message(kind: type[T], message: Sequence[Bytes]) -> T | None:
+    """Decode a small `Request` or `Reply` without maps, floats or deep nesting."""
+    return None
+
+
+class UsualFrames:
+    """Handles the frames of a log that hold a batch as it was appended; see `wire.frame`."""
+
+    def __init__(self, header_kind: type, data_kind: int, version: int) -> None:
+        pass
+
+    def decode_header(self, buffer: Bytes, position: int) -> Any:
+        return None
+
+    def check(self, log_id: int, buffer: Bytes, position: int, previous_chain: bytes | None) -> Any:
+        return None
+
+    def encode(self, *arguments: Any) -> Any:
+        """Return the header and the bytes, for the arguments of `encode_data_frame`."""
+        return None

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster.host import system
+from aegis_cluster.network.large_buffers import LARGE_BUFFERS
 from aegis_cluster.network.link_limits import MESSAGES_PER_TURN, SILENT_MS
 from aegis_cluster.network.plain_link import PlainLink
 
@@ -65,6 +66,7 @@ class PlainSocket(PlainLink):
             self._timer.cancel()
         self._watcher.remove_reader(self._descriptor)
         self._watcher.remove_writer(self._descriptor)
+        LARGE_BUFFERS.clear()
         super().close()
 
     def _readable(self) -> None:
@@ -101,6 +103,7 @@ class PlainSocket(PlainLink):
 
     def _follow(self) -> None:
         """Report new and lost connections, and call again when `events` is due."""
+        LARGE_BUFFERS.expire()
         self.may_rest = self.is_idle()
         for event in self.events(self._loop.time()):
             self._on_event(event)

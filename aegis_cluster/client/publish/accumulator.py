@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.publish.batches import InTransaction, ProducerOptions
     from aegis_cluster.client.publish.outcome import BatchOutcome
+    from aegis_cluster.client.publish.partition_queue import PendingBatch
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -281,7 +282,8 @@ class Accumulator:
         self._has_full_batch = True
         self.sender.wake()
 
-    def _closed(self, target: PartitionBuffer) -> None:
+    def _closed(self, target: PartitionBuffer, batch: PendingBatch) -> None:
+        self.sender.compressor.offer(batch)
         topic = target.info.name
         if self._sticky.get(topic) == target.partition:
             self._sticky[topic] = (target.partition + 1) % len(target.info.partitions)

@@ -171,14 +171,14 @@ class OpenBatch:
 class PartitionBuffer:
     """The batches of one partition.
 
-    on_close: called when its open batch is closed.
+    on_close: called with its open batch when that is closed.
     """
 
     info: TopicInfo
     partition: int
     log_id: LogId
     queue: PartitionQueue
-    on_close: Callable[[PartitionBuffer], None]
+    on_close: Callable[[PartitionBuffer, PendingBatch], None]
     is_joined: bool
     """Whether batches may be sent. In a transaction, the partition has to be registered with the
     coordinator first."""
@@ -207,5 +207,6 @@ class PartitionBuffer:
         batch = self.open
         self.open = None
         if batch is not None:
-            self.on_close(self)
-            self.queue.add(batch.close())
+            closed = batch.close()
+            self.on_close(self, closed)
+            self.queue.add(closed)

@@ -77,6 +77,8 @@ class PendingBatch:
     """The number of partitions among which its keys chose this one; 0 if they did not."""
     is_outdated: bool = False
     """Whether the leader has refused it for good, because the topic has more partitions now."""
+    is_compressing: bool = False
+    """Whether a thread compresses it. It waits for that, and so do the batches after it."""
     moved: Callable[[], Callable[[Any, int], None]] | None = None
     """Called instead of `done` if its records go to other batches; see `OpenBatch.move`."""
 
@@ -183,7 +185,8 @@ class PartitionQueue:
         """Whether a batch may be sent now."""
         if not self.waiting or now < self.retry_at or self.needs_producer_id:
             return False
-        if (self._holding and self.in_flight) or self.waiting[0].is_outdated:
+        first = self.waiting[0]
+        if (self._holding and self.in_flight) or first.is_outdated or first.is_compressing:
             return False
         return len(self.in_flight) < PRODUCER_WINDOW_BATCHES
 

@@ -22,6 +22,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.basics.concurrency.backoff import Backoff, requested_delay_s
@@ -30,6 +31,7 @@ from aegis_cluster.basics.concurrency.waiting import locked_by_deadline
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.publish.batches import PartitionBuffer
 from aegis_cluster.client.publish.buffer import Buffer
+from aegis_cluster.client.publish.compressor import Compressor
 from aegis_cluster.client.publish.partition_queue import PartitionQueue, PendingBatch
 from aegis_cluster.errors import (
     AegisError,
@@ -88,6 +90,7 @@ LOCATE_S: Final = 1.0
 """Seconds to wait for the metadata of a topic before the next request for it."""
 RENEW_S: Final = 5.0
 """Seconds to wait for a new producer id before the next request for one."""
+_WAITING: Final = attrgetter("queue.waiting")
 
 log = logging.getLogger(__name__)
 
@@ -128,6 +131,7 @@ class Sender:
         self.loop = asyncio.get_running_loop()
         self.buffer = Buffer(self.loop, options.buffer_bytes)
         self.tasks = Tasks(self._crashed)
+        self.compressor = Compressor(self.loop, self.wake)
         self.busy: dict[LogId, PartitionBuffer] = {}
         """Partitions with batches that are open, waiting or in flight. The keys are logs, because a
         topic that was deleted and created again may have old and new partitions here."""
@@ -216,6 +220,7 @@ class Sender:
         self.is_ended = self._is_stopped = True
         self.is_ready = False
         self._alarm.cancel()
+        self.compressor.close()
         if self.backlog is not None:
             self.backlog.end(why)
         for target in self.busy.values():
@@ -394,6 +399,7 @@ class Sender:
             if not batches:
                 break
             self._send(link, address, batches, now)
+            has_batches = any(map(_WAITING, targets))
         return max(pause, 0.0005)
 
     def _take(self, targets: list[PartitionBuffer], now: float) -> list[Taken]:
@@ -452,10 +458,13 @@ class Sender:
 
     def _attempt_end(self, batches: list[Taken], now: float) -> float:
         """The time at which to give up a request that the shard begins to receive now."""
-        deadline = max(batch.deadline for _, batch in batches)
+        deadline = -math.inf
+        size = 0
+        for _, batch in batches:
+            deadline = max(deadline, batch.deadline)
+            size += len(batch.data)
         if self.producer_id is None:  # a slow leader would store the batches twice
             return deadline
-        size = sum(len(batch.data) for _, batch in batches)
         return min(deadline, now + ATTEMPT_S + size / SLOWEST_BYTES_PER_S)
 
     # ---- answers

@@ -47,6 +47,7 @@ from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import AegisError, MemberFenced, Misuse
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.security.acl.model import Operation
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 if TYPE_CHECKING:
@@ -736,24 +737,36 @@ class Steps(AsyncLoopIterator):
         super().__init__(consumer.delivery, frame)
         self._consumer = consumer
         self._source = source
-        self._run = MessageRun()
+        self.run = MessageRun()
         self._may_run = False
+
+    def fail_run(self) -> None:
+        self._consumer.buffer.fail_run()
 
     async def __anext__(self) -> ReceivedMessage:
         try:
-            for message in self._run.messages:  # one step, which is faster than a call of `next`
+            for message in self.run.messages:  # one step, which is faster than a call of `next`
                 return message
         except BaseException as error:
-            self._consumer.buffer.fail_run()
+            self.fail_run()
             if not isinstance(error, Exception):  # the others come again below
                 raise
         if self._may_run and not self._consumer.is_closed:
             self._may_run = False
-            if self._consumer.buffer.begin_run(self._run):
+            if self._consumer.buffer.begin_run(self.run):
                 return await self.__anext__()
         message = await self._consumer.next_message(self._source)
         self._may_run = self._consumer.has_runs
         return message
+
+
+class CompiledSteps(codec.AsyncSteps, Steps):
+    """The same, without a coroutine for each message of a run."""
+
+    next_slowly = Steps.__anext__
+
+
+FASTEST_STEPS: Final = CompiledSteps if codec.SPEEDS_UP_STEPS else Steps
 
 
 def begin_transaction(session: Session) -> None:

@@ -34,7 +34,7 @@ from aegis_cluster.errors import (
     invariant,
 )
 from aegis_cluster.ids import LogIndex, RecordOffset, Term
-from aegis_cluster.limits import PAGE_CACHE_STEP_BYTES
+from aegis_cluster.limits import KIB, PAGE_CACHE_STEP_BYTES
 from aegis_cluster.storage.log.landmarks import LogMetadata, read_log_start
 from aegis_cluster.storage.log.scan import Boundary, FrameScanner, entry_boundary, segment_start
 from aegis_cluster.storage.log.segment import HEADER_BYTES, Segment
@@ -55,6 +55,9 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import File
     from aegis_cluster.storage.log.segment import LogDirectory
     from aegis_cluster.wire.frame import FrameHeader
+
+ALIGNED_READ_BYTES_MIN = 512 * KIB
+"""A smaller read is quickly copied, and should fill its limit."""
 
 
 class FramesOp(Value):
@@ -419,9 +422,8 @@ class PartitionLog:
         try:
             start, position, chain = self._nearest(segment, first)
             file = segment.file
-            if start == first and (large := segment.index.frame_around(position + bytes_max)):
-                # A part of it would be read in vain, and cut off by a copy of all others.
-                bytes_max = (large[0] if large[0] > position else large[1]) - position
+            if start == first:
+                bytes_max = _up_to_a_frame(segment, position, bytes_max)
         except FileNotFoundError:
             if not segment.removed:
                 raise
@@ -922,6 +924,19 @@ class PartitionLog:
 
 def _base_index(segment: Segment) -> LogIndex:
     return segment.base_index
+
+
+def _up_to_a_frame(segment: Segment, position: int, bytes_max: int) -> int:
+    """Return the size of a read that ends between two frames, if the index knows such a place near
+    the limit. A part of a frame would be read in vain, and cut off by a copy of all others."""
+    limit = position + bytes_max
+    if large := segment.index.frame_around(limit):
+        return (large[0] if large[0] > position else large[1]) - position
+    if limit < segment.end and bytes_max >= ALIGNED_READ_BYTES_MIN:
+        entry = segment.index.by_position(limit)
+        if entry is not None and limit - entry.position <= bytes_max // 4:
+            return entry.position - position
+    return bytes_max
 
 
 def _number_among(segments: Sequence[Segment], index: LogIndex) -> int:

@@ -152,6 +152,12 @@ class SparseIndex:
         end = IndexEntry._make(_ENTRY.unpack_from(both, ENTRY_BYTES))
         return (start.position, end.position) if end.index == start.index + 1 else None
 
+    def by_position(self, position: int) -> IndexEntry | None:
+        """Return the last entry of a frame that begins at or before this byte."""
+        slot = self._count_up_to(_POSITION_AT, position)
+        entry = self._packed[max(slot - 1, 0) * ENTRY_BYTES : slot * ENTRY_BYTES]  # see above
+        return IndexEntry._make(_ENTRY.unpack_from(entry)) if entry else None
+
     def before_time(self, time: int) -> IndexEntry | None:
         """Return the last entry for which all earlier timestamps are below `time`."""
         return self._at(self._count_up_to(_TIME_AT, time - 1) - 1)
