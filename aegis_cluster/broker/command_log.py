@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 from aegis_cluster.errors import AegisError, CorruptRecord, NotLeader, ProducerFenced
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
-from aegis_cluster.wire.batch import batch_header, decode_batch, encode_batch
+from aegis_cluster.wire.batch import batch_header, decode_columns, encode_batch
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -79,10 +79,10 @@ class CommandStateMachine(StateMachine, Generic[T]):
         self._decode = decode
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
-        for record in decode_batch(data):
-            if record.value is None:
+        for value in decode_columns(data).values:
+            if value is None:
                 raise CorruptRecord(f"The command at index {header.index} is empty.")
-            self.table.apply(self._decode(record.value), header.time_ms)
+            self.table.apply(self._decode(value), header.time_ms)
 
     def transaction_ended(self, header: FrameHeader, marker: Marker) -> None:
         producer = ProducerId(marker.producer_id)

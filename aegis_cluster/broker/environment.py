@@ -111,8 +111,7 @@ class Environment:
 
     def topic_of(self, log_id: LogId) -> TopicInfo | None:
         """Return the topic of a partition, or None if it was deleted or is not known yet."""
-        topic, _ = self.metadata.partition_of(log_id) or (None, None)
-        return topic
+        return self.find_table().topic_of(log_id)
 
     def replicas_of(self, log_id: LogId) -> tuple[Member, ...]:
         """Return where a partition belongs, the preferred leader first; empty if it is unknown."""

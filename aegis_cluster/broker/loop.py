@@ -245,7 +245,6 @@ class ShardLoop:
             if listener is _PEERS:
                 self.shard.peer_api.handle(origin, message)
             else:
-                until_ms = until_ms or monotonic_ms() + SHARD_DRAIN_MS
                 self.shard.client_api.handle(listener, origin, message, sockets.proof)
             if not sockets.unread[listener]:
                 return
@@ -253,8 +252,11 @@ class ShardLoop:
             taken = taken + 1
             if size >= SHARD_DRAIN_BYTES or taken >= SHARD_DRAIN_MESSAGES:
                 return
-            if until_ms is not None and monotonic_ms() >= until_ms:
-                return
+            if listener is not _PEERS:
+                now_ms = monotonic_ms()
+                until_ms = until_ms or now_ms + SHARD_DRAIN_MS
+                if now_ms >= until_ms:
+                    return
 
     def _hear_supervisor(self, supervisor: SupervisorChannel) -> None:
         if not self._sockets.is_ready(self._supervisor_fd):
@@ -290,19 +292,22 @@ class ShardLoop:
 
     def _write(self) -> None:
         """Start a round with everything that is staged, unless one is still being synced."""
+        manager = self.shard.manager
         while not self._syncing:
-            begun = self.shard.manager.begin_round()
+            begun = manager.begin_round()
             if begun is None:
                 return
             number, written = begun
             if written is None:
-                self.shard.manager.end_round(number, None)
-            elif self.shard.manager.in_memory and self.shard.manager.end_in_memory(number, written):
+                manager.end_round(number, None)
+            elif manager.in_memory and manager.end_in_memory(number, written):
                 self.shard.links.flush()  # writers wait for these acknowledgements
                 self._unsynced = written
             elif self._pace.is_quick and not self._syncing_behind:  # one sync at a time
                 self._unsynced = None  # this sync covers it
                 self._synced(number, written, self._timed_sync(written))
+                if not manager.has_due:
+                    return
             else:
                 self._sync(number, written)
                 return

@@ -97,7 +97,8 @@ class RaftMessages:
                 continue
             if sender in partition.replica.voters or self._knows(sender, partition):
                 message = message_from_fields(item.fields)
-                if not self._is_unanswerable(sender, message, partition):
+                is_cut_off = sender in partition.replica.links_lost
+                if not (is_cut_off and self._is_unanswerable(sender, message, partition)):
                     partition.receive(sender, message, frames)
                     partition.due()  # schedules the replica's next step
             else:
@@ -111,8 +112,6 @@ class RaftMessages:
     def _is_unanswerable(self, sender: Member, message: RaftMessage, partition: Partition) -> bool:
         """Whether a leader's message cannot be answered, because our own link to it is lost. It
         would only keep a leader in office that can commit nothing."""
-        if sender not in partition.replica.links_lost:
-            return False
         links = self.env.links
         key = self.env.shard_of(sender.node, partition.log_id)
         is_lost = key in links and not links.is_up(key)  # a missing link is opened by the answer

@@ -292,6 +292,11 @@ class MetadataTable:
         """Whether replicas move, or are about to."""
         return bool(self.moves) or self.is_rebalancing or NodeState.LEAVING in self.states.values()
 
+    def topic_of(self, log_id: LogId) -> TopicInfo | None:
+        """Return the topic of this log, or None if it was deleted or is unknown."""
+        where = self._by_log.get(log_id)
+        return None if where is None else self.topics[where[0]]
+
     def partition_of(self, log_id: LogId) -> tuple[TopicInfo, PartitionInfo] | None:
         """Return the topic and partition of this log, or None if it was deleted or is unknown."""
         where = self._by_log.get(log_id)

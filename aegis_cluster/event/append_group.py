@@ -99,6 +99,8 @@ class AppendGroup:
         self.calls: list[AppendCall] = []
         self.parts: dict[int, PartitionBatch] = {}
         self.has_ranks = self.has_chains = self.spans_partitions = False
+        self.is_only = False
+        """Whether no other group was under way when this one was sent."""
         self.task: asyncio.Task[Any] | None = None
         self._ranks = 0
 

@@ -226,6 +226,7 @@ class AppendQueue:
     async def _send(self, group: AppendGroup) -> None:
         """Give the calls their results. Those that get none are sent again."""
         deadline = min([call.deadline for call in group.calls]) + self._cluster.delays.total_s
+        group.is_only = len(self._tasks) == 1
         try:
             answers = await self._store(group, deadline)
         except AegisError as error:
@@ -287,7 +288,10 @@ class AppendQueue:
             self._start(
                 [call for call in group.calls if call in self._ready[call.needs_transaction]]
             )
-            self._wake()
+            if self._tasks:
+                self._wake()  # the callers of other groups may be about to resume
+            else:
+                self._flush()
 
 
 def _fail(call: AppendCall, error: BaseException) -> None:

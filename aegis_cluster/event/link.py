@@ -158,7 +158,9 @@ class EventStoreClient:
         async def ask(leader: ShardAddress, log: LogId, until: float) -> Appended | StreamHeld:
             append.log = log
             try:
-                return (await self._appends.ask(leader, append, until, batch, size))[0]
+                at_once = group.is_only and txn is None
+                result, _ = await self._appends.ask(leader, append, until, batch, size, at_once)
+                return result
             except AegisError as error:
                 self._note_refusal(error, append)
                 if isinstance(error, StreamHeld) and not waits:

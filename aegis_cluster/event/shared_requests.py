@@ -61,18 +61,24 @@ class SharedRequests(Generic[R]):
         deadline: float,
         batch: bytes | None = None,
         fields_bytes: int = 0,
+        at_once: bool = False,
     ) -> tuple[R, bytes]:
         """Return the item's result and raw part. Raises its error, `Unavailable` if nothing was
-        sent, and `OutcomeUnknown`."""
+        sent, and `OutcomeUnknown`.
+
+        at_once: the caller knows that no other item follows in this turn of the event loop.
+        """
         link = self._cluster.link(leader.endpoint)
         loop = asyncio.get_running_loop()
         if not link.is_ready:
             await link.ready(min(deadline, loop.time() + CONNECT_S))
-        if not self._waiting:
+        if not self._waiting and not at_once:
             loop.call_soon(self._flush)
         future: asyncio.Future[tuple[R, bytes]] = loop.create_future()
         item = Item(fields, batch, fields_bytes, deadline, future)
         self._waiting.setdefault((link, deadline // DEADLINE_S), []).append(item)
+        if at_once:
+            self._flush()
         return await future
 
     def _flush(self) -> None:

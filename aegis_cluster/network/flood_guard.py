@@ -32,6 +32,7 @@ from aegis_cluster.network.tcp_info import TcpConnection
 from aegis_cluster.network.zeromq import has_input
 from aegis_cluster.network.zmtp import PART_OVERHEAD_BYTES
 
+_SRCFD: Final = int(zmq.SRCFD)
 _SHORT_FRAME: Final = 255
 _SHORT_HEADER_BYTES: Final = 2
 _LONG_HEADER_BYTES: Final = 9
@@ -213,7 +214,7 @@ class FloodGuard:
     def _descriptor_of(self, frames: Sequence[zmq.Frame]) -> int | None:
         """The descriptor of a message's connection; None if ZeroMQ does not know it."""
         try:
-            return int(frames[0].get(zmq.SRCFD))
+            return int(frames[0].get(_SRCFD))
         except zmq.ZMQError:
             return None
 

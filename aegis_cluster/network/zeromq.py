@@ -46,6 +46,8 @@ _EVENTS: Final = int(zmq.EVENTS)
 _POLLIN: Final = int(zmq.POLLIN)
 _SEND: Final[Any] = zmq.backend.Socket.send
 """`Socket.send` without its wrapper in Python, which only serves other kinds of sockets."""
+_RECEIVE: Final[Any] = zmq.backend.Socket.recv
+_GET: Final[Any] = zmq.backend.Socket.get
 
 
 def new_context() -> zmq.Context[zmq.Socket[bytes]]:
@@ -138,6 +140,24 @@ def send_parts(
     _SEND(socket, parts[-1], NOW, copy)
 
 
+def receive_frames(socket: zmq.Socket[bytes]) -> list[zmq.Frame]:
+    """Return the frames of the next message, or [] if there is none now."""
+    try:
+        frame = _RECEIVE(socket, NOW, False)
+    except zmq.Again:
+        return []
+    frames = [frame]
+    while frame.more:  # a message arrives whole
+        frame = _RECEIVE(socket, NOW, False)
+        frames.append(frame)
+    return frames
+
+
+def parts_of(frames: Sequence[zmq.Frame], copied_bytes: float = COPY_BYTES) -> list[WireBuffer]:
+    """Return the contents of frames, as copies if they are smaller than `copied_bytes`."""
+    return [frame.bytes if len(frame) < copied_bytes else frame.buffer for frame in frames]
+
+
 def has_input(socket: zmq.Socket[bytes]) -> bool:
     """Whether a message can be received now. This is faster than a failed attempt."""
-    return bool(int(socket.get(_EVENTS)) & _POLLIN)
+    return bool(_GET(socket, _EVENTS) & _POLLIN)

@@ -289,7 +289,8 @@ class Core:
 
     def applied(self, index: LogIndex) -> None:
         """Report that the shell has applied all entries up to `index`."""
-        invariant(self.applied_index <= index <= self.commit_index, "applied in order", at=index)
+        if not self.applied_index <= index <= self.commit_index:
+            raise InvariantBroken("applied in order", at=index)
         self.applied_index = index
 
     @property

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.errors import invariant
+from aegis_cluster.errors import InvariantBroken
 from aegis_cluster.ids import NO_INDEX, LogIndex
 
 if TYPE_CHECKING:
@@ -99,7 +99,8 @@ class MemberProgress:
         if self.state is not REPLICATE:
             self.waiting = True
             return
-        invariant(last_index >= self.next_index - 1, "appends follow each other", last=last_index)
+        if last_index < self.next_index - 1:
+            raise InvariantBroken("appends follow each other", last=last_index)
         self.in_flight.append(last_index)
         self.next_index = LogIndex(last_index + 1)
 

@@ -56,10 +56,7 @@ def copy_value(value: Any) -> Any:
     """Return a copy that no later change of the value affects, and the other way round."""
     kind = type(value)
     if kind is dict:
-        for item in value.values():
-            if type(item) not in SCALARS:
-                break
-        else:
+        if SCALARS.issuperset(map(type, value.values())):
             return value.copy()
     elif kind in SCALARS:
         return value

@@ -60,11 +60,12 @@ class _Fields:
         """Return the values as JSON has them. Raises `UnsupportedPayload`."""
         texts = {key: paths.as_text(values[key]) for key in self._with_paths}
         struct = self._struct(**{**values, **texts})
+        value, headers = encode_payload(struct)
         try:
-            self._model.check(struct)
+            self._model.check_encoded(struct, value, headers)
         except CorruptRecord as error:
             raise UnsupportedPayload(f"Nothing is stored, because {error}.") from error
-        encoded: dict[str, Any] = decode_payload(*encode_payload(struct))
+        encoded: dict[str, Any] = decode_payload(value, headers)
         return encoded
 
     def encode_given(self, values: Mapping[str, Any]) -> EncodedCall:

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.clients import Client
 from aegis_cluster.broker.network.exchange import Exchange, OwnExchange
-from aegis_cluster.broker.network.transport import Listener
+from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.cluster.controller import removed_node_error
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, StorageFailed, WrongCluster
-from aegis_cluster.ids import Member, NodeId
+from aegis_cluster.ids import Member, NodeId, ShardId
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.hello import Hello, agree, disk_marks_in, user_in_hello
 from aegis_cluster.wire.protocol import API_VERSION, Api, Request, check_version, decode_request
@@ -158,7 +158,7 @@ class ClientListeners(_Listeners):
             self._env.registry.authorization.identify(client)
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:
-        if self._env.metadata.quotas:
+        if self._env.find_table().quotas:
             self._delays.arrive(api, exchange)
         if api not in HAVE_CREDITS:
             size = WAITING_BYTES + WAITING_GROWTH * size
@@ -221,6 +221,7 @@ class PeerListener(_Listeners):
         client.greeted = True
         client.was_heard = False
         client.member = Member(NodeId(hello.node), hello.incarnation)
+        client.peer = PeerKey(NodeId(hello.node), ShardId(hello.shard))
         self._peers[client.origin] = client
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)

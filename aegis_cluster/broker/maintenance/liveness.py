@@ -20,8 +20,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.broker.network.packet_loss import PacketLoss
-from aegis_cluster.broker.network.transport import PeerKey
-from aegis_cluster.ids import NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
 from aegis_cluster.wire.messages.base import EmptyReply
 from aegis_cluster.wire.messages.peers import ShardState
@@ -32,6 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.maintenance.disks import Disks
     from aegis_cluster.broker.network.clients import Client
     from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.errors import AegisError
     from aegis_cluster.ids import Member
 
@@ -196,11 +195,10 @@ class Liveness:
 
     def heard(self, client: Client) -> PeerKey:
         """Note a message from the loop of another shard, and return that shard."""
-        hello = client.hello
+        key = client.peer
         member = client.member
-        assert hello is not None, "a peer has greeted"
+        assert key is not None, "a peer has greeted"
         assert member is not None, "a peer has greeted"
-        key = PeerKey(NodeId(hello.node), ShardId(hello.shard))
         self._heard[key] = (self.clock_ms, member)
         if key in self._silent:
             self._silent.remove(key)

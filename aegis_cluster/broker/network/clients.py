@@ -22,7 +22,7 @@ from aegis_cluster.errors import Throttled
 from aegis_cluster.security.acl.model import ANONYMOUS, Caller
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.network.transport import Listener, Transport
+    from aegis_cluster.broker.network.transport import Listener, PeerKey, Transport
     from aegis_cluster.ids import Member
     from aegis_cluster.wire.hello import Hello
 
@@ -48,6 +48,8 @@ class Share:
         The result can be negative.
         """
         common = min(self.client_max - held, self.all_max - total)
+        if common >= self.client_own:
+            return common
         guaranteed = min(self.client_own - held, self.all_max + self.all_own - total)
         return max(common, guaranteed)
 
@@ -103,6 +105,8 @@ class Client:
     hello: Hello | None = None
     """A peer's description of itself."""
     member: Member | None = None
+    peer: PeerKey | None = None
+    """The shard that a peer is."""
     was_heard: bool = False
     """Whether a peer has shown a sign of life since its hello."""
     release: int = 0

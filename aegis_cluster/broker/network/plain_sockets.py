@@ -22,6 +22,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.sockets import ACCEPTS_NOTHING_MS_MAX, PART_BYTES_MAX, Sockets
@@ -48,6 +49,7 @@ BACKLOG: Final = 1_024
 BEAT_S: Final = HEARTBEAT_MS / 1_000
 READ: Final = system.READABLE
 WRITE: Final = system.WRITABLE
+_UNSENT: Final = attrgetter("link.unsent")
 
 
 class _SocketState:
@@ -104,7 +106,7 @@ class _Side:
 
     @property
     def total(self) -> int:
-        return sum(line.link.unsent for line in self.blocked)
+        return sum(map(_UNSENT, self.blocked))
 
 
 class _PeerLink(PlainLink):
@@ -431,7 +433,8 @@ class PlainSockets(Sockets):
             self._drop(largest)
 
     def receive(self, listener: Listener) -> tuple[bytes, list[WireBuffer]] | None:
-        line = self._first(self._queues[listener])
+        queue = self._queues[listener]
+        line = queue[0] if queue and queue[0].messages else self._first(queue)
         return None if line is None else (line.key[1], self._take(line))
 
     def peer_messages(self, limit: int) -> Iterator[tuple[PeerKey, list[WireBuffer]]]:

@@ -23,15 +23,25 @@ Source: TypeAlias = zmq.Socket[bytes] | int
 
 
 class Readiness:
-    """Waits for the sockets and descriptors of one thread."""
+    """Waits for the sockets and descriptors of one thread.
 
-    def __init__(self) -> None:
-        self._poll = system.new_poll()
+    is_large: the kernel keeps the list of descriptors, which makes each wait cheaper. A forked
+        child would share that list, so it is only for a shard's own process.
+    """
+
+    def __init__(self, *, is_large: bool = False) -> None:
+        self._poll, self._ms_per_unit = (
+            system.new_large_poll() if is_large else (system.new_poll(), 1)
+        )
         self._sources: dict[int, Source] = {}
         """The sources by descriptor."""
         self._descriptors: dict[Source, int] = {}
         self._unsure: set[zmq.Socket[bytes]] = set()
         """Sockets that were used since the last check, or had something to read then."""
+
+    def close(self) -> None:
+        if hasattr(self._poll, "close"):
+            self._poll.close()
 
     def register(self, source: Source) -> None:
         """Watch a source for input."""
@@ -64,8 +74,11 @@ class Readiness:
 
         Some of the returned sockets may have no message, because other changes wake the thread too.
         """
-        ready: set[Source] = {socket for socket in self._unsure if has_input(socket)}
-        for descriptor, _ in self._poll.poll(0 if ready else timeout_ms):
-            ready.add(self._sources[descriptor])
-        self._unsure = {source for source in ready if not isinstance(source, int)}
+        unsure = self._unsure = set(filter(has_input, self._unsure))
+        ready: set[Source] = set(unsure)
+        for descriptor, _ in self._poll.poll(0 if ready else timeout_ms / self._ms_per_unit):
+            source = self._sources[descriptor]
+            ready.add(source)
+            if not isinstance(source, int):
+                unsure.add(source)
         return ready

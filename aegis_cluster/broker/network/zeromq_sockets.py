@@ -25,11 +25,11 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import MIB
 from aegis_cluster.network.link_socket import LinkSocket
 from aegis_cluster.network.zeromq import (
-    COPY_BYTES,
-    NOW,
     has_input,
     listen,
     new_context,
+    parts_of,
+    receive_frames,
     send_parts,
 )
 from aegis_cluster.security.admission import CLIENTS_DOMAIN, PEERS_DOMAIN, ZapHandler
@@ -49,6 +49,7 @@ UNMARKED_TO_PEER_BYTES: Final = 2 * MIB
 threads, and costs more than copying a batch. There are only a few peers."""
 DROPPED_AT_ONCE: Final = 1_000
 """The limit for one turn of messages dropped from cut connections."""
+_PEERS: Final = Listener.PEERS
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +92,7 @@ class ZeroMQSockets(Sockets):
         super().__init__(keys=keys, insecure=insecure)
         self._own_context = context is None
         self._context = new_context() if context is None else context
-        self._readiness = Readiness()
+        self._readiness = Readiness(is_large=self._own_context)
         self._ready: set[Source] = set()
         self.unread = self._unread = dict.fromkeys(Listener, False)
         self._endpoints = endpoints
@@ -103,6 +104,8 @@ class ZeroMQSockets(Sockets):
             self._zap = ZapHandler(self._context, keys)
             self._readiness.register(self._zap.socket)
         self._listeners: dict[Listener, zmq.Socket[bytes]] = {}
+        self._listener_of: dict[Source, Listener] = {}
+        self._closed_listeners: set[Listener] = set()
         self._watched: dict[Listener, Connections] = {}
         self.unsent_answers = self._answers = UnsentByteCounter()
         self.unsent_to_peers = self._requests = UnsentByteCounter(UNMARKED_TO_PEER_BYTES)
@@ -122,6 +125,8 @@ class ZeroMQSockets(Sockets):
         size_max = PART_BYTES_MAX[listener]
         socket = listen(self._context, endpoint, size_max, self._keys, domain, stall_ms=stall_ms)
         self._readiness.register(socket)
+        self._listener_of[socket] = listener
+        self._closed_listeners.discard(listener)
         if endpoint.startswith("tcp://"):
             self._watched[listener] = Connections(
                 socket,
@@ -246,6 +251,9 @@ class ZeroMQSockets(Sockets):
         watched = self._watched.pop(listener, None)
         if not socket.closed:
             self._readiness.unregister(socket)
+            self._ready.discard(socket)
+            del self._listener_of[socket]
+            self._closed_listeners.add(listener)
             if watched is not None:
                 watched.close()
             socket.close(0)
@@ -261,16 +269,17 @@ class ZeroMQSockets(Sockets):
     # ---- inputs
 
     def poll(self, timeout_ms: int) -> None:
-        for listener, socket in self._listeners.items():
-            if socket.closed:
-                self._open_again(listener)
+        for listener in list(self._closed_listeners):
+            self._open_again(listener)
         ready = self._ready = self._readiness.wait(timeout_ms)
-        listeners_ready = 0
-        for listener, socket in self._listeners.items():
-            self._unread[listener] = socket in ready
-            listeners_ready += socket in ready
-        self.has_other_input = len(ready) > listeners_ready or self._peers_due
-        if self._zap is not None and self._zap.socket in ready:
+        self.has_other_input = self._peers_due
+        for source in ready:
+            listener_ready = self._listener_of.get(source)
+            if listener_ready is None:
+                self.has_other_input = True
+            else:
+                self._unread[listener_ready] = True
+        if self.has_other_input and self._zap is not None and self._zap.socket in ready:
             self._zap.answer_waiting()
 
     def register(self, fd: int) -> None:
@@ -286,34 +295,29 @@ class ZeroMQSockets(Sockets):
         socket = self._listeners[listener]
         watched = self._watched.get(listener)
         for _ in range(DROPPED_AT_ONCE):
-            frames = self._receive(socket) if socket in self._ready and not socket.closed else []
+            frames = self._receive(socket) if socket in self._ready else []
             self._unread[listener] = socket in self._ready
             if not frames:
                 return None
-            if watched is not None and not watched.heard(frames):
-                continue
-            if watched is None or not watched.read_ahead.refuses(frames):
-                if self._keys is not None and listener is not Listener.PEERS:
-                    self.proof = _proof_in(frames[-1])
-                    if not self.proof:
-                        continue
-                return frames[0].bytes, _parts(frames[1:])
-            self.reply(listener, frames[0].bytes, self._connection_limit.refusal())
+            if watched is not None:
+                if not watched.heard(frames):
+                    continue
+                if watched.read_ahead.surplus and watched.read_ahead.refuses(frames):
+                    self.reply(listener, frames[0].bytes, self._connection_limit.refusal())
+                    continue
+            if self._keys is not None and listener is not _PEERS:
+                self.proof = _proof_in(frames[-1])
+                if not self.proof:
+                    continue
+            return frames[0].bytes, parts_of(frames[1:])
         return None
 
     def _receive(self, socket: zmq.Socket[bytes]) -> list[zmq.Frame]:
         """Return the frames of the next message, or [] if there is none."""
-        frames = []
-        try:
-            frame = socket.recv(NOW, copy=False)
-            frames.append(frame)
-            while frame.more:
-                frame = socket.recv(NOW, copy=False)
-                frames.append(frame)
-        except zmq.Again:
+        frames = receive_frames(socket)
+        if not frames:
             self._ready.discard(socket)
-            return []
-        if not has_input(socket):
+        elif not has_input(socket):
             self._ready.discard(socket)
             self._readiness.emptied(socket)
         return frames
@@ -339,7 +343,7 @@ class ZeroMQSockets(Sockets):
                     break
                 frames = self._receive(socket)
                 if frames:
-                    yield key, _parts(frames)
+                    yield key, parts_of(frames)
 
     def close(self) -> None:
         super().close()
@@ -347,6 +351,7 @@ class ZeroMQSockets(Sockets):
             self._close_listener(listener)
         if self._zap is not None:
             self._zap.close()
+        self._readiness.close()
         if self._own_context:
             self._context.destroy(linger=0)
 
@@ -381,10 +386,6 @@ def _send(
 
 def _proof_in(frame: zmq.Frame) -> str:
     try:
-        return str(frame.get("User-Id"))
+        return str(frame.get(b"User-Id"))
     except zmq.ZMQError:
         return ""
-
-
-def _parts(frames: list[zmq.Frame]) -> list[WireBuffer]:
-    return [frame.bytes if len(frame) < COPY_BYTES else frame.buffer for frame in frames]

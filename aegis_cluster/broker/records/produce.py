@@ -83,7 +83,7 @@ class ProduceCall(ResultCollector):
         self.take_later: TakeLater | None = None
         self.check_new: Callable[[int, Partition], None] | None = None
         """A further check of a batch that is no repeat."""
-        self.size = sum(map(len, exchange.parts))
+        self.size = sum(map(len, exchange.request.parts))
         self._exchange = exchange
         self._clients = clients
         clients.take(exchange.client, self.size)
@@ -189,7 +189,7 @@ class Produce:
 
     def handle(self, exchange: Exchange, request: messages.Produce) -> None:
         """Append each batch to its partition, in order."""
-        parts = exchange.parts
+        parts = exchange.request.parts
         name = request.transactional_id or None
         if len(parts) != len(request.batches):
             raise PeerViolation(

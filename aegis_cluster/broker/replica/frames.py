@@ -151,7 +151,8 @@ class PendingFrames:
         for entry in entries:
             framed = self.received.get(entry.index)
             if framed is None or framed.header.term != entry.term:
-                invariant(entry.term == own_term, "only frames of our own term are made")
+                if entry.term != own_term:
+                    raise InvariantBroken("only frames of our own term are made")
                 framed = self._make(entry, self.proposed.pop((entry.index, entry.term), None))
             elif self._chain_is_unproved:
                 self._prove_chain(framed.data)

@@ -731,7 +731,8 @@ class Partition:
         if effects.append:
             frames = self._frames.take(effects.append, self.replica.term)
             self._store.append_framed(self.log_id, frames)
-            invariant(self.log.end.chain == self._frames.chain, "the log left its chain")
+            if self.log.end.chain != self._frames.chain:
+                raise InvariantBroken("the log left its chain")
             self.applier.appended(frames, are_own=self.replica.leadership is not None)
 
     def _finish(self, effects: Effects) -> None:

@@ -155,11 +155,13 @@ def check_sequence(state: ProducerState | None, batch: BatchHeader) -> BatchDeci
     if transactional != (state.open_since is not None or state.serial > 0):
         return BatchDecision(error=_mixed(batch))
     first = batch.base_sequence
+    wanted = (state.batches[-1].last + 1) % SEQUENCES
+    if first == wanted > state.batches[0].first:  # no known batch can begin there
+        return APPEND
     for known in state.batches:
         if known.first == first and known.last == _last_sequence(batch):
             return BatchDecision(known=known, wait_for=known.index)
-    wanted = (state.batches[-1].last + 1) % SEQUENCES
-    return APPEND if batch.base_sequence == wanted else BatchDecision(error=_gap(wanted, batch))
+    return APPEND if first == wanted else BatchDecision(error=_gap(wanted, batch))
 
 
 def record_batch(

@@ -232,6 +232,11 @@ class ReplicaManager:
         """Process a replica in this turn."""
         self._due[partition.log_id] = partition
 
+    @property
+    def has_due(self) -> bool:
+        """Whether `turn` or `begin_round` has a replica to process."""
+        return bool(self._due or self._deferred or self._waiting)
+
     def hold(self, is_held: bool) -> None:
         """Stop applying frames, for a backup's consistent snapshot, or go on in this turn."""
         self._is_held = is_held
@@ -366,4 +371,5 @@ class ReplicaManager:
         for log_id, partition in self._round_members.pop(number).items():
             if self.partitions.get(log_id) is partition:
                 partition.round_done(number)
-                self._due[log_id] = partition
+                if partition.replica.has_effects:
+                    self._due[log_id] = partition

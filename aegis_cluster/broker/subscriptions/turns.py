@@ -123,6 +123,8 @@ class RoundRobinQueue:
     def take(self, consumer: str, count: int) -> list[DeliveredRange]:
         runs: list[DeliveredRange] = []
         for rings in self._rings[: self.lowest + 1]:
+            if not (rings and count):
+                continue
             taken: list[Waiting] = []
             buckets = deque(bucket for bucket in rings if self._owners.is_for(bucket, consumer))
             while buckets and len(taken) < count:

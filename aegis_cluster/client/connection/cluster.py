@@ -519,7 +519,8 @@ class ClusterClient:
         `OutcomeUnknown` if no reply came."""
         link = self.link(endpoint)
         with IN_FLIGHT.get():
-            await link.ready(min(deadline, self.now() + connect_s))
+            if not link.is_ready:
+                await link.ready(min(deadline, self.now() + connect_s))
             return await link.ask(request, parts, deadline=deadline)
 
     # ---- the controller

@@ -60,8 +60,7 @@ async def retry_until(
     """
     now = asyncio.get_running_loop().time
     failures = FailedAttempts()
-    pauses = RetryDelays(RETRY_BACKOFF, deadline)
-    held_pauses = RetryDelays(RETRY_HELD, deadline)
+    pauses: dict[Backoff, RetryDelays] = {}
     # Count the request, so that a test can wait for it.
     with IN_FLIGHT.get():
         while now() < deadline:
@@ -82,9 +81,8 @@ async def retry_until(
                     failures.best = more_informative(error, failures.best)
                 else:
                     failures.best = more_informative(failures.best, error)
-            await (held_pauses if isinstance(failures.last, StreamHeld) else pauses).wait(
-                failures.last
-            )
+            backoff = RETRY_HELD if isinstance(failures.last, StreamHeld) else RETRY_BACKOFF
+            await pauses.setdefault(backoff, RetryDelays(backoff, deadline)).wait(failures.last)
             if before_again is not None and now() < deadline:
                 await before_again(failures)
     verdict = late(failures)

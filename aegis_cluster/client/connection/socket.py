@@ -18,7 +18,7 @@ from aegis_cluster.host import system
 from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.link_limits import MESSAGES_PER_TURN, SILENT_MS
 from aegis_cluster.network.link_socket import LinkSocket
-from aegis_cluster.network.zeromq import COPY_BYTES, NOW, has_input, send_parts
+from aegis_cluster.network.zeromq import COPY_BYTES, has_input, parts_of, receive_frames, send_parts
 
 if TYPE_CHECKING:
     from aegis_cluster.security.handshakes import Handshakes
@@ -86,15 +86,12 @@ class ClientSocket(LinkSocket):
 
     def _readable(self) -> None:
         for _ in range(MESSAGES_PER_TURN):
+            frames = [] if self.socket.closed else receive_frames(self.socket)
+            if not frames:
+                return
+            self._on_message(parts_of(frames, self._copied_bytes))
             if self.socket.closed or not has_input(self.socket):
                 return
-            try:
-                frames = [self.socket.recv(NOW, copy=False)]
-                while frames[-1].more:
-                    frames.append(self.socket.recv(NOW, copy=False))
-            except zmq.Again:
-                return
-            self._on_message([f.bytes if len(f) < self._copied_bytes else f.buffer for f in frames])
         self._loop.call_soon(self._readable)
 
     def _greet(self) -> None:

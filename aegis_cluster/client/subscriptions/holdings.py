@@ -137,7 +137,8 @@ class LockedMessages:
 
     def _ahead(self, now: float) -> int:
         """The number of messages to fetch ahead: those that were settled within the last moment."""
-        while self._settled and self._settled[0][0] < now - self.renewal_interval_s:
+        since = now - self.renewal_interval_s
+        while self._settled and self._settled[0][0] < since:
             self._settled_count -= self._settled.popleft()[1]
         return self._settled_count
 

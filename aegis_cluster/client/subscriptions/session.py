@@ -488,14 +488,22 @@ class SubscriptionSession:
         """Wait until more messages are needed, or until the next heartbeat is due."""
         if not self._poller.number:
             return
+        # The queue had no more than the program waits for. A poll now would find nothing, and would
+        # be replaced as soon as the program asks again.
+        is_drained = self._has_all_available and 0 < self._held.waiting <= self._asked
+        if not is_drained and self._wanted():
+            return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(BEAT_S):
+                while is_drained and (self._held.waiting or not self._asked):
+                    await self._until_space_freed()
                 while not self._wanted():
-                    self._has_all_available = (
-                        False  # new messages may come, and no poll looks for them
-                    )
-                    self._space_freed.clear()
-                    await self._space_freed.wait()
+                    self._has_all_available = False  # no poll looks for new messages
+                    await self._until_space_freed()
+
+    async def _until_space_freed(self) -> None:
+        self._space_freed.clear()
+        await self._space_freed.wait()
 
     async def _ask(self, want: int, deadline: float) -> PollReply:
         return await self._poller.ask(

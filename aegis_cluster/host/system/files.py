@@ -42,7 +42,8 @@ def sync_file(descriptor: int) -> None:
 
 def sync_data(descriptor: int) -> None:
     """Like `sync_file`, but a file's times and a smaller size need not be written."""
-    if hasattr(os, "fdatasync") and not hasattr(optional.fcntl, "F_FULLFSYNC"):
+    # `hasattr` is slow for a name that a module lacks.
+    if hasattr(os, "fdatasync") and "F_FULLFSYNC" not in getattr(optional.fcntl, "__dict__", ()):
         os.fdatasync(descriptor)
     else:
         sync_file(descriptor)

@@ -16,16 +16,18 @@ _MONOTONIC: Final[int | None] = getattr(
     time, "CLOCK_UPTIME_RAW", getattr(time, "CLOCK_MONOTONIC", None)
 )
 """The first one is what Python uses on macOS."""
+_STEADY: Final[int | None] = getattr(
+    time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", None)
+)
 
 
 def steady_ns() -> int:
     """Nanoseconds of a clock that nobody can set, and that all processes of the machine share. It
     continues while the machine is suspended: on macOS the raw clock does, on Windows the monotonic
     one."""
-    clock = getattr(time, "CLOCK_BOOTTIME", None) or getattr(time, "CLOCK_MONOTONIC_RAW", None)
-    if clock is None or not hasattr(time, "clock_gettime_ns"):
+    if _STEADY is None or not hasattr(time, "clock_gettime_ns"):
         return time.monotonic_ns()
-    return time.clock_gettime_ns(clock)
+    return time.clock_gettime_ns(_STEADY)
 
 
 def monotonic_ns() -> int:

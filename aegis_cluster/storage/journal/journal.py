@@ -35,7 +35,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import reduce
 from itertools import starmap
@@ -113,15 +112,17 @@ class RoundHeader(NamedTuple):
     items: int
 
 
-@dataclass(slots=True)
 class RoundBuilder:
     """Builds the body of one round without copying frames."""
 
-    claims: list[DirectSyncRecord] = field(default_factory=list)
-    size: int = 0
-    """The size of the items so far."""
-    items: int = 0
-    _parts: list[bytes] = field(default_factory=list)
+    __slots__ = ("_parts", "claims", "items", "size")
+
+    def __init__(self, claims: Sequence[DirectSyncRecord] = ()) -> None:
+        self.claims = list(claims)
+        self.size = 0
+        """The size of the items so far."""
+        self.items = 0
+        self._parts: list[bytes] = []
 
     def add_frames(self, log_id: LogId, first: LogIndex, frames: Sequence[bytes]) -> None:
         """Add consecutive frames."""

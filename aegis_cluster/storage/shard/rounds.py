@@ -144,7 +144,8 @@ class GroupCommitter:
                 return None
         except OSError as error:
             raise self._health.fail("write a round", error) from error
-        current.cover(self.open)
+        if self.open:
+            current.cover(self.open)
         self._begun = current.number
         self.open.append(current)
         self._cache.trim()
@@ -309,12 +310,8 @@ class GroupCommitter:
             return {}  # it has ended with a later one
         count = ticket.number - self.open[0].number + 1
         ended = self.open[:count]
-        synced_from = ticket.number + 1
-        for written in ended[::-1]:  # a round may be synced by a later one that covers it
-            if written.synced:
-                synced_from = min(synced_from, written.number - written.covers)
-            elif written.number < synced_from:
-                raise InvariantBroken("a round ends after its sync", at=written.number)
+        if not ticket.synced or ticket.covers < count - 1:
+            _check_synced(ended)
         del self.open[:count]
         durable: dict[LogId, LogIndex] = {}
         for written in ended:
@@ -346,6 +343,16 @@ class GroupCommitter:
             self._logs.note_changed(stored)
             if not held:
                 del self.held[log_id]
+
+
+def _check_synced(rounds: list[GroupCommit]) -> None:
+    """Check that each round was synced, by itself or by a later one that covers it."""
+    synced_from = rounds[-1].number + 1
+    for written in rounds[::-1]:
+        if written.synced:
+            synced_from = min(synced_from, written.number - written.covers)
+        elif written.number < synced_from:
+            raise InvariantBroken("a round ends after its sync", at=written.number)
 
 
 def _work_of(stored: StoredLog) -> LogWork:

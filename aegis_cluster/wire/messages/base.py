@@ -10,6 +10,7 @@ types state the limits, and `read` checks them.
 """
 
 from collections.abc import Iterator, Sequence
+from functools import cache
 from typing import Annotated, Any, ClassVar, Generic, Self, TypeVar, get_args
 
 import msgspec
@@ -88,6 +89,7 @@ class Request(Message, Generic[R]):
     api: ClassVar[Api]
 
     @classmethod
+    @cache
     def reply(cls) -> type[R]:
         """The type of the reply."""
         (declared,) = get_args(cls.__orig_bases__[0])  # type: ignore[attr-defined]

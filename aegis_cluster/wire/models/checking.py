@@ -90,7 +90,10 @@ def differences(value: Any, again: Any) -> list[Difference]:
 
 def is_simple(value: Any) -> bool:
     """A quick test that most values pass: they have no model in them."""
-    return type(value) in _SIMPLE or (type(value) is list and _SIMPLE.issuperset(map(type, value)))
+    kind = type(value)
+    if kind is dict:
+        return _SIMPLE.issuperset(map(type, value.values()))
+    return kind in _SIMPLE or (kind is list and _SIMPLE.issuperset(map(type, value)))
 
 
 def _generic_base(kind: Any) -> Any:

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.types import Types
 
 _OF_BYTES: Final = ("bytes", "utf8")
+_UNCHANGED: Final = frozenset({str, int, bool, type(None)})
+"""Values of these types are the same for every reader."""
 
 
 class Branch(dict[str, Any]):
@@ -63,15 +65,18 @@ class Prepared:
         if is_root_model(kind):
             return self._of(value, declared_fields(kind)["root"].kind)
         if type(value) is list:
-            return [self._of(item, kind_at(kind, index)) for index, item in enumerate(value)]
+            return [self._item(item, kind, index) for index, item in enumerate(value)]
         if self._omits_none and has_fields(kind) and (union.named(name) or not union.is_choice):
             value = dict.fromkeys(_needing_none(kind)) | value
         marks = _marks(union, name)
         self.has_names |= NAME_KEY in marks
         return marks | {
-            str(key).lower() if isinstance(key, int) else key: self._of(item, kind_at(kind, key))
+            str(key).lower() if isinstance(key, int) else key: self._item(item, kind, key)
             for key, item in value.items()
         }
+
+    def _item(self, item: Any, owner: Any, place: Any) -> Any:
+        return item if type(item) in _UNCHANGED else self._of(item, kind_at(owner, place))
 
 
 def _needing_none(kind: Any) -> list[str]:

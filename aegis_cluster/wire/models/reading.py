@@ -118,7 +118,11 @@ class Model:
     def check(self, payload: Any) -> None:
         """Check a payload. Raises `CorruptRecord` if a reader would not get this payload, or would
         get a member of a union in the place of another class. Also raises `UnsupportedPayload`."""
-        again = self.decode(*encode_payload(payload))
+        self.check_encoded(payload, *encode_payload(payload))
+
+    def check_encoded(self, payload: Any, value: bytes | None, headers: Sequence[Header]) -> None:
+        """Do `check` for a payload whose encoding the caller has."""
+        again = self.decode(value, headers)
         # A union is a choice if several members are JSON objects, or several are arrays.
         choices = [
             class_of(member) for union in self._unions if union.is_choice for member in union.kinds
