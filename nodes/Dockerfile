@@ -1,7 +1,7 @@
 # A node of Aegis Cluster; docker-compose.cluster.yml builds it from the top of the checkout.
 FROM python:3.12-slim AS build
-# The image has the compiled codec. With --build-arg AEGIS_COMPILE=1 it has the compiled build, and with 0 neither.
-ARG AEGIS_COMPILE=
+# The image has the compiled build. With --build-arg AEGIS_COMPILE= it has only the compiled codec, and with 0 neither.
+ARG AEGIS_COMPILE=1
 RUN if test "$AEGIS_COMPILE" != 0; then \
         apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev; fi
 WORKDIR /source

@@ -72,6 +72,12 @@ def test_docker_compose_publishes_what_clients_need(option: str, monkeypatch) ->
         ] == mapped
 
 
+def test_the_image_and_the_release_wheels_have_the_compiled_build() -> None:
+    assert "\nARG AEGIS_COMPILE=1\n" in DOCKERFILE.read_text()
+    tools = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]
+    assert tools["cibuildwheel"]["environment"]["AEGIS_COMPILE"] == "1"
+
+
 def test_the_image_has_the_extras_of_all_commands_for_operators() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     texts = project["optional-dependencies"]["all"][0], DOCKERFILE.read_text()
