@@ -19,6 +19,7 @@ from aegis_cluster.cli.plan.command import REJECTED
 from aegis_cluster.cli.positions import START_HELP, hint_if_timestamp, parse_start
 from aegis_cluster.cli.removal.commands import remove_processor
 from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
+from aegis_cluster.monitoring.explain.findings import pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster import Offset, StreamingEngine
@@ -178,8 +179,8 @@ async def replay(engine: StreamingEngine, make: Any, force: bool) -> Output:
         done = await running.replay(force=force)
         totals = await running.finish(close_windows=False)
     lines = [
-        f"{app} has replayed {done.replayed:,} messages. In this run, {totals.skipped:,} have"
-        f" failed, and {totals.late:,} were late."
+        f"{app} has replayed {pluralize(done.replayed, 'message')}. Failed in this run:"
+        f" {totals.skipped:,}. Late: {totals.late:,}."
     ]
     for reason, count in done.left.items():
         lines.append(f"{count:,} dead letters are left: {reason.replace('; force', '; --force')}.")

@@ -57,6 +57,7 @@ nav:
       - docs/guides/databases.md
       - docs/guides/sql.md
       - docs/guides/testing.md
+      - docs/guides/changes.md
   - Operations:
       - docs/operations/deployment.md
       - docs/operations/chaos.md

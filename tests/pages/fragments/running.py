@@ -13,7 +13,7 @@ from unittest import mock
 import aegis_cluster
 from aegis_cluster import event, stream
 from aegis_cluster.cli import app
-from tests.pages.blocks import ROOT, blocks
+from tests.pages.blocks import ROOT, UNNAMED, blocks, file_name
 
 IMPORTED = {
     aegis_cluster: ("Background", "Postpone", "Schedule", "Worker"),
@@ -21,11 +21,14 @@ IMPORTED = {
     stream: ("DatabaseSink", "StreamProcessor", "TableSink"),
 }
 """The names that fragments use without importing them."""
+NO_FRAGMENTS = ("python", "console", "text", "json")
+"""Whole programs and sessions, which `test_programs` runs, and drawings and outputs."""
 
 
 def fragments_of(page):
     text = (ROOT / "docs" / f"{page}.md").read_text("utf-8")
-    return [block.text for block in blocks(text) if block.language in ("py", "sh")]
+    unsaved = (block for block in blocks(text) if file_name(block) == UNNAMED)
+    return [block.text for block in unsaved if block.language not in NO_FRAGMENTS]
 
 
 def fragment(page, words, replacements=None):

@@ -6,13 +6,15 @@ import importlib
 import json
 import shlex
 import shutil
+import sqlite3
 import subprocess
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from aegis_cluster import sync
+from aegis_cluster.cdc import SQLiteSource
 from aegis_cluster.errors import ProcessingFailed
 from aegis_cluster.event import Event
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
@@ -134,7 +136,19 @@ def test_processors(engine):
     process()
     assert len(engine.history("out", 99)) == 18
     assert "replayed 0 messages" in aegis(fragment("reference/streams", "stream replay"))
+    aegis(fragment("reference/streams", "topic alter", {"orders": "shop-events"}))
+    process()
     session(fragment("reference/streams", "stream reset"))
+
+
+def test_the_removal_of_a_capture(engine):
+    with closing(sqlite3.connect("shop.db")) as db:
+        db.executescript(
+            "CREATE TABLE users (id INTEGER PRIMARY KEY); INSERT INTO users VALUES (1)"
+        )
+    with sync.CDCEngine(engine, SQLiteSource("shop.db")):
+        wait_until(lambda: engine.history("shop", 1), "the snapshot")
+    assert "Removed the feed shop." in aegis(fragment("operations/removal", "cdc remove"))
 
 
 def test_node_settings(monkeypatch):

@@ -11,6 +11,11 @@ from tests.pages.fragments.running import fragment, fragments_of
 EXCEPTIONS = {
     "tests/pages/test_web.py runs them": ("uvicorn ", "gunicorn "),
     "tests/integrations/test_django_project.py runs it": ("aegis_worker --processes",),
+    "tests/node/bootstrap/test_real_nodes.py runs it": ("--waiting-node",),
+    "tests/cli/test_doctor.py checks it": ("[Unit]",),
+    "tests/integration/test_compose.py runs it": ("# billing.yml",),
+    "tests/browser/test_proxy.py runs them": ("http_public_url", "upstream ", "function follow"),
+    "tests/kubernetes/test_chart.py renders these values": ("external: {enabled",),
     "they install the package": ("pip install",),
     "they need Docker or Kubernetes": ("docker ", "kubectl ", "helm "),
     "they need several machines": ("--peers 10.0.0.1", "--bootstrap 10.0.0.1"),
