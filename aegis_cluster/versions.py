@@ -664,6 +664,9 @@ VIEW_SIGNALS: Final = FormatFeature(
     "tables without rows, for views that their source computes",
     7,
 )
+DROPPABLE_COLUMNS: Final = FormatFeature(
+    "a captured SQLite file", "triggers that allow `DROP COLUMN`", 7
+)
 GROWTH: Final = FormatFeature(
     "the metadata, and the logs and snapshots of partitions",
     "the boundaries and fences of topics that have grown",

@@ -116,6 +116,6 @@ def _effects(file: CapturedFile) -> Iterator[CaptureCheck]:
         "writes",
         "note",
         "migrations",
-        "SQLite refuses DROP COLUMN on a captured table, since the triggers read each column.",
+        "SQLite refuses to drop a column that was renamed since a connector last saw its table.",
         "Use `aegis cdc drop-column`, or call `release_column` in the migration.",
     )

@@ -98,6 +98,11 @@ class CapturedFile:
     def source(self, table: str) -> ChangeSource:
         return ChangeSource(self.name, "", table, "sqlite")
 
+    @property
+    def read_to(self) -> int:
+        """The last id of the log that was read, by this connector or an earlier one."""
+        return max(self.last_read_id, self.floor[0])
+
     def known_tables(self) -> dict[str, int]:
         """Return the newest schema of every captured table, by name."""
         rows = self.run(f"SELECT name, max(schema) FROM {SNAPSHOTS} GROUP BY name")
@@ -132,7 +137,7 @@ class CapturedFile:
 
     def next_position(self) -> tuple[int, int]:
         """Return a position above all earlier ones, and below the log's next entry."""
-        major = max(self.last_read_id, self.floor[0])
+        major = self.read_to
         above = self.floor[1] if major == self.floor[0] else 1
         self._minor = max(self._minor, above) + 1
         self.floor = (major, self._minor)

@@ -11,6 +11,10 @@ others. An ignored insert leaves its candidates behind, and readers skip them.
 
 SQLite fires the newest trigger of a table first. So our AFTER triggers have to be the newest: then
 the changes of the application's triggers come after the change that fired them.
+
+SQLite refuses to drop a column if a trigger could not run without it. So each column is read in a
+subquery, and the query around it has a row of nulls under the same name. SQLite looks for a name
+from the inside out, and so reaches that row only once the column is gone.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ import re
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -205,16 +210,21 @@ def original_table_name(trigger: str) -> str:
     return trigger.removeprefix(f"{PREFIX}_").partition("_")[2]
 
 
-def trigger_sql(table: TableSchema, schema: int) -> dict[str, str]:
-    """Return the SQL of a table's triggers, by name."""
+def trigger_sql(table: TableSchema, schema: int, *, allows_drops: bool) -> dict[str, str]:
+    """Return the SQL of a table's triggers, by name.
+
+    allows_drops: False gives the triggers of release 0.6, which SQLite's `DROP COLUMN` fails on.
+    """
     names = trigger_names(table.name)
     target = quoted(table.name)
+    note = partial(_note, table, schema, allows_drops=allows_drops)
+    candidates = partial(_candidates, table, schema, allows_drops=allows_drops)
     bodies = {
-        "bi": ("BEFORE INSERT", [_forget(schema), _candidates(table, schema, update=False)]),
-        "ai": ("AFTER INSERT", [*_settle(table, schema), _note(table, schema, "c")]),
-        "bu": ("BEFORE UPDATE", [_forget(schema), _candidates(table, schema, update=True)]),
-        "au": ("AFTER UPDATE", [*_settle(table, schema), _note(table, schema, "u")]),
-        "ad": ("AFTER DELETE", [_note(table, schema, "d")]),
+        "bi": ("BEFORE INSERT", [_forget(schema), candidates(update=False)]),
+        "ai": ("AFTER INSERT", [*_settle(table, schema), note("c")]),
+        "bu": ("BEFORE UPDATE", [_forget(schema), candidates(update=True)]),
+        "au": ("AFTER UPDATE", [*_settle(table, schema), note("u")]),
+        "ad": ("AFTER DELETE", [note("d")]),
     }
     return {
         names[kind]: f"CREATE TRIGGER {quoted(names[kind])} {when} ON {target} BEGIN"
@@ -232,27 +242,38 @@ def _logged(table: TableSchema, letter: str, row: str) -> tuple[list[str], list[
     return slots, values
 
 
-def _note(table: TableSchema, schema: int, op: str) -> str:
+def _nulls(table: TableSchema, row: str) -> str:
+    """Return the row that stands in for dropped columns."""
+    return f"(SELECT {', '.join(f'NULL AS {quoted(name)}' for name in table.columns)}) AS {row}"
+
+
+def _note(table: TableSchema, schema: int, op: str, *, allows_drops: bool) -> str:
     """Return the statement that logs a change."""
     slots = ["schema", "op", "ts_ms"]
     values = [str(schema), text(op), _NOW_MS]
+    nulls = []
     for letter, row in (("o", "OLD"), ("n", "NEW")):
         if (op, letter) not in (("c", "o"), ("d", "n")):
             more, known = _logged(table, letter, row)
             slots = slots + more
-            values = values + known
-    return f"INSERT INTO {LOG} ({', '.join(slots)}) VALUES ({', '.join(values)})"
+            values += [f"(SELECT {value})" for value in known] if allows_drops else known
+            nulls.append(_nulls(table, row))
+    insert = f"INSERT INTO {LOG} ({', '.join(slots)})"
+    if allows_drops:
+        return f"{insert} SELECT {', '.join(values)} FROM {', '.join(nulls)}"
+    return f"{insert} VALUES ({', '.join(values)})"
 
 
 def _forget(schema: int) -> str:
     return f"DELETE FROM {LOG} WHERE op = 'x' AND schema = {schema}"
 
 
-def _candidates(table: TableSchema, schema: int, *, update: bool) -> str:
+def _candidates(table: TableSchema, schema: int, *, update: bool, allows_drops: bool) -> str:
     """Return the statement that logs the rows which collide with the new one."""
     target = quoted(table.name)
+    collides = partial(_collides, table, allows_drops=allows_drops)
     unique = [
-        " AND ".join(f"{_collides(table, term)} COLLATE {quoted(by)}" for term, by in constraint)
+        " AND ".join(f"{collides(term)} COLLATE {quoted(by)}" for term, by in constraint)
         for constraint in table.unique
     ]
     if table.rowid is not None:
@@ -261,17 +282,31 @@ def _candidates(table: TableSchema, schema: int, *, update: bool) -> str:
     if update:
         where = f"({where}) AND NOT ({_same(_key_of(table, 't'), 'IS', _key_of(table, 'OLD'))})"
     slots, values = _logged(table, "o", "t")
+    rows = f"{target} AS t WHERE {where}"
+    if allows_drops:
+        key = _key_of(table, "t")
+        found = [f"_aegis_key{number}" for number in range(len(key))]
+        named = ", ".join(f"{column} AS {name}" for column, name in zip(key, found, strict=True))
+        same = _same(key, "=", (f"found.{name}" for name in found))
+        if table.rowid is None:  # a column's collation may be less exact than that of the key
+            same += " AND " + _same(key, "=", (f"found.{name} COLLATE BINARY" for name in found))
+        values = [f"(SELECT {value} FROM {target} AS t WHERE {same})" for value in values]
+        rows = f"(SELECT {named} FROM {rows}) AS found CROSS JOIN {_nulls(table, 't')}"
     return (
         f"INSERT INTO {LOG} (schema, op, ts_ms, {', '.join(slots)}) SELECT {schema}, 'x',"
-        f" {_NOW_MS}, {', '.join(values)} FROM {target} AS t WHERE {where}"
+        f" {_NOW_MS}, {', '.join(values)} FROM {rows}"
     )
 
 
-def _collides(table: TableSchema, term: str) -> str:
+def _collides(table: TableSchema, term: str, *, allows_drops: bool) -> str:
     """Return the condition that row `t` and the new one are equal in a term of a unique index."""
     if not term.startswith(_EXPRESSION):
         return f"t.{quoted(term)} = NEW.{quoted(term)}"
-    new = ", ".join(f"NEW.{quoted(column)} AS {quoted(column)}" for column in table.columns)
+    columns = table.columns
+    if allows_drops:
+        named = _named(map(without_case, columns), without_case(term))
+        columns = tuple(name for name in columns if without_case(name) in named) or columns[:1]
+    new = ", ".join(f"NEW.{quoted(column)} AS {quoted(column)}" for column in columns)
     return f"({term[1:]}) = (SELECT {term[1:]} FROM (SELECT {new}))"
 
 
@@ -281,12 +316,12 @@ def _settle(table: TableSchema, schema: int) -> list[str]:
     target = quoted(table.name)
     of_schema = f"op = 'x' AND schema = {schema}"
     row = _key_of(table, "t")
-    logged = _logged_key(table, LOG)
+    logged = logged_key(table, LOG)
     still_there = (
         f"SELECT 1 FROM {target} AS t WHERE {_same(row, '=', logged)}"
         f" AND NOT ({_same(row, 'IS', _key_of(table, 'NEW'))})"
     )
-    twice = _same(_logged_key(table, "later"), "=" if table.rowid else "IS", logged)
+    twice = _same(logged_key(table, "later"), "=" if table.rowid else "IS", logged)
     noted = (
         f"SELECT 1 FROM {LOG} AS later WHERE later.id > {LOG}.id AND later.op = 'd'"
         f" AND later.schema = {schema} AND {twice}"
@@ -306,11 +341,12 @@ def _key_of(table: TableSchema, row: str) -> list[str]:
     return [f"{row}.{column}" for column in row_order(table)]
 
 
-def _logged_key(table: TableSchema, row: str) -> list[str]:
-    """Return the columns of the log that have the key of a row before its change."""
+def logged_key(table: TableSchema, row: str, letter: str = "o") -> list[str]:
+    """Return the columns of the log that have the key of a row before (`o`) or after (`n`) its
+    change."""
     if table.rowid is not None:
-        return [f"{row}.o_rowid"]
-    return [f"{row}.o{table.columns.index(column)}" for column in table.key]
+        return [f"{row}.{letter}_rowid"]
+    return [f"{row}.{letter}{table.columns.index(column)}" for column in table.key]
 
 
 def log_columns(connection: sqlite3.Connection) -> int:

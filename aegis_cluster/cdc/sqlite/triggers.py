@@ -19,6 +19,7 @@ from aegis_cluster.cdc.source import (
 )
 from aegis_cluster.cdc.sqlite.description import read_catalog
 from aegis_cluster.cdc.sqlite.file import GONE, NEW_ENTRIES_SQL, START, CapturedFile
+from aegis_cluster.cdc.sqlite.replaced_columns import ReplacedColumns
 from aegis_cluster.cdc.sqlite.schema import (
     LOG,
     ROWIDS,
@@ -68,6 +69,9 @@ class Triggers:
         self._named = {without_case(name): name for name in choice.named}
         self._warnings = warnings
         self._on_tables = on_tables
+        self.replaced_columns = ReplacedColumns(file)
+        self.allows_drops = False
+        """See `trigger_sql`."""
 
     def reconcile(self, *, again: bool = False) -> None:
         """Create the triggers that the current tables need.
@@ -76,6 +80,7 @@ class Triggers:
             unchanged.
         """
         known = self._file.known_tables()
+        self.replaced_columns.load()
         there = [
             describe(self._file.connection, name) for name in user_tables(self._file.connection)
         ]
@@ -110,6 +115,8 @@ class Triggers:
         obstacles |= {name: f"cannot be captured: {reason}" for name, reason in left_out.items()}
         catalog = read_catalog(self._file.connection, there, obstacles)
         self._on_tables(reported._replace(catalog=catalog))
+        if self.allows_drops:
+            self.replaced_columns.follow_tables()
         self._file.schema_version = self._file.pragma("schema_version")
 
     def _renumbered(self, tables: Iterable[TableSchema]) -> list[str]:
@@ -180,14 +187,21 @@ class Triggers:
             # The triggers have not seen which rows were replaced because of a new unique index.
             has_missed |= not {*table.unique} <= {*before.unique} and self._has_unread(known)
             # SQLite renames a column in the triggers, too.
-            is_intact = present == trigger_sql(before, known) and not has_missed
-            if is_intact and before == table:
+            forms = (trigger_sql(before, known, allows_drops=form) for form in (True, False))
+            is_intact = (
+                present in forms
+                and not has_missed
+                and replace(before, unique=table.unique) == table
+                and not self.replaced_columns.has_any(table, known)
+            )
+            wanted = trigger_sql(table, known, allows_drops=self.allows_drops)
+            if is_intact and before == table and present == wanted:
                 self._create([present[trigger] for trigger in late], late)  # the newest ones again
                 return
-            if is_intact and replace(before, unique=table.unique) == table:
+            if is_intact:
                 self._file.run(f"UPDATE {SCHEMAS} SET body = ? WHERE id = ?", table.body(), known)
                 self._file.schemas[known] = table
-                self._create(trigger_sql(table, known).values(), present)
+                self._create(wanted.values(), present)
                 return
             log.warning(
                 "Table %s of %s was altered; its rows are read again.", name, self._file.name
@@ -196,7 +210,7 @@ class Triggers:
             text = "Table %s of %s has no primary key, so it is read again after each VACUUM."
             log.warning(text, name, self._file.name)
         schema = self._file.new_schema(table)
-        expected_sql = trigger_sql(table, schema)
+        expected_sql = trigger_sql(table, schema, allows_drops=self.allows_drops)
         # Deletes may have been missed if a trigger was missing, or if another one fired first. If
         # the key's columns were renamed, each row has another key. So the table is truncated in the
         # feed.
@@ -226,7 +240,7 @@ class Triggers:
         state `ordered` was written without this check, so all of it may have them."""
         if self._file.state(_ORDERED) is None:
             return True
-        after = max(self._file.last_read_id, self._file.floor[0])
+        after = self._file.read_to
         return (
             self._file.one(f"{NEW_ENTRIES_SQL} AND schema = ? LIMIT 1", after, schema) is not None
         )

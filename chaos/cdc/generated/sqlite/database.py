@@ -27,7 +27,7 @@ class SQLite:
         try:
             self._writing.execute(statement)
         except sqlite3.Error as error:
-            # `aegis cdc check` names this exception, for which there is `release_column`.
+            # A column that was just renamed needs `release_column`, as `aegis cdc check` says.
             is_ours = bool(re.search("_aegis_cdc|locked", str(error))) and "drop column" not in str(
                 error
             )

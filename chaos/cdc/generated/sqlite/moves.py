@@ -116,6 +116,17 @@ def alter_columns(story: Story) -> Statements:
     yield _write(story, table)
 
 
+@MOVES.of("columns")
+def drop_column(story: Story) -> Statements:
+    table = story.table()
+    last = quoted(table.columns[-1].name)
+    old = story.one_of(last, quoted(story.column(table).name))
+    yield f"ALTER TABLE {table.sql} DROP {old}"
+    if story.chance(0.5):
+        yield f"ALTER TABLE {table.sql} ADD {old} {story.one_of('', 'DEFAULT 7')}"
+    yield _write(story, story.table())
+
+
 @MOVES.of("indexes")
 def unique_index(story: Story) -> Statements:
     """With it, `OR REPLACE` deletes rows that have another key."""

@@ -54,10 +54,9 @@ class Schema:
     def migration(self):
         kinds = [self._add_column, self._add_index, self._copy_table, self._replace_customers]
         if self._added:
-            kinds.append(self._rename_column)
-        # SQLite cannot do these, or not to a table with triggers.
-        if self._kind != "sqlite":
-            kinds += [self._retype, self._replace_key, *[self._drop_column] * bool(self._added)]
+            kinds += [self._rename_column, self._drop_column]
+        if self._kind != "sqlite":  # it cannot do these
+            kinds += [self._retype, self._replace_key]
         return [*self._rng.choice(kinds)(next(self._names))]
 
     def _add_column(self, name):

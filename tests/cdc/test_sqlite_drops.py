@@ -1,0 +1,115 @@
+"""Migrations drop columns of captured tables, and the feed follows."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sqlite3
+
+import pytest
+
+from aegis_cluster.cdc import SQLiteSource, release_column
+from tests.cdc.model import Runner, replayed_tables
+
+TABLES = {
+    "rowid": "CREATE TABLE t (id INTEGER PRIMARY KEY, u TEXT UNIQUE, a, b)",
+    "no rowid": "CREATE TABLE t (id, u TEXT UNIQUE, a, b, PRIMARY KEY (id)) WITHOUT ROWID",
+    "expression": (
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, u, a, b); CREATE UNIQUE INDEX i ON t (lower(U))"
+    ),
+}
+ROWS = "INSERT INTO t VALUES (1, 'x', 10, NULL), (2, 'y', NULL, NULL)"
+UNRELATED = "CREATE TABLE other (k PRIMARY KEY); CREATE INDEX j ON other (k); DROP TABLE other"
+
+
+def run(shop, connection, *steps, is_running=True, finalized_from=0):
+    """Let a connector catch up after each script. Returns the number of the table's snapshot rows
+    in each step."""
+
+    async def work():
+        step = 0
+
+        def source():
+            made = SQLiteSource(shop, tables=["t"])
+            made.may_use = lambda _: step >= finalized_from
+            return made
+
+        runner = Runner(source, 1, random.Random(1), crashes=0)
+        counts = []
+        for step, script in enumerate(steps):  # noqa: B007 - the source reads it
+            connection.executescript(script)
+            await runner.drain()
+            changes = runner.feed.changes()
+            counts.append(sum(change.is_snapshot for change in changes) - sum(counts))
+            cursor = connection.execute("SELECT * FROM t ORDER BY id")
+            names = [column[0] for column in cursor.description]
+            typed = ([(type(value), value) for value in row] for row in cursor)
+            rows = sorted(replayed_tables(changes)["t"], key=lambda row: row["id"][1])
+            assert rows == [dict(zip(names, row, strict=True)) for row in typed]
+            if not is_running:
+                await runner.die()
+        await runner.die()
+        return counts
+
+    return asyncio.run(work())
+
+
+@pytest.mark.parametrize("kind", TABLES)
+def test_writes_go_on_after_a_drop(shop, connection, kind):
+    migration = (
+        "UPDATE t SET b = 5; ALTER TABLE t DROP COLUMN a; INSERT INTO t VALUES (3, 'z', 1);"
+        " INSERT OR REPLACE INTO t VALUES (4, 'x', 2); DELETE FROM t WHERE id = 2"
+    )
+    run(shop, connection, f"{TABLES[kind]}; {ROWS}", migration, "UPDATE t SET b = 7")
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("kind", ["rowid", "no rowid"])
+@pytest.mark.parametrize(
+    ("before", "migration"),
+    [
+        ("UPDATE t SET b = 1 WHERE id = 2", "ALTER TABLE t DROP b; ALTER TABLE t ADD b"),
+        ("", "UPDATE t SET b = 1; ALTER TABLE t DROP b; ALTER TABLE t ADD b"),
+        ("", "ALTER TABLE t DROP b; ALTER TABLE t ADD b DEFAULT 3"),
+        ("", "ALTER TABLE t DROP b; ALTER TABLE t ADD b AS (id + 1)"),
+        (
+            "",
+            "ALTER TABLE t DROP a; ALTER TABLE t DROP b; ALTER TABLE t ADD a; ALTER TABLE t ADD b;"
+            " UPDATE t SET a = 1 WHERE id = 2",
+        ),
+    ],
+)
+def test_a_column_that_is_added_again_is_read_again(
+    shop, connection, kind, before, migration, is_running
+):
+    steps = f"{TABLES[kind]}; {ROWS}", before, migration
+    assert run(shop, connection, *steps, is_running=is_running) == [2, 0, 2]
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_an_unrelated_migration_causes_no_snapshot(shop, connection, is_running):
+    steps = f"{TABLES['rowid']}; {ROWS}", UNRELATED, "UPDATE t SET b = 1 WHERE id = 1", UNRELATED
+    assert run(shop, connection, *steps, is_running=is_running) == [2, 0, 0, 0]
+
+
+def test_the_triggers_change_at_finalization_without_a_snapshot(shop, connection):
+    start = f"{TABLES['rowid']}; {ROWS}"
+    steps = start, "UPDATE t SET a = 3", "", "ALTER TABLE t DROP a"
+    assert run(shop, connection, *steps, finalized_from=2) == [2, 0, 0, 2]
+
+
+def test_the_triggers_of_release_0_6_stay_until_then(shop, connection):
+    run(shop, connection, f"{TABLES['rowid']}; {ROWS}", finalized_from=1)
+    with pytest.raises(sqlite3.OperationalError, match="_aegis_cdc"):
+        connection.execute("ALTER TABLE t DROP a")
+
+
+def test_a_renamed_column_can_be_released(shop, connection):
+    run(shop, connection, f"{TABLES['rowid']}; {ROWS}")
+    connection.executescript("BEGIN; ALTER TABLE t RENAME a TO old")
+    release_column(connection, "t", "old")
+    connection.execute("ALTER TABLE t DROP old")
+    connection.execute("COMMIT")
+    connection.execute("INSERT OR REPLACE INTO t VALUES (1, 'y', 5)")
+    logged = connection.execute("SELECT op, o0, n3 FROM _aegis_cdc_log WHERE op <> 's'")
+    assert sorted(logged) == [("c", None, 5), ("d", 1, None), ("d", 2, None)]
