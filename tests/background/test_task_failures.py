@@ -151,6 +151,25 @@ def test_tasks_are_listed_and_counted_by_function():
     run(work)
 
 
+@pytest.mark.parametrize(("own", "attempts"), [({}, 2), ({"max_deliveries": 3}, 3)])
+def test_a_call_by_name_gets_the_options_of_its_function(own, attempts):
+    async def work(engine):
+        tasks = TaskQueue("jobs", engine=engine)
+
+        @tasks.task(max_deliveries=2, time_limit=5)
+        async def charge() -> None:
+            await asyncio.sleep(10)
+            raise KeyError
+
+        async with Background(engine, tasks):
+            task = await engine.enqueue("jobs", {}, headers={"function": "charge"}, **own)
+            status = await task.wait()
+        assert (status.state, status.attempts) == ("failed", attempts)
+        assert ("KeyError" in str(status.error)) == bool(own)
+
+    run(work)
+
+
 def test_a_second_task_queue_of_a_topic_is_refused():
     async def work(engine):
         shop, other = Shop(engine), TaskQueue("jobs", "mailers")

@@ -27,7 +27,7 @@ from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
 from aegis_cluster.client.topics import ensure_topic
 from aegis_cluster.client.user_functions import is_async, is_generator
 from aegis_cluster.errors import CorruptRecord, Misuse
-from aegis_cluster.wire.task_header import function_in
+from aegis_cluster.wire.task_header import TaskHeader, function_in
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -93,6 +93,7 @@ class TaskQueue(Worker[Any]):
         self._engine = engine
         self._running_on: list[StreamingEngine] = []
         self._functions: dict[str, TaskFunction[..., Any, Any]] = {}
+        self._function_options: dict[str, TaskHeader] = {}
         self.names: dict[str, DeclaredName] = {}
         """The function that has each name. It is for this package."""
 
@@ -120,7 +121,7 @@ class TaskQueue(Worker[Any]):
         Raises `ConfigError`, and `Misuse` for a name that another function has, or for a parameter
         or result that cannot be stored.
         """
-        parse_options(TaskConfig, None, options)
+        config = parse_options(TaskConfig, None, options)
         if function is None:
             return partial(self.task, name=name, **options)
         if not (inspect.isfunction(function) or inspect.ismethod(function)) or is_generator(
@@ -143,6 +144,7 @@ class TaskQueue(Worker[Any]):
         signature = TaskSignature(function, name)
         signature.check_declaration()
         self.names[name] = declared
+        self._function_options[name] = config.header(0)
         self._functions[name] = TaskFunction(self, signature, options)
         return self._functions[name]
 
@@ -214,6 +216,7 @@ class TaskQueue(Worker[Any]):
     def _queue(self, engine: StreamingEngine) -> PersistentSubscription[Any]:
         queue = super()._queue(engine)
         queue.functions = self._signatures()
+        queue.function_options = self._function_options
         queue.screen = self._why_declined
         return queue
 

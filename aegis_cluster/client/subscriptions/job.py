@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from threading import Thread
 
     from aegis_cluster.client.subscriptions.handlers import ThreadCall
+    from aegis_cluster.wire.task_header import TaskHeader
 
 
 class Job:
@@ -20,6 +21,7 @@ class Job:
     __slots__ = (
         "begun",
         "call",
+        "defaults",
         "due",
         "is_cancelled",
         "is_interrupted",
@@ -38,6 +40,8 @@ class Job:
         self.message = message
         self.older_threads = older_threads
         """The threads that existed before it began."""
+        self.defaults: TaskHeader | None = None
+        """The options of its function, for a call by name, whose sender did not know them."""
         self.call: ThreadCall | None = None
         self.begun = 0.0
         self.due = math.inf

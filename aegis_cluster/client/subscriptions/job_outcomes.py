@@ -132,6 +132,8 @@ class JobOutcomes:
         message = job.message
         terms = self._terms(job)
         count = message.delivery_count
+        if job.defaults is not None and job.defaults.max_deliveries:
+            is_final |= count % job.defaults.max_deliveries == 0
         begin_in_users_code(error)
         why = in_one_line(error)
         log_failure(

@@ -63,5 +63,5 @@ def task_options(job: Job) -> tuple[int, int | None, int | None]:
     """Return the arguments of `JobOptions.replaced` for a job."""
     if job.message.task is None:
         return 0, None, None
-    header: TaskHeader = job.message.task.header
+    header: TaskHeader = job.defaults or job.message.task.header
     return header.max_deliveries, header.terms.time_limit_ms, header.terms.retry_delay_ms

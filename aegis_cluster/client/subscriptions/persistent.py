@@ -105,6 +105,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.task_runs import TaskRun
     from aegis_cluster.wire.messages.subscriptions import OpenReply
     from aegis_cluster.wire.records import Record
+    from aegis_cluster.wire.task_header import TaskHeader
 
 __all__ = [
     "LeasedMessage", "ParkedMessage", "PersistentConfig", "PersistentOptions",
@@ -292,6 +293,8 @@ class PersistentSubscription(Generic[ModelT]):
         self._handler_name = ""
         self.functions: dict[str, str] | None = None
         """The signatures of a `TaskQueue`. It is for this package."""
+        self.function_options: dict[str, TaskHeader] = {}
+        """The options of those functions. It is for this package."""
         self.selection: Selection | None = None
         """The filter of an `EventConsumer`. It is for this package."""
         self.consumer_prefix = ""
@@ -562,6 +565,7 @@ class PersistentSubscription(Generic[ModelT]):
         runner = self.runner = Runner(
             self._session, handler, config, for_thread, self.failure.report
         )
+        runner.function_options = self.function_options
         try:
             if self._is_stopped_early:
                 runner.stop()

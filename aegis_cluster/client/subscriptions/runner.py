@@ -19,7 +19,7 @@ import inspect
 import logging
 import math
 import threading
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -56,6 +56,7 @@ from aegis_cluster.client.user_functions import (
 )
 from aegis_cluster.errors import AegisError, LockLost, Unavailable
 from aegis_cluster.wire.copies import copy_value
+from aegis_cluster.wire.task_header import TaskHeader, function_in
 
 if TYPE_CHECKING:
     import psutil
@@ -145,6 +146,8 @@ class Runner:
             plain_value(config, n, 0) / 1000 for n in ("retry_delay", "max_retry_delay")
         )
         self.retries = Backoff(first_s, max(first_s, longest_s))
+        self.function_options: Mapping[str, TaskHeader] = {}
+        """Those of a `TaskQueue`'s functions, by name."""
         self._watcher = WATCHER.get()
         self._loop = asyncio.get_running_loop()
         self._leftovers = OrphanedWork(None if self._watcher is None else self._watcher.programs)
@@ -350,9 +353,22 @@ class Runner:
         threads = threading.enumerate()
         for message in messages:
             job = self._held[message.lock] = Job(message, threads)
+            if self.function_options and message.task is not None:
+                job.defaults = self._defaults_for(message)
             self._running[job] = None
             job.task = self._handlers.start_awaited(self._work(job, is_suspect))
         self._lock_wakeup.notify()
+
+    def _defaults_for(self, message: Any) -> TaskHeader | None:
+        """Return the options of a call's function, unless the call has brought its own."""
+        own: TaskHeader = message.task.header
+        known = self.function_options.get(function_in(message.headers) or "")
+        limits = own.terms.time_limit_ms, own.terms.retry_delay_ms
+        if known is None or own.max_deliveries or limits != (None, None):
+            return None
+        # The coordinator knows only the queue's limit.
+        most = self.opened.rules.max_deliveries or known.max_deliveries
+        return known._replace(max_deliveries=min(known.max_deliveries, most))
 
     async def _until_changed(self) -> None:
         self._changed.clear()
@@ -377,9 +393,8 @@ class Runner:
                 if job.is_cancelled or self._consumer.loader.has_expired(task):
                     self._leave_out(job)
                     return
-                limit_s = (
-                    limit_s if task.header.terms.time_limit_ms is None else self._terms(job)[0]
-                )
+                if (job.defaults or task.header).terms.time_limit_ms is not None:
+                    limit_s = self._terms(job).time_limit_s
             CURRENT_JOB.set(job)
             self._time_limits.start(job, limit_s)
             if self._threads is not None:
