@@ -110,7 +110,13 @@ class WorkerProgram(Program):
 
         listed = [asyncio_form(given) for given in flatten_runnables([loaded])]
         if not listed or not all(map(is_runnable, listed)):
-            raise click.BadParameter(f"{self.name} gives {loaded!r:.60}, not {_WANTED}")
+            from aegis_cluster.event import Projection
+
+            text = f"{self.name} gives {loaded!r:.60}, not {_WANTED}"
+            kinds = (given if isinstance(given, type) else type(given) for given in listed)
+            if any(issubclass(kind, Projection) for kind in kinds):
+                text += ". For a projection, name a function that returns its ProjectionRunner"
+            raise click.BadParameter(text)
         if any(map(inspect.iscoroutine, listed)):
             raise click.BadParameter("a coroutine cannot restart; list `work`, not `work()`")
         return checked_runnables(listed)
