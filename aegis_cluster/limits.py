@@ -281,6 +281,8 @@ MOVE_RATE_DEFAULT: Final = 50 * MIB
 """Bytes per second that a node sends of partitions that move to other nodes."""
 MOVE_RATE_MIN: Final = KIB
 RAFT_TICK_MS: Final = 50
+IDLE_TICK_MS: Final = 3 * RAFT_TICK_MS
+"""Waking up is most of what an idle shard costs. A longer pause would look like a stall."""
 RAFT_HEARTBEAT_TICKS: Final = 2
 RAFT_ELECTION_TICKS_MIN: Final = 10
 RAFT_ELECTION_TICKS_MAX: Final = 20

@@ -291,7 +291,9 @@ class Coordinators(Generic[C]):
         self._coordinators: dict[LogId, C] = {}
         self._begun: set[LogId] = set()
         """Partitions that have had a coordinator here since this process started."""
-        env.registry.register(tick=self.tick, on_client_gone=self.client_gone)
+        env.registry.register(
+            tick=self.tick, follow=self._begin_new, on_client_gone=self.client_gone
+        )
 
     def make(self, partition: Partition, clients_are_gone: bool) -> C:
         """Create a coordinator.
@@ -350,12 +352,14 @@ class Coordinators(Generic[C]):
             coordinator.client_gone(origin, was_silent=was_silent)
 
     def tick(self) -> None:
-        """Create and close coordinators as leadership changes, and handle their timeouts."""
+        """Close coordinators that have lost their leadership, and handle the others' timeouts."""
         for log_id, coordinator in list(self._coordinators.items()):
             if self._env.has(coordinator.partition) and coordinator.is_current:
                 coordinator.tick(self._env.now_ms)
             else:
                 self._end(log_id)
+
+    def _begin_new(self) -> None:
         for placed in self._placed():
             if placed.log_id not in self._coordinators:
                 partition = self._env.partitions.get(placed.log_id)

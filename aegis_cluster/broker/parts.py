@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster.errors import invariant
+from aegis_cluster.limits import IDLE_TICK_MS
 from aegis_cluster.wire.protocol import Api, convert
 
 if TYPE_CHECKING:
@@ -45,6 +46,8 @@ class HandlerRegistry:
     def __init__(self, now_ms: int) -> None:
         self._started_ms = now_ms
         self._jobs: list[_PeriodicJob] = []
+        self._followers: list[Callable[[], None]] = []
+        self._followed_ms = 0
         self._reports: list[Callable[[], list[dict[str, Any]]]] = []
         self.handlers: dict[Api, Handler] = {}
         self.peer_handlers: dict[Api, Handler] = {}
@@ -64,6 +67,7 @@ class HandlerRegistry:
         handlers: Methods | None = None,
         peer_handlers: Methods | None = None,
         tick: Callable[[], None] | None = None,
+        follow: Callable[[], None] | None = None,
         jobs: Sequence[tuple[int, Callable[[], None]]] = (),
         report: Callable[[], list[dict[str, Any]]] | None = None,
         on_metadata: Callable[[], None] | None = None,
@@ -75,6 +79,8 @@ class HandlerRegistry:
         """Register the work of a part.
 
         tick: runs at every tick.
+        follow: looks for the effects of commits. It runs at every tick while there are some, and
+            otherwise as seldom as the ticks of an idle shard.
         jobs: each with its interval in ms.
         report: returns problems for a status answer.
         on_client_gone: called when a client's connection has closed.
@@ -89,6 +95,8 @@ class HandlerRegistry:
         _add(self.peer_handlers, peer_handlers or {})
         if tick is not None:
             self._jobs.append(_PeriodicJob(0, tick, self._started_ms))
+        if follow is not None:
+            self._followers.append(follow)
         self._jobs += [
             _PeriodicJob(every_ms, job, self._started_ms + every_ms) for every_ms, job in jobs
         ]
@@ -109,12 +117,19 @@ class HandlerRegistry:
         if self.authorization is None or self.authorization.admit(exchange, request):
             method(exchange, request)
 
-    def tick(self, now_ms: int) -> None:
-        """Run the jobs that are due."""
+    def tick(self, now_ms: int, active_ms: int) -> None:
+        """Run the jobs that are due.
+
+        active_ms: the time of the shard's last commit or read.
+        """
         for job in self._jobs:
             if now_ms >= job.due_ms:
                 job.due_ms = now_ms + job.every_ms
                 job.run()
+        if active_ms >= self._followed_ms or now_ms >= self._followed_ms + IDLE_TICK_MS:
+            self._followed_ms = now_ms
+            for follow in self._followers:
+                follow()
 
     def prepare_stop(self, *, maintains: bool) -> bool:
         """Do the next step before an orderly stop. Returns whether more follows.

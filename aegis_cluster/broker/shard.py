@@ -104,7 +104,7 @@ from aegis_cluster.ids import (
     Member,
     TopicPartition,
 )
-from aegis_cluster.limits import RAFT_TICK_MS
+from aegis_cluster.limits import IDLE_TICK_MS, RAFT_TICK_MS
 from aegis_cluster.storage.files.scratch import ScratchFile
 
 if TYPE_CHECKING:
@@ -124,8 +124,6 @@ if TYPE_CHECKING:
 
 IDLE_MS: Final = 5_000
 """A shard is idle if no replica needs ticks, and no record was committed or read for this time."""
-IDLE_TICK_MS: Final = 3 * RAFT_TICK_MS
-"""Waking up is most of what an idle shard costs. A longer pause would look like a stall."""
 
 log = logging.getLogger(__name__)
 
@@ -392,7 +390,7 @@ class Shard:
             # process spent suspended says nothing about other nodes.
             self.liveness.note_tick(now_ms - max(self._tick_due_ms, self._next_tick_ms()))
             self._ticked_ms = now_ms
-            self.env.registry.tick(now_ms)
+            self.env.registry.tick(now_ms, self.env.active_ms)
             self._tick_due_ms = self._next_tick_ms()
         # Everything that can commit comes before the readers, so that they see it in this turn.
         if self.backend.to_remove:

@@ -65,6 +65,12 @@ class RaftConfig:
     noop_bytes: int = 48
     """Size of a leader's no-op entry."""
 
+    @property
+    def settled_heartbeat_ticks(self) -> int:
+        """The interval of heartbeats while all members are up to date, until the log is quiet.
+        A leader still sends three before it would step down."""
+        return max(self.heartbeat_ticks, min(self.heartbeat_ticks + 1, self.quorum_ticks // 3))
+
     def __post_init__(self) -> None:
         invariant(self.heartbeat_ticks >= 1, "heartbeats take time")
         invariant(

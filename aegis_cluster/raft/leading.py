@@ -529,7 +529,7 @@ class Leadership:
 
     # -- ticks ------------------------------------------------------------------------------------
 
-    def tick(self) -> None:
+    def tick(self, shared_tick: int | None = None) -> None:
         """Send heartbeats and delayed entries. Step down if no majority replies."""
         core = self._core
         if self.lazy_replication.holds_back:
@@ -540,7 +540,7 @@ class Leadership:
             core.become_follower(core.term, None)
             return
         self._heartbeat_elapsed += 1
-        if self._heartbeat_elapsed >= self._config.heartbeat_ticks:
+        if self._is_beat_due(shared_tick):
             self._beat()
         elif self._commit_sent < core.commit_index:
             # No other message since the last heartbeat contained this commit index.
@@ -549,6 +549,14 @@ class Leadership:
                 if progress.commit_known < core.commit_index and not self._is_busy(progress):
                     self._say_heartbeat(progress, is_quiet=False)
         self._ends = (self._ends[1], self._log.last_index)
+
+    def _is_beat_due(self, shared_tick: int | None) -> bool:
+        interval = self._config.heartbeat_ticks
+        if shared_tick is None:
+            return self._heartbeat_elapsed >= interval
+        if self._core.now - self._active_at > interval and self._is_settled():
+            interval = self._config.settled_heartbeat_ticks
+        return shared_tick % interval == 0 or self._heartbeat_elapsed >= interval
 
     def _is_busy(self, progress: MemberProgress) -> bool:
         """Whether a member has just acknowledged new entries, and gets more."""
@@ -632,12 +640,16 @@ class Leadership:
         logs would keep sending while a node is down. But without a majority this leader must keep
         checking whether it still leads.
         """
+        idle_ticks = self._core.now - self._active_at
+        return 0 < self._config.quiet_ticks <= idle_ticks and self._is_settled()
+
+    def _is_settled(self) -> bool:
+        """Whether a heartbeat has nothing to report or to ask."""
         core = self._core
         last_index = self._log.last_index
         return (
             self.successor is None
             and not self.reads
-            and 0 < self._config.quiet_ticks <= core.now - self._active_at
             and core.commit_index == core.durable_index == last_index
             and sum(not each.link_lost for each in self._voters) + core.is_voter >= core.quorum
             and all(each.matched == each.commit_known == last_index for each in self._linked())

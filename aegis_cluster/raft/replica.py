@@ -77,17 +77,19 @@ class Replica(Core):
 
     # -- time and effects -------------------------------------------------------------------------
 
-    def tick(self, has_long_timeouts: bool = False) -> None:
+    def tick(self, has_long_timeouts: bool = False, shared_tick: int | None = None) -> None:
         """Count one tick. After a stall, pass the inbox first and call this only once.
 
         has_long_timeouts: members are overloaded, so their messages may come late.
+        shared_tick: the number of this tick for all replicas of a process. Their heartbeats then
+            leave at the same ticks, and so share messages.
         """
         if self.quiet:
             return
         self.timeout_factor = self.config.busy_factor if has_long_timeouts else 1
         self.now += 1
         if self.leadership is not None:
-            self.leadership.tick()
+            self.leadership.tick(shared_tick)
         else:
             self._tick_election()
 

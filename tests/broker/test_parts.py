@@ -18,8 +18,16 @@ def test_jobs_run_at_their_intervals_in_the_order_of_their_parts():
     parts.register(tick=lambda: ran.append("a"), jobs=[(100, lambda: ran.append("slow"))])
     parts.register(tick=lambda: ran.append("b"))
     for now_ms in (1_050, 1_100, 1_150):
-        parts.tick(now_ms)
+        parts.tick(now_ms, now_ms)
     assert ran == ["a", "b", "a", "slow", "b", "a", "b"]
+
+
+def test_followers_run_after_each_commit_and_otherwise_seldom():
+    parts, ran = HandlerRegistry(1_000), []
+    parts.register(follow=lambda: ran.append(now_ms))
+    for now_ms in range(1_050, 1_500, 50):
+        parts.tick(now_ms, active_ms=1_060 if now_ms > 1_060 else 0)
+    assert ran == [1_050, 1_100, 1_250, 1_400]
 
 
 def test_a_handler_gets_its_request_decoded_unless_it_names_only_the_api():

@@ -8,10 +8,10 @@ import pytest
 
 from aegis_cluster.broker.groups.coordinator import EXPIRE_EVERY_MS
 from aegis_cluster.broker.replica.partition import FOLLOWER_APPLIES_FRAMES
-from aegis_cluster.broker.shard import IDLE_MS, IDLE_TICK_MS
+from aegis_cluster.broker.shard import IDLE_MS
 from aegis_cluster.broker.subscriptions.coordinator import STALL_MS
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.limits import RAFT_HEARTBEAT_TICKS, RAFT_TICK_MS
+from aegis_cluster.limits import IDLE_TICK_MS, RAFT_HEARTBEAT_TICKS, RAFT_TICK_MS
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.peers import SendRaft
 from aegis_cluster.wire.messages.records import Fetch, FetchItem
@@ -30,7 +30,7 @@ def test_a_follower_applies_after_many_frames_or_the_next_heartbeat() -> None:
         assert client.outcome(sent)[0] == number
         lags |= {follower.replica.commit_index - follower.applied for follower in followers}
     assert max(lags) == FOLLOWER_APPLIES_FRAMES - 1
-    cluster.tick(RAFT_HEARTBEAT_TICKS)
+    cluster.tick(1 + RAFT_HEARTBEAT_TICKS)  # the first tick sends the entries that were held back
     assert [follower.high_watermark for follower in followers] == [number + 1] * 2
 
 

@@ -24,3 +24,16 @@ def test_a_quiet_leader_steps_down_for_a_candidate_that_cannot_reach_it(voters) 
     assert old.quiet
     cluster.elect(3)
     assert old.role is Role.FOLLOWER
+
+
+def test_heartbeats_follow_the_shared_ticks_and_slow_down_once_all_are_up_to_date() -> None:
+    cluster = Cluster(1, 2, 3)
+    leader = cluster.elect(1)
+    beats = []
+    for tick in range(101, 120):
+        leader.tick(shared_tick=tick)
+        cluster.collect()
+        beats += [tick] * bool(cluster.letters)
+        cluster.settle()
+    assert 102 in beats
+    assert beats[-4:] == [108, 111, 114, 117]

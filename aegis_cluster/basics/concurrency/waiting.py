@@ -29,3 +29,12 @@ async def is_set_within(event: asyncio.Event, seconds: float) -> bool:
         async with asyncio.timeout(seconds):
             return await event.wait()
     return False
+
+
+def to_next_multiple(interval_s: float) -> float:
+    """Return the time until the loop's clock is at a multiple of an interval.
+
+    Waking up is most of what polling costs, and tasks that wait this long wake up together.
+    """
+    left_s = interval_s - asyncio.get_running_loop().time() % interval_s
+    return left_s if left_s > interval_s / 100 else left_s + interval_s  # a timer may be early

@@ -21,7 +21,7 @@ class ListenerWarnings:
         self._env = env
         self._mode = Mode.OFF
         if env.context.shard == 0:
-            env.registry.register(tick=self._warn_if_acls_enabled)
+            env.registry.register(follow=self._warn_if_acls_enabled)
 
     def _warn_if_acls_enabled(self) -> None:
         before = self._mode

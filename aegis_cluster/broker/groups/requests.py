@@ -67,6 +67,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 hosted.ChangeConfigs: self._configure,
                 hosted.CommitHosted: self.delegating_handler(GroupCoordinator.commit_hosted),
             },
+            follow=self._expire,
             on_metadata=self.metadata_changed,
         )
 
@@ -94,8 +95,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _may_read(self, reader: Caller, topic: str) -> bool:
         return self._env.authorizer.permits(reader, Permission(Operation.READ, Kind.TOPIC, topic))
 
-    def tick(self) -> None:
-        super().tick()
+    def _expire(self) -> None:
         if versions.supports_feature(versions.FORGOTTEN_TOPICS, self._env.metadata.release):
             for coordinator in self:
                 coordinator.forgetting.tick(self._env.now_ms, self._is_gone)

@@ -59,7 +59,7 @@ class UpgradeFinalizer:
         self._busy = False
         self._next_check_ms = env.now_ms
         env.links.finalized = self.release
-        env.registry.register(tick=self.tick)
+        env.registry.register(follow=self.tick)
 
     def tick(self) -> None:
         """Update the node's file or the log, whichever is at the older release."""

@@ -68,7 +68,7 @@ class GrowthAttempts:
         self._term = 0
         """The term in which this shard is the controller; 0 if it is not."""
         env.registry.register(
-            peer_handlers={FencePartitions: partial(fence_partitions, env)}, tick=self.tick
+            peer_handlers={FencePartitions: partial(fence_partitions, env)}, follow=self.tick
         )
 
     def grow(self, name: str, target: int, done: Done) -> None:

@@ -61,7 +61,7 @@ class Metadata:
         self._asking = False
         self._needed: RecordOffset | None = None
         """The controller's high watermark at some time after this process started."""
-        env.registry.register(tick=self.tick)
+        env.registry.register(follow=self.tick)
 
     def opened(self, partition: Partition) -> None:
         """Use a replica of `__cluster/0` that was opened, possibly again."""

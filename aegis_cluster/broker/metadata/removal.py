@@ -43,7 +43,7 @@ class NodeRemovalWatch:
         self._has_served = False
         self._why = ""
         self._end_ms = 0
-        env.registry.register(tick=self.tick)
+        env.registry.register(follow=self.tick)
 
     def refused(self, error: AegisError) -> None:
         """Handle another node's refusal of our greeting."""

@@ -483,16 +483,16 @@ class Partition:
         """Request a snapshot of the current state; `snapshot` shows when it is durable."""
         self._manager.want_snapshot(self)
 
-    def tick(self, has_long_timeouts: bool = False) -> None:
+    def tick(self, has_long_timeouts: bool = False, shared_tick: int | None = None) -> None:
         """Run one tick of the shard's clock.
 
-        has_long_timeouts: see `Replica.tick`.
+        has_long_timeouts, shared_tick: see `Replica.tick`.
         """
         if self._frames.proposed:
             self.step()
         if self._offers.open:
             self._offers.tick(self.settled.held)
-        self.replica.tick(has_long_timeouts)
+        self.replica.tick(has_long_timeouts, shared_tick)
 
     def append(
         self,

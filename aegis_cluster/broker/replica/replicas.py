@@ -284,7 +284,7 @@ class ReplicaManager:
             self._tick(partition)
 
     def _tick(self, partition: Partition) -> None:
-        partition.tick(self._has_long_timeouts)
+        partition.tick(self._has_long_timeouts, self._ticks)
         if partition.replica.has_effects:
             self._due[partition.log_id] = partition
 

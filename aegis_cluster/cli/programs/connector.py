@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.background.discovery import FoundParts
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.basics.concurrency.tasks import background_tasks
+from aegis_cluster.basics.concurrency.waiting import to_next_multiple
 from aegis_cluster.cdc import planners_of
 from aegis_cluster.cdc.bad_changes import skip_command
 from aegis_cluster.cdc.configuration import load_connector
@@ -139,7 +140,7 @@ class ShownCapture(Service):
                     bars.clear()
                 else:
                     bars.show(progress.table, progress.rows, progress.estimate)
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(to_next_multiple(LOOK_S))
 
     async def _check_names(self) -> None:
         """Warn while a mirror or outbox names a table that is not captured. It may come later."""
@@ -151,7 +152,7 @@ class ShownCapture(Service):
             if tables and tables is not checked:
                 checked = tables
                 capture._warn("names", self._config.unmatched(tables))  # noqa: SLF001
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(to_next_multiple(LOOK_S))
 
 
 class Follower(Service):

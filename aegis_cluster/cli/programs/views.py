@@ -16,6 +16,7 @@ from aegis_cluster.background.discovery import FoundParts
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.basics.concurrency.tasks import background_tasks
+from aegis_cluster.basics.concurrency.waiting import to_next_multiple
 from aegis_cluster.cdc import PostgresSource, planners_of
 from aegis_cluster.cdc import engine as capturing
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
@@ -251,12 +252,12 @@ class ShownViews(ShownProcessor):
         connector = capturing.running_connector(engine, self._capture.feed)
         until = engine.cluster.now() + OWED_WAIT_S
         while connector and connector.signals.owed and engine.cluster.now() < until:  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(to_next_multiple(LOOK_S))
 
     async def _drop_removed_views(self) -> None:
         """Wait for a task, which a worker with the earlier views has to give up first."""
         while not self.running.stats.tasks or self.running.rebuilding:  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(to_next_multiple(LOOK_S))
         tables = [sink.table for sink in self._sinks]
         await drop_removed_views(self._sinks[0].address, self._application_id, tables)
 
@@ -277,4 +278,4 @@ class ShownViews(ShownProcessor):
                     loading.hide()
                     note(f"{self._application_id} has computed its views, and writes their tables.")
                 has_loaded = bool(offsets)
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(to_next_multiple(LOOK_S))

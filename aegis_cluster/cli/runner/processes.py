@@ -25,6 +25,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.basics.concurrency.waiting import to_next_multiple
 from aegis_cluster.cli.app import FAILED
 from aegis_cluster.cli.runner.program import with_engine
 from aegis_cluster.cli.runner.scoreboard import BEAT_S, ChildCommands, ChildStatus, Scoreboard
@@ -254,7 +255,7 @@ class Child:
         """Read the scoreboard after a moment. Returns whether the process was still there."""
         board = self.process.board
         before = self._now()
-        await self.process.wait(BEAT_S)
+        await self.process.wait(to_next_multiple(BEAT_S))
         self._looked_at = self._now()
         passed_s = self._looked_at - before
         is_alive = self.process.code is None

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
+from aegis_cluster.basics.concurrency.waiting import to_next_multiple
 from aegis_cluster.basics.quantities import size_text
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.runner.log import finish_logging
@@ -89,7 +90,7 @@ class Reporter:
         """Show the parent that the running event loop is alive, for as long as it is."""
         if self.status.is_exiting:
             return
-        asyncio.get_running_loop().call_later(BEAT_S, self.keep_beating)
+        asyncio.get_running_loop().call_later(to_next_multiple(BEAT_S), self.keep_beating)
         self._board.beat()
         self._note_queues()  # their options may have changed
         self._check_memory()

@@ -19,6 +19,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import msgspec
 
 from aegis_cluster.basics.concurrency.backoff import Backoff  # noqa: TC001 - msgspec reads it
+from aegis_cluster.basics.concurrency.waiting import to_next_multiple
 from aegis_cluster.client.subscriptions.holdings import MessageLock
 from aegis_cluster.client.subscriptions.job_terms import JobOptions
 from aegis_cluster.host import system
@@ -305,7 +306,8 @@ class Scoreboard:
 async def until(holds: Callable[[], object], *tasks: asyncio.Future[Any]) -> None:
     """Wait for a condition, or the end of a task. Signals and shared memory have no events."""
     while not (holds() or any(task.done() for task in tasks)):
+        pause_s = to_next_multiple(BEAT_S)
         if tasks:
-            await asyncio.wait(tasks, timeout=BEAT_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
         else:
-            await asyncio.sleep(BEAT_S)
+            await asyncio.sleep(pause_s)

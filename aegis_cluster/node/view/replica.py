@@ -288,7 +288,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         if not (self.leads and is_settled):
             self._changed_at = 0
             return
-        if self.raftLastApplied < self._changed_at:
+        if self.raftLastApplied < self._changed_at or self.table.voters == self.voters == wanted:
             return
         in_step = [self._setup.me] + [
             int(node.id)

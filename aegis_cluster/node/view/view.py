@@ -152,7 +152,7 @@ class View:
     def _follow_voters(self, replica: ViewReplica, now: float) -> None:
         """Change the voters by steps. If most of them went before that was done, no leader takes
         the steps any more, and each node goes over to the wanted ones with what it has."""
-        if replica.leader or self._wanted in ((), replica.voters):
+        if self._wanted in ((), replica.voters) or replica.leader:
             self._led_at = now
         elif now - self._led_at >= STRANDED_S or not replica.table.epoch:
             # Force the new voters, and move to a term above any that the old ones may have had.

@@ -199,7 +199,8 @@ class SharedTable(Relation):
         if self._added:
             names = ", ".join([*self.columns, "misfits, sequence, part, number, name, id"])
             rows = f"SELECT {names} FROM {self.pairs} WHERE NOT is_deleted"
-            order = f" ORDER BY {self.sorted_by or 'number'}" * (self._added > ROW_GROUP_SIZE)
+            is_worth_sorting = self._added > ROW_GROUP_SIZE and not self.needs_sorting
+            order = f" ORDER BY {self.sorted_by or 'number'}" * is_worth_sorting
             self.tables.run(f"INSERT INTO {self.name} {rows}{order}")
 
     def _sort_rows(self) -> None:
