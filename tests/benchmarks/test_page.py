@@ -46,6 +46,21 @@ def test_a_ratio_is_taken_within_each_round(run):
     assert f"{cells} ≥ 3; 3 |" in page.report({"fsync": rows})
 
 
+def test_a_run_with_fewer_systems_keeps_the_figures_of_the_others(run):
+    def result(**rates):
+        turns = {side: [{"rate": rate}] for side, rate in rates.items()}
+        return {"machine": run["scenarios"]["machine"], "turns": turns}
+
+    rows = run | {"batches": result(ours=100, kafka=50, nats=10)}
+    for rate in (700, 900):
+        rows = page.with_result(rows, "batches", result(ours=rate, kafka=300))
+    parts = page.parts(rows)
+    assert "| Keyed batches, records/s | Kafka | 900 | 300 | **3.00** |" in parts["native"]
+    assert "| Keyed batches, records/s | NATS JetStream | 100 | 10 | **10.0** |" in parts["nats"]
+    whole_run = result(ours=1, kafka=1, nats=1)
+    assert page.with_result(rows, "batches", whole_run)["batches"] == whole_run
+
+
 @pytest.mark.parametrize(
     ("value", "unit", "shown"),
     [

@@ -21,11 +21,18 @@ from aegis_cluster.errors import AegisError
 from chaos.rolling.programs import ROOT
 from tools.benchmarks import page, scaling
 from tools.benchmarks.compare import Comparison, How, available, sittings
-from tools.benchmarks.rows import MAIN, ROWS
+from tools.benchmarks.counts import measure as counts
+from tools.benchmarks.rows import MAIN, ROWS, WAITING
 from tools.benchmarks.sides import SIDES
 
-NAMES: Final = (*ROWS, *scaling.NAMES, "scenarios")
-GROUPS: Final = {"main": [*MAIN], "peers": [*ROWS], "growth": scaling.NAMES, "plain_jobs": ["jobs"]}
+NAMES: Final = (*ROWS, *scaling.NAMES, "scenarios", "counts")
+GROUPS: Final = {
+    "main": [*MAIN],
+    "peers": [*ROWS],
+    "waiting": [*WAITING],
+    "growth": scaling.NAMES,
+    "plain_jobs": ["jobs"],
+}
 
 
 def notify(text: str) -> None:
@@ -94,6 +101,7 @@ def main(
 
     `peers`, the default, means all rows with other systems, and `main` the chief ones.
     `growth` compares the cluster with itself, and `scenarios` runs those of `aegis bench`.
+    `waiting` times single requests beside the last release, and `counts` counts their work.
     """
     machine = describe_machine() | {"commit": measured_commit()}
     if writes_page and quick:
@@ -118,7 +126,7 @@ def main(
         page.write_report(results, output)
         is_whole = name not in sides or result["turns"].keys() == sides[name].keys()
         if writes_page and durability == FSYNC and is_whole:
-            page.write(page.kept() | {name: result})
+            page.write(page.with_result(page.kept(), name, result))
         notify("\n" + page.report({durability: {name: result}}))
 
     for mode in DURABILITIES if durability == "both" else (durability,):
@@ -134,7 +142,10 @@ def main(
     for name in (name for name in names if name not in ROWS):
         with tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory) as place:
             try:
-                save(FSYNC, name, run_until_sigterm(scaling.measure(name, Path(place), how)))
+                if name == "counts":
+                    save(FSYNC, name, {"counts": counts.measure(Path(place), notify)})
+                else:
+                    save(FSYNC, name, run_until_sigterm(scaling.measure(name, Path(place), how)))
             except (AegisError, TimeoutError) as error:
                 failures.append(f"{name} failed: {type(error).__name__}: {error}")
     click.echo(page.report(results))

@@ -13,10 +13,10 @@ import psutil
 
 from aegis_cluster.errors import AegisError, ConfigError, NotReady
 from tools.benchmarks.player import named
-from tools.benchmarks.remote import Remote, program_of
+from tools.benchmarks.remote import CLIENT, Remote, program_of
 from tools.benchmarks.rows import ROWS
 from tools.benchmarks.sides import KAFKA, SIDES, host_of
-from tools.benchmarks.system import RATE, RECORDS
+from tools.benchmarks.system import NODES_CPU, RATE, RECORDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
@@ -187,6 +187,7 @@ class Comparison:
         if records := figures.pop(RECORDS, 0):
             spent = player.cpu_us() - before
             figures |= {f"{kind}_cpu_us": us / records for kind, us in sorted(spent.items())}
+            figures[NODES_CPU] = (spent.total() - spent[CLIENT]) / records
         shown = ", ".join(f"{name} {value:,.1f}" for name, value in figures.items())
         self._how.notify(f"{what}: {side}: {shown}")
         return figures

@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.bench.report import markdown, number
 from chaos.rolling.programs import ROOT
 from tools.benchmarks.picture import BROKERS, plot
-from tools.benchmarks.rows import ROWS
+from tools.benchmarks.rows import ROWS, WAITING
 from tools.benchmarks.sides import (
     BUILDS,
     GATEWAY,
     KAFKA,
     NATS,
     OURS,
+    PREVIOUS_OF,
     SIDES,
     TLS,
     TLS_GATEWAY,
@@ -44,6 +45,7 @@ RUN: Final = ROOT / "docs/reference/benchmarks.json"
 PAGES: Final = (
     RUN.with_suffix(".md"),
     ROOT / "docs/internals/design/benchmarks.md",
+    ROOT / "docs/internals/design/requests.md",
     ROOT / "README.md",
 )
 HEADLINES: Final = {
@@ -62,6 +64,16 @@ CPU_KINDS: Final = {
     "brokers": "Three shards or brokers",
     "gateways": "Three gateways",
     "others": "Other processes",
+}
+COUNTS: Final = {
+    "commits": "Commits",
+    "syncs": "Syncs",
+    "messages": "Messages",
+    "handovers": "Thread wake-ups",
+    "brokers_iterations": "Loop iterations, shards",
+    "client_iterations": "Loop iterations, client",
+    "brokers_instructions": "1,000 instructions, shards",
+    "client_instructions": "1,000 instructions, client",
 }
 FAULTS: Final = {
     ("failover", "killed"): "`kill -9` of the leader, ms",
@@ -180,8 +192,10 @@ def _comparisons(rows: Rows) -> dict[str, str]:
     for name, row in ROWS.items():
         pairs = [(line, peer) for line in row.lines for peer in line.peers or ("",)]
         for line, peer in pairs:
-            ours = (rows, line.own, name, line.figure)
-            theirs = (rows, peer or line.own, name, line.divisor or line.figure)
+            has_both = name in rows and {line.own, peer or line.own} <= rows[name]["turns"].keys()
+            run = rows if has_both else _earlier(rows)
+            ours = (run, line.own, name, line.figure)
+            theirs = (run, peer or line.own, name, line.divisor or line.figure)
             if values_of(*ours) and values_of(*theirs) and _is_published(name, line, peer):
                 title = row.lines[0].title if line.title.startswith("The same") else line.title
                 cells = {
@@ -193,6 +207,74 @@ def _comparisons(rows: Rows) -> dict[str, str]:
                 }
                 sections[_section_of(line, peer)].append(cells)
     return {name: _table(lines) for name, lines in sections.items()}
+
+
+def _earlier(rows: Rows) -> Rows:
+    """The earlier results of rows that were measured again with fewer systems."""
+    return {name: row["earlier"] for name, row in rows.items() if "earlier" in row}
+
+
+def with_result(rows: Rows, name: str, result: Mapping[str, Any]) -> Rows:
+    """Return the rows with a new result. The last one with other systems stays, for their sake."""
+    old = rows.get(name, {})
+    for candidate in (old, old.get("earlier", {})):
+        if candidate.get("turns", {}).keys() - result.get("turns", {}).keys():
+            earlier = {key: value for key, value in candidate.items() if key != "earlier"}
+            return {**rows, name: {**result, "earlier": earlier}}
+    return {**rows, name: result}
+
+
+def _beside_previous(rows: Rows) -> str:
+    """The ratios of the last release and of both builds of this one to the same peer."""
+    lines = []
+    for name, row in ROWS.items():
+        for line in (line for line in row.lines if line.with_previous or name in WAITING):
+            peer = values_of(rows, line.peers[0], name, line.figure)
+            sides = (PREVIOUS_OF[line.own], *BUILDS[line.own])
+            previous, plain, compiled = (
+                ratio(values_of(rows, side, name, line.figure), peer) for side in sides
+            )
+            is_same = line.title.startswith("The same")
+            cells = {
+                "Measurement": f"{row.lines[0].title}, confluent-kafka" if is_same else line.title,
+                "Peer": SIDES[line.peers[0]].title,
+                "Theirs": _cell(median_of(rows, line.peers[0], name, line.figure)),
+                "Release 0.6": "1" if name in WAITING else previous,
+                "Plain": plain,
+                "Compiled": compiled,
+                "Goal": f"{'≥≤'[line.less_is_better]} {line.goals[0]}",
+            }
+            lines += [cells] if peer else []
+    return _table(lines)
+
+
+def _single_requests(rows: Rows) -> str:
+    """The figures of one request at a time, in both builds."""
+    lines = []
+    for name, line in ((name, line) for name, row in WAITING.items() for line in row.lines):
+        plain, compiled = ((rows, side, name, line.figure) for side in BUILDS[line.own])
+        cells = {
+            "Measurement": line.title.removesuffix(" (less is better)"),
+            "Default build": _cell(median_of(*plain)),
+            "Compiled build": _cell(median_of(*compiled)),
+            "Ratio (range)": ratio(values_of(*compiled), values_of(*plain)),
+        }
+        lines += [cells] if values_of(*plain) else []
+    return _table(lines)
+
+
+def _counts(rows: Rows) -> str:
+    """The work of each request, on each side."""
+    sides = rows["counts"]["counts"] if "counts" in rows else {}
+    lines = []
+    for request in dict.fromkeys(request for requests in sides.values() for request in requests):
+        for side in (side for side in sides if request in sides[side]):
+            cells = {"Request": f"{request}: {SIDES[side].title}"}
+            for name, title in COUNTS.items():
+                count = sides[side][request][name]
+                cells[title] = f"{count / 1e3:,.0f}" if "instructions" in name else f"{count:.1f}"
+            lines.append(cells)
+    return _table(lines)
 
 
 def _table(lines: Sequence[Mapping[str, str]], *without: str) -> str:
@@ -242,7 +324,7 @@ def report(results: Mapping[str, Rows]) -> str:
     texts = []
     for durability, rows in results.items():
         texts += [f"Durability: {durability}", _runs(rows, rows), _table(_lines(rows, ROWS))]
-        texts += [_table(_scaling(rows))]
+        texts += [_table(_scaling(rows)), _counts(rows)]
         for name in (name for name in ROWS if name in rows):
             turns = rows[name]["turns"]
             columns = {
@@ -264,6 +346,10 @@ def parts(rows: Rows) -> dict[str, str]:
     return {
         "run": _runs(rows, ROWS),
         **_comparisons(rows),
+        "earlier_run": _runs(_earlier(rows), ROWS),
+        "single_requests": _single_requests(rows),
+        "beside_previous": _beside_previous(rows),
+        "counts": _counts(rows),
         "latency": _medians(rows, LATENCY, BROKERS),
         "faults": _medians(rows, FAULTS, BROKERS),
         "frozen": (

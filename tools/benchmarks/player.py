@@ -58,6 +58,10 @@ class Requests:
         gc.collect()
         return await self._turn()
 
+    async def repeat(self, times: int) -> None:
+        for _ in range(times):
+            await self._turn()
+
     async def end(self) -> None:
         await self._work.aclose()
 

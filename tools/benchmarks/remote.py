@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import select
+import shutil
 import sys
 import tempfile
 from collections import Counter
@@ -18,7 +19,8 @@ from aegis_cluster.errors import ConfigError, Unavailable
 from aegis_cluster.host import children
 from aegis_cluster.host.process_tree import ProcessTree
 from chaos.rolling.programs import ROOT, NotThere, Program, released
-from tools.benchmarks.sides import COMPILED, RELEASED, SIDES
+from tools.backend import extension
+from tools.benchmarks.sides import COMPILED, LAST_RELEASED, RELEASED, SIDES
 
 STOP_S: Final = 60.0
 CLIENT, BROKERS, GATEWAYS, OTHERS = "client", "brokers", "gateways", "others"
@@ -32,14 +34,24 @@ _KINDS: Final = {
 
 def program_of(build: str) -> Program:
     """Raises `ConfigError` if that build of this project is not there."""
-    if build == RELEASED:
+    if build in (RELEASED, LAST_RELEASED):
         try:
-            return released(build)
+            program = released(build)
         except NotThere as error:
             raise ConfigError(str(error).rstrip(".")) from None
+        return _with_codec(program) if (program.source / extension.SOURCE).exists() else program
     if build == COMPILED and not os.environ.get("AEGIS_HAS_COMPILED"):
         raise ConfigError("./tools/bench compiles it, with a C compiler and without --pure")
     return Program(build, ROOT / "build" / "compiled" if build == COMPILED else ROOT)
+
+
+def _with_codec(program: Program) -> Program:
+    """Return a copy of a release with its compiled codec, as `pip install` gives it."""
+    copy = ROOT / "build" / "releases" / program.source.name
+    if not (copy / extension.MODULE).exists():
+        shutil.copytree(program.source, copy, dirs_exist_ok=True)
+        extension.build(copy, root=copy)
+    return Program(program.version, copy)
 
 
 def _kind_of(process: psutil.Process) -> str:
@@ -48,15 +60,28 @@ def _kind_of(process: psutil.Process) -> str:
 
 
 class Remote:
-    """The player of a side. limit_s: for each request."""
+    """The player of a side. limit_s: for each request.
 
-    def __init__(self, name: str, directory: Path, limit_s: float) -> None:
+    variables, first_path: for its environment, and the start of its PYTHONPATH.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        directory: Path,
+        limit_s: float,
+        variables: dict[str, str] | None = None,
+        first_path: Path | None = None,
+    ) -> None:
         self._side, self._limit_s = SIDES[name], limit_s
         self._program = program_of(self._side.build)
         self._place = tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory)
         command = [sys.executable, "-P", "-m", "tools.benchmarks.player"]
+        environment = self._program.environment | (variables or {})
+        if first_path is not None:
+            environment["PYTHONPATH"] = f"{first_path}{os.pathsep}{environment['PYTHONPATH']}"
         self._process, self._tree = ProcessTree.new().start(
-            command, self._program.environment, cwd=self._place.name, bufsize=0
+            command, environment, cwd=self._place.name, bufsize=0
         )
 
     def start(self, *, synced: bool) -> None:
@@ -83,12 +108,20 @@ class Remote:
             raise Unavailable(answer["error"])
         return answer["result"]
 
-    def cpu_us(self) -> Counter[str]:
-        """The CPU time so far of the player, and of the processes that it has started, by kind."""
-        times = Counter[str]()
+    def processes(self) -> list[tuple[str, psutil.Process]]:
+        """The player and the processes that it has started, each with its kind."""
+        found = []
         for process in self._tree.members():
             with suppress(psutil.Error):
                 kind = CLIENT if process.pid == self._process.pid else _kind_of(process)
+                found.append((kind, process))
+        return found
+
+    def cpu_us(self) -> Counter[str]:
+        """The CPU time so far of these processes, by kind."""
+        times = Counter[str]()
+        for kind, process in self.processes():
+            with suppress(psutil.Error):
                 times[kind] += round(sum(process.cpu_times()[:4]) * 1e6)
         return times
 

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 PURE, COMPILED = "pure", "compiled"
 RELEASED: Final = "0.4.0"
+LAST_RELEASED: Final = "0.6.0"
 
 
 class Side(NamedTuple):
@@ -22,6 +23,7 @@ class Side(NamedTuple):
 OURS, GATEWAY, KEYS, RELEASE = "ours", "gateway", "keys", "release"
 KAFKA, UNSYNCED, TLS, NATS = "kafka", "kafka-unsynced", "kafka-tls", "nats"
 DIRECTORY, TLS_GATEWAY = "directory", "tls-gateway"
+PREVIOUS, PREVIOUS_KEYS, PREVIOUS_GATEWAY = "previous", "previous-keys", "previous-gateway"
 SIDES: Final = {
     OURS: Side("Aegis Cluster", OURS, PURE),
     "compiled": Side("Aegis Cluster, compiled", OURS, COMPILED),
@@ -39,6 +41,9 @@ SIDES: Final = {
     TLS: Side("Kafka with TLS", KAFKA, is_encrypted=True),
     RELEASE: Side("Release 0.4", OURS, RELEASED),
     "release-gateway": Side("Release 0.4 with confluent-kafka", GATEWAY, RELEASED),
+    PREVIOUS: Side("Release 0.6", OURS, LAST_RELEASED),
+    PREVIOUS_KEYS: Side("Release 0.6 with keys", OURS, LAST_RELEASED, is_encrypted=True),
+    PREVIOUS_GATEWAY: Side("Release 0.6 with confluent-kafka", GATEWAY, LAST_RELEASED),
     "postgres": Side("PostgreSQL with standbys", "events"),
     "celery": Side("Celery on Redis", "jobs.redis"),
     DIRECTORY: Side("Celery on a directory", "jobs.directory", PURE),
@@ -53,6 +58,8 @@ BUILDS: Final = {
     DIRECTORY: (DIRECTORY, "compiled-directory"),
 }
 """The pure and the compiled side of each way to use this project."""
+PREVIOUS_OF: Final = {OURS: PREVIOUS, KEYS: PREVIOUS_KEYS, GATEWAY: PREVIOUS_GATEWAY}
+"""The side of the last release for each way."""
 
 
 def host_of(name: str) -> str:

@@ -26,6 +26,8 @@ LINGER_MS: Final = 200
 """For writers of many records: the time in which a batch can fill. Both clients have 5 ms."""
 RATE, RECORDS = "rate", "records"
 """The main figure of a turn, and the number by which its CPU time is divided."""
+NODES_CPU: Final = "nodes_cpu_us"
+"""The CPU time for a record in all processes but the client."""
 SUMMED: Final = "distance"
 """The field that readers of dicts look at."""
 _numbers = itertools.count()

@@ -149,6 +149,7 @@ nav:
           - docs/internals/design/raft.md
           - docs/internals/design/recovery.md
           - docs/internals/design/releases.md
+          - docs/internals/design/requests.md
           - docs/internals/design/rights.md
           - docs/internals/design/shortcuts.md
           - docs/internals/design/simulator.md
