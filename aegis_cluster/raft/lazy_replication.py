@@ -7,7 +7,8 @@ batches go to all members at once.
 
 The rule it protects: this must not make commits slow. No member lags by more than a few entries and
 one tick. If a commit takes long, the I/O layer calls `hurry`, and the entries go to all members. If
-that happens often, entries go to all members at once for a while, which gets longer each time.
+those are often quicker, entries go to all members at once for a while, which gets longer each time.
+If they are not, the leader or the load is the cause, and more messages would only add to it.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.ids import NO_INDEX, LogIndex
 
 if TYPE_CHECKING:
+    from aegis_cluster.ids import Member
     from aegis_cluster.raft.config import RaftConfig
     from aegis_cluster.raft.log import RaftLog
     from aegis_cluster.raft.progress import MemberProgress
@@ -34,7 +36,7 @@ _RANK: Final = attrgetter("matched", "is_needed")
 
 
 class SlowCommits:
-    """Counts the slow commits of bare majorities."""
+    """Counts the slow commits that a member outside the bare majority has completed."""
 
     def __init__(self) -> None:
         self.ask_all_until: LogIndex = NO_INDEX
@@ -69,6 +71,9 @@ class LazyReplication:
         """Some member was not sent the newest entries."""
         self.asks_all = False
         """All members get the newest entries in the next round."""
+        self.hurried_index: LogIndex = NO_INDEX
+        """The newest entry when a commit was last found to be slow."""
+        self._asked_late: set[Member] = set()
         self._config = config
         self._log = log
 
@@ -81,6 +86,16 @@ class LazyReplication:
             each.is_needed = count > 0 and each.takes_entries
             count -= each.is_needed
         self.holds_back = False
+
+    def hurried(self, members: Iterable[MemberProgress]) -> None:
+        """Note that the members which no majority needs get the newest entries, too."""
+        self.hurried_index = self._log.last_index
+        self._asked_late = {each.member for each in members if not each.is_needed}
+
+    def committed_by(self, member: Member) -> None:
+        """Note whose acknowledgement has committed `hurried_index`."""
+        if member in self._asked_late:
+            self.slow_commits.note(self._log.last_index)
 
     def may_wait(self, progress: MemberProgress) -> bool:
         """Whether a member may get the newest entries later."""

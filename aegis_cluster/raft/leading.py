@@ -346,7 +346,10 @@ class Leadership:
             self._replicate_soon()
         if moved:
             self._active_at = self._core.now
+            before = self._core.commit_index
             self.advance_commit()
+            if before < self.lazy_replication.hurried_index <= self._core.commit_index:
+                self.lazy_replication.committed_by(sender)
             if sender == self.successor:
                 self._push_transfer()
 

@@ -747,7 +747,7 @@ class Replica(Core):
     def hurry(self) -> None:
         """Send the entries to all members, because a bare majority commits too slowly."""
         if self.leadership is not None and self.relies_on_few:
-            self.leadership.lazy_replication.slow_commits.note(self.log.last_index)
+            self.leadership.lazy_replication.hurried(self.leadership.progress.values())
             self.leadership.ask_all()
 
 

@@ -157,17 +157,20 @@ def test_hurry_sends_uncommitted_entries_to_all_followers() -> None:
     assert asked(leader) == {}
 
 
-def test_entries_go_to_all_followers_after_several_slow_commits() -> None:
+@pytest.mark.parametrize(("late_is_quicker", "followers"), [(True, 2), (False, 1)])
+def test_slow_commits_suspend_laziness_only_if_asking_all_has_helped(
+    late_is_quicker: bool, followers: int
+) -> None:
     _, leader = established()
     for _ in range(SLOW_MAX + 1):
         propose(leader)
-        asked(leader)
+        (first,) = asked(leader)
         leader.hurry()
-        asked(leader)
-    for sender in (TWO, THREE):
-        acknowledge(leader, sender, leader.log.last_index)
+        (late,) = asked(leader)
+        for node in (late, first) if late_is_quicker else (first, late):
+            acknowledge(leader, member(node), leader.log.last_index)
     propose(leader)
-    assert len(asked(leader)) == 2
+    assert len(asked(leader)) == followers
 
 
 def fail(slow: SlowCommits, last_index: int) -> int:
