@@ -43,6 +43,8 @@ REPLY_FIELDS_BYTES_MAX: Final = 48 * MIB
 """The largest one that is read now: the members of a large group, or a list of long names."""
 REQUEST_PARTS_MAX: Final = 1_024
 REQUEST_BYTES_MAX: Final = 64 * MIB
+REMOTE_CACHE_BYTES = 64 * MIB
+"""The blocks and indexes from remote storage that one shard keeps."""
 FETCH_BYTES_DEFAULT: Final = 4 * MIB
 FETCH_BYTES_MAX: Final = 32 * MIB
 FETCH_WAIT_MS_MAX: Final = 30_000

@@ -63,6 +63,7 @@ from aegis_cluster.node_options import (
     NODE_NAME,
     PEERS,
     REACHED_AT,
+    REMOTE_STORAGE,
     SERVED_AT,
     SHARDS,
 )
@@ -187,6 +188,8 @@ class NodeConfig:
     """A file with that secret, unless `secret` is set."""
     kafka_enabled: bool = setting(BOOLEAN, default=True)
     """False: `kafka` and `kafka_listeners` are ignored, for templates that cannot omit them."""
+    remote_storage: str | None = setting(REMOTE_STORAGE, default=None)
+    """The object store, or the shared directory, to which tiered topics move their old records."""
 
     @property
     def memory_limit(self) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from typing import Final
 
@@ -119,6 +120,18 @@ def _listeners(value: object) -> tuple[KafkaListener, ...]:
     return listeners
 
 
+def _remote_storage(value: object) -> str:
+    text = os.path.expanduser(non_blank_text(value).removeprefix("file://"))
+    if not re.fullmatch(r"(s3|gs|az)://[\w.-]+(/[^?#\0]*)?|/[^\0]*", text):
+        raise ValueError(value)
+    return text
+
+
+REMOTE_STORAGE: Final = OptionKind(
+    '"s3://bucket/prefix", "gs://bucket/prefix", "az://container/prefix", or the absolute path of a'
+    " directory that all nodes share",
+    _remote_storage,
+)
 NODE_NAME: Final = OptionKind('letters, digits, ".", "_" and "-", at most 63 of them', _node_name)
 HOST: Final = OptionKind(HOST_ALLOWED, _host)
 BIND: Final = OptionKind(

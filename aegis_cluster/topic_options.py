@@ -88,6 +88,10 @@ class TopicConfig(Options):
         message of each key, whatever its age, and `"compact,delete"` does both. In a compacted
         topic every message has a key. A message with the payload None, a tombstone, deletes its
         key, and is itself removed after `tombstone_retention` (`"1d"`), so that readers see it.
+    remote_storage: `"on"` copies messages to the cluster's object store (`"off"`; `"on"` if one of
+        the next two is given).
+    local_retention: the time for which they then also stay on the nodes (`"unlimited"`).
+    local_retention_bytes: the largest size of each partition on a node (`"unlimited"`).
     """
 
     partitions: int | None = declare(
@@ -164,6 +168,41 @@ class TopicConfig(Options):
             kafka_name="delete.retention.ms",
         )
     )
+    remote_storage: str | None = declare(
+        TopicOption(
+            Unit.WORD,
+            "Remote storage",
+            "Copy messages to the object store. A local retention turns it on",
+            "off",
+            setting="remote_storage",
+            kafka_name="remote.storage.enable",
+            choices=("off", "on"),
+        )
+    )
+    local_retention: Seconds | None = declare(
+        TopicOption(
+            Unit.DURATION,
+            "Local retention",
+            "How long copied messages also stay on the nodes",
+            UNLIMITED,
+            setting="local_retention_ms",
+            kafka_name="local.retention.ms",
+            bounds=(1, None),
+            may_be_unlimited=True,
+        )
+    )
+    local_retention_bytes: Size | None = declare(
+        TopicOption(
+            Unit.SIZE,
+            "Local size of each partition",
+            "How much of each partition also stays on the nodes",
+            UNLIMITED,
+            setting="local_retention_bytes",
+            kafka_name="local.retention.bytes",
+            bounds=(1, None),
+            may_be_unlimited=True,
+        )
+    )
 
     def settings(self, defaults: StreamingConfig | None = None) -> TopicSettings:
         """The options as numbers, in bytes and milliseconds."""
@@ -194,6 +233,8 @@ class TopicConfig(Options):
         }
         if self.cleanup is not None:
             given["cleanup"] = ",".join(sorted(word.strip() for word in self.cleanup.split(",")))
+        if given.get("local_retention_ms") or given.get("local_retention_bytes"):
+            given.setdefault("remote_storage", "on")
         return given
 
 
@@ -212,6 +253,10 @@ def settings_in_words(settings: TopicSettings) -> dict[str, str]:
         words["import"] = "not cut over"
     if not settings.compacts:
         del words["tombstone-retention"]
+    if not settings.is_tiered:
+        del words["local-retention"], words["local-retention-bytes"]
+        if not settings.was_tiered:
+            del words["remote-storage"]
     return words
 
 
@@ -227,6 +272,9 @@ class TopicChanges(TypedDict, total=False):
     compression: Literal["none", "gzip", "snappy", "lz4", "zstd"] | None
     max_message_size: Size | None
     tombstone_retention: Seconds | None
+    remote_storage: Literal["on", "off"] | None
+    local_retention: Seconds | None
+    local_retention_bytes: Size | None
 
 
 class TopicOptions(TopicChanges, total=False):

@@ -682,6 +682,12 @@ IMPORTS: Final = FormatFeature(
     "topics that are being imported from Kafka; the times of their cutovers",
     7,
 )
+TIERED_STORAGE: Final = FormatFeature(
+    "the metadata, the logs and snapshots of partitions, and remote storage",
+    "topics whose old records are in an object store; the lists of their objects; these objects,"
+    " whose version is 7",
+    7,
+)
 PRODUCER_EXPIRY: Final = FormatFeature(
     "the logs and snapshots of compacted topics", "the times by which producers are forgotten", 7
 )

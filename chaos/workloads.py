@@ -27,6 +27,7 @@ from chaos import (
     scenarios,
     schedules,
     tasks,
+    tiering,
     workers,
     workflows,
 )
@@ -105,6 +106,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "added_partitions": Row(20, added_partitions.run_seed),
     "moving_state": Row(10, moving_state.run_seed),
     "imports": Row(10, imports.run_seed),
+    "tiering": Row(25, tiering.run_seed),
     "single_tries": Row(10, partial(workers.run_seed, workload="single tries")),
     "schedules": Row(3, reporting(schedules.problems_of)),
     "event_order": Row(15, event_order.run_seed),

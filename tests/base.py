@@ -25,6 +25,7 @@ FEATURES = {
     "publishing and reading": "engine/test_publishing client/test_retries",
     "embedded and blocking": "engine/test_sync engine/test_directories",
     "retention and compaction": "broker/test_retention engine/test_compacted_topics",
+    "tiered storage": "broker/tiering/test_remote_log",
     "consumer groups": "broker/groups/test_coordinator engine/test_commits_of_members",
     "queues": "broker/subscriptions/test_coordinator engine/test_acknowledging_blocking",
     "tasks": "background/test_tasks_in_a_sandbox broker/subscriptions/test_turns",

@@ -14,6 +14,7 @@ import pytest
 from aegis_cluster.testing import postgres_server
 from chaos import control_groups
 from chaos.servers import mariadb_server, mysql_server
+from chaos.servers.minio_server import MINIO
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,7 +23,6 @@ COMPOSE = Path(sys.prefix, "compose", "bin", "docker-compose")
 HELM = Path(sys.prefix, "helm", "bin", "helm")
 PROMTOOL = Path(sys.prefix, "prometheus", "usr", "bin", "promtool")
 NODE_IMAGE = Path(sys.prefix, "node-image", "stamp")
-MINIO = Path(sys.prefix, "minio", "bin", "minio")
 AXE = Path(sys.prefix, "axe", "node_modules", "axe-core", "axe.min.js")
 CHROMIUM = shutil.which(os.environ.get("AEGIS_CHROMIUM") or "chromium")
 NGINX = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")

@@ -14,7 +14,7 @@ from aegis_cluster.errors import CorruptLog, StorageFailed
 from aegis_cluster.limits import KIB
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive
+    from aegis_cluster.archives.archive import Archive
     from aegis_cluster.backup.manifest import BackupChunk
 
 COLD_BYTES_MIN: Final = 128 * KIB

@@ -51,7 +51,7 @@ from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.protocol import buffer_at
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive
+    from aegis_cluster.archives.archive import Archive
     from aegis_cluster.backup.cut import ConsistentCut
     from aegis_cluster.backup.manifest import SavedLog
     from aegis_cluster.client.connection.cluster import ClusterClient

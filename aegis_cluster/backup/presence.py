@@ -21,7 +21,7 @@ from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.errors import StorageFailed
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive
+    from aegis_cluster.archives.archive import Archive
 
 FOLDER: Final = "running"
 CREATING: Final = "create"

@@ -8,7 +8,7 @@ from threading import Thread
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import ArchiveSource
+    from aegis_cluster.archives.archive import ArchiveSource
 
 
 class ReadAhead:

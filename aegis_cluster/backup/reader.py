@@ -6,6 +6,7 @@ passed over for an earlier one unless the caller names that."""
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
@@ -29,11 +30,10 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
 )
 from aegis_cluster.ids import origin_of
-from aegis_cluster.wire.frame import check_frame
-from aegis_cluster.wire.gap import first_index
+from aegis_cluster.storage.objects.frame_runs import checked_frames
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive, ArchiveSource
+    from aegis_cluster.archives.archive import Archive, ArchiveSource
     from aegis_cluster.backup.manifest import BackupChunk, FrameRun, Manifest, SavedLog
     from aegis_cluster.broker.replica.snapshots import SnapshotTransferHeader
     from aegis_cluster.storage.types import LogPoint
@@ -136,18 +136,7 @@ def read_chunk(archive: ArchiveSource, chunk: BackupChunk) -> bytes:
 def read_run(archive: ArchiveSource, log: SavedLog, before: LogPoint, run: FrameRun) -> bytes:
     """Return frames that lead from `before` to the end of the run. Raises `Corruption`."""
     data = read_chunk(archive, run)
-    position = 0
-    index = before.index
-    chain = before.chain
-    while position < len(data):
-        header = check_frame(log.log_id, data, position, previous_chain=chain)
-        if first_index(data, header, position) != index + 1:
-            raise CorruptLog(f"{run.path} does not go on after frame {index}")
-        position = position + header.size
-        index = header.index
-        chain = header.chain
-    if (index, chain) != (run.end.index, run.end.chain):
-        raise CorruptLog(f"{run.path} does not end at frame {run.end.index}")
+    deque(checked_frames(log.log_id, data, before, run.end, run.path), maxlen=0)
     return data
 
 

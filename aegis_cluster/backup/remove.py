@@ -21,14 +21,14 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.backup.archive import PARTIAL_SUFFIX
+from aegis_cluster.archives.archive import PARTIAL_SUFFIX
 from aegis_cluster.backup.manifest import CHUNKS, MANIFESTS, NAME, number_of
 from aegis_cluster.backup.presence import CREATING, DEAD_S, LOOK_S, REMOVING, ArchiveLockFile
 from aegis_cluster.backup.reader import backup_names, choose, read_manifests
 from aegis_cluster.errors import BackupDamaged, CorruptLog, NotReady
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive
+    from aegis_cluster.archives.archive import Archive
 
 _TEMPORARY_SUFFIX: Final = rf"\.[0-9a-f]{{8}}{re.escape(PARTIAL_SUFFIX)}"
 _OURS: Final = re.compile(

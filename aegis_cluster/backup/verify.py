@@ -13,7 +13,7 @@ from aegis_cluster.broker.replica.snapshots import decode_transfer_header
 from aegis_cluster.errors import Corruption, PeerViolation
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive, ArchiveSource
+    from aegis_cluster.archives.archive import Archive, ArchiveSource
     from aegis_cluster.backup.manifest import BackupChunk, Manifest, SavedLog
 
 

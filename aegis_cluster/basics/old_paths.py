@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 # By present package, the modules that have moved there: `old`, or `old=new` for a new name.
 PACKAGES = {
+    "archives": "backup.archive backup.object_store backup.location",
     "background": "worker",
     "background.scheduling": "scheduling=__init__ scheduling.schedule scheduling.store"
     " scheduling.ticks",
@@ -161,7 +162,8 @@ PACKAGES = {
     " stream.sqlite_store stream.changelog stream.state_queries",
     "testing.load": "testing.events testing.lease testing.passing",
     "testing.simulator": "testing.disk testing.faults testing.network testing.node"
-    " testing.operations testing.process testing.scheduler testing.watch",
+    " testing.operations testing.process testing.scheduler testing.watch"
+    " testing.simulator.archive=memory_archive",
     "testing.verdicts": "testing.checkers testing.history testing.streams"
     " testing.transactions=__init__ testing.transactions.anomalies"
     " testing.transactions.checks=transactions testing.transactions.history=transaction_history",
@@ -176,7 +178,6 @@ IN_THE_REPOSITORY = {
     "aegis_cluster.bench.tables": "tools.benchmarks.live_tables",
     "aegis_cluster.testing.mariadb_server": "chaos.servers.mariadb_server",
     "aegis_cluster.testing.mysql_server": "chaos.servers.mysql_server",
-    "aegis_cluster.testing.simulator.archive": "chaos.backups.memory_archive",
     "aegis_cluster.testing.simulator.growth": "chaos.new_nodes",
 }
 

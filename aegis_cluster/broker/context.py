@@ -100,6 +100,8 @@ class ShardContext:
     leader_return_ms: int | None = None
     memory_share: float = 1.0
     """The factor that shrinks its caches and buffers under a memory limit; see `sizing`."""
+    remote_storage: str = ""
+    """The location of the cluster's remote storage; empty if the node has none."""
 
     def first_book(self) -> AddressBook:
         """Where the nodes are, as far as this one knows at its start."""

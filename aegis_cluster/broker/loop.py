@@ -21,6 +21,7 @@ from aegis_cluster.broker.maintenance.compaction import compact_here
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.broker.sync_pace import SyncPace
+from aegis_cluster.broker.tiering.store import RemoteAccess
 from aegis_cluster.host import system
 from aegis_cluster.limits import (
     ROUNDS_BEHIND_MAX,
@@ -33,6 +34,7 @@ from aegis_cluster.limits import (
 if TYPE_CHECKING:
     import random
 
+    from aegis_cluster.archives.archive import Archive
     from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.broker.network.sockets import Sockets
     from aegis_cluster.broker.network.supervisor_channel import SupervisorChannel
@@ -75,6 +77,7 @@ class ShardLoop:
     compact: makes one pass of compaction, in a helper thread.
     note_release: stores the release that the node has irreversibly upgraded to. Like `store_book`,
         which stores the nodes' addresses, it runs in a helper thread.
+    remote_storage: the cluster's, if the node has that setting.
     """
 
     def __init__(
@@ -89,6 +92,7 @@ class ShardLoop:
         compact: Callable[[ShardStore, CompactionJob], CompactionResult | None] = compact_here,
         note_release: Callable[[int], None],
         store_book: Callable[[AddressBook], None] = lambda _: None,
+        remote_storage: Archive | None = None,
     ) -> None:
         self._compact_pass = compact
         self._store = store
@@ -123,6 +127,9 @@ class ShardLoop:
             supervisor=supervisor,
             note_release=note_release,
             store_book=store_book,
+            remote=None
+            if remote_storage is None
+            else RemoteAccess(remote_storage, workers.submit_alone),
         )
         sockets.count_in(store.disk.count)
         self._workers_fd = workers.fd

@@ -88,6 +88,10 @@ from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
 from aegis_cluster.broker.subscriptions.workflows.requests import WorkflowRequests
+from aegis_cluster.broker.tiering.cleanup import DeletedLogs
+from aegis_cluster.broker.tiering.reads import RemoteReads
+from aegis_cluster.broker.tiering.store import RemoteStore
+from aegis_cluster.broker.tiering.writers import RemoteWriters
 from aegis_cluster.broker.transactions.admission import TransactionVerifier
 from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionStateMachine
@@ -116,6 +120,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import Listener, PeerKey, Transport
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.state_machine import StateMachine
+    from aegis_cluster.broker.tiering.store import RemoteAccess
     from aegis_cluster.cluster.address_book import AddressBook
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.raft.messages import InstallSnapshot
@@ -164,6 +169,7 @@ class Shard:
 
     note_release: stores the release that the cluster has irreversibly upgraded to.
     store_book: stores the addresses of the nodes.
+    remote: the cluster's remote storage, if the node has that setting.
     """
 
     def __init__(
@@ -178,6 +184,7 @@ class Shard:
         supervisor: SupervisorChannel | None = None,
         note_release: Callable[[int], None] = lambda _: None,
         store_book: Callable[[AddressBook], None] = lambda _: None,
+        remote: RemoteAccess | None = None,
     ) -> None:
         self.context = context
         self.store = store
@@ -264,8 +271,10 @@ class Shard:
         self.producer_ids = ProducerIds(env)
         self.admission = TransactionVerifier(env)
         self.elections = WritesAwaitingLeader(env)
-        self.fetches = Fetches(env, clients, self.delays, rng)
-        self.offsets = Offsets(env)
+        remote_store = RemoteStore(env, remote)
+        self.remote_reads = remote_reads = RemoteReads(env, remote_store)
+        self.fetches = Fetches(env, clients, self.delays, rng, remote_reads)
+        self.offsets = Offsets(env, remote_reads)
         self.subscriptions = SubscriptionRequests(env)
         self.later = DelayRequests(env, clock, self.subscriptions)
         self.tasks = TaskRequests(env, self.subscriptions, self.later.outbox_sender)
@@ -289,12 +298,15 @@ class Shard:
         FeedRequests(env, clients)
         self.events = EventRequests(env, clients, self.admission.admit)
         self.event_tables = TableMaintenance(env, lambda: finalizing.release)
-        self.backups = Backups(env, self.manager, clients, controller)
+        self.backups = Backups(env, self.manager, clients, controller, remote_reads)
         InventoryRequests(env, lambda: metadata.is_fresh and not self.backend.waiting())
         RecoveryRequests(env, controller, self.manager, copies)
         Takeovers(env, metadata, copies)  # recoveries from a lost majority
         HangingTransactions(env)  # ends the transactions that such recoveries leave open
-        self.retention = Retention(env)
+        self.retention = Retention(env, remote_reads)
+        if remote is not None:
+            RemoteWriters(env, remote_store, rng)
+            DeletedLogs(env, remote_store)
         CacheBudget(env, self.producer_memory, self.event_tables.budget)
         IdleEviction(env, (clients, self.peer_api))
         self.scrub = Scrub(env)

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
+from aegis_cluster.basics.topic_roles import USER, Role, role_of
 from aegis_cluster.cluster import growth
 from aegis_cluster.cluster.internal_logs import size_for
 from aegis_cluster.cluster.leader_epochs import base_after
@@ -59,6 +60,7 @@ from aegis_cluster.wire.topic_rules import (
     check_settings,
     check_topic_name,
     check_underscores,
+    no_remote_storage_error,
 )
 
 if TYPE_CHECKING:
@@ -116,6 +118,7 @@ def create_topic(
     initial_size: int = 0,
     down: Container[NodeId] = (),
     boundaries: Sequence[Boundary] = (),
+    has_remote_storage: bool = False,
 ) -> CreateTopic:
     """Choose logs and replicas for a new topic. `None` means the default. The token is the client's
     idempotency key.
@@ -125,12 +128,16 @@ def create_topic(
         replicas.
     down: nodes that cannot be reached now, or whose disk is full.
     boundaries: those of the topic that this one is to be a copy of.
+    has_remote_storage: the nodes have that setting.
 
     Raises `InvalidTopic`, `TopicExists`, `NotEnoughReplicas`, `NotReady`.
     """
     check_topic_name(name)
     check_settings(name, settings)
     release = table.release
+    if settings.is_tiered:
+        _check_tiering(name, role_of(name, token, settings), has_remote_storage=has_remote_storage)
+    settings = replace(settings, was_tiered=settings.is_tiered)
     _check_configs(settings, release)
     check_underscores(name, release)
     count = 1 if partitions is None else partitions
@@ -174,6 +181,7 @@ def alter_topic(
     replicas: int | None = None,
     down: Container[NodeId] = (),
     must_keep: bool = False,
+    has_remote_storage: bool = False,
 ) -> AlterTopic | None:
     """Change a topic's settings, add partitions, or change the number of replicas.
 
@@ -181,7 +189,7 @@ def alter_topic(
     their partitions to the new members, one at a time.
 
     changes: fields of `TopicSettings`.
-    down: as in `create_topic`.
+    down, has_remote_storage: as in `create_topic`.
     must_keep: raise `Forbidden` if the topic would retain fewer records.
 
     Raises `TopicNotFound`, `InvalidTopic`, `NotEnoughReplicas`; `PeerViolation` for an unknown
@@ -189,6 +197,7 @@ def alter_topic(
     """
     info = _user_topic(table, name)
     settings = settings_with(info.settings, changes)
+    settings = replace(settings, was_tiered=info.settings.was_tiered or settings.is_tiered)
     if must_keep and settings.keeps_less_than(info.settings):
         raise Forbidden(
             f"Topic {name!r} was changed meanwhile, so that this change would remove records, which"
@@ -202,6 +211,8 @@ def alter_topic(
     if settings.is_importing and not info.settings.is_importing:
         raise InvalidTopic(f"Cannot import into topic {name!r}, which exists already.")
     check_settings(name, settings)
+    if settings.is_tiered and not info.settings.is_tiered:
+        _check_tiering(name, info.role, has_remote_storage=has_remote_storage)
     release = table.release
     _check_configs(settings, release)
     have = len(info.partitions)
@@ -269,7 +280,19 @@ def _check_folders(table: MetadataTable, topic: str, first: int, count: int, rel
         )
 
 
+def _check_tiering(name: str, role: Role, *, has_remote_storage: bool) -> None:
+    if role is not USER:
+        raise InvalidTopic(
+            f"{name} is an internal topic, and these stay on the nodes. Leave out remote storage"
+            " and local retention."
+        )
+    if not has_remote_storage:
+        raise no_remote_storage_error(name)
+
+
 def _check_configs(settings: TopicSettings, release: int) -> None:
+    if settings.needs_tiering and not versions.supports_feature(versions.TIERED_STORAGE, release):
+        raise versions.not_finalized("Remote storage and local retention", release)
     if settings.is_importing and not versions.supports_feature(versions.IMPORTS, release):
         raise versions.not_finalized("Imports from Kafka", release)
     if settings.kafka_configs and not versions.supports_feature(versions.KAFKA_CONFIGS, release):

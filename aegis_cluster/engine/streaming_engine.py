@@ -472,8 +472,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
 
         Raises `ConfigError`, `StorageFailed`, `RequestTimeout`.
         """
+        from aegis_cluster.archives.location import open_archive
         from aegis_cluster.backup.create import create_backup
-        from aegis_cluster.backup.location import open_archive
         from aegis_cluster.backup.notice import holding_backup_lease, note_failed, note_finished
         from aegis_cluster.backup.summary import summary_of
 

@@ -29,7 +29,12 @@ def assemble(given: GatewayArguments) -> Server:
     brokers = Brokers(local_broker, cluster, given.nodes[0])
     security = ("SASL_" if given.users else "") + ("SSL" if given.certificate else "PLAINTEXT")
     settings = Settings(
-        given.create_topics, given.partitions, given.first_join_ms, security, given.memory_share
+        given.create_topics,
+        given.partitions,
+        given.first_join_ms,
+        security,
+        given.memory_share,
+        given.has_remote_storage,
     )
     server = Server(Gateway(cluster, given.node, brokers, settings), HANDLERS, users=given.users)
     brokers.table_sizes = partial(_table_sizes, server)

@@ -49,6 +49,7 @@ class Settings:
     first_join_ms: int = 500
     security: str = "PLAINTEXT"
     memory_share: float = 1.0
+    has_remote_storage: bool = False
 
 
 @dataclass(eq=False)

@@ -26,6 +26,7 @@ from aegis_cluster.migration.schemas import copy_schemas, read_registry
 from aegis_cluster.migration.source import OutOfRange
 from aegis_cluster.migration.status import StatusStore, TopicStatus, cutover_key
 from aegis_cluster.migration.target import REQUEST_S
+from aegis_cluster.wire.descriptions import UNTIERED
 from aegis_cluster.wire.messages.hosted import CommitHosted, OffsetWithMetadata
 
 if TYPE_CHECKING:
@@ -179,7 +180,10 @@ class Cutover:
             name = plan.source.name
             theirs = asdict(planning.settings_for(plan, configs[name], self._options))
             ours = asdict(self._cluster.metadata.topic(name).settings) | {"is_importing": False}
-            if differing := [key for key in theirs if theirs[key] != ours[key]]:
+            compared = (
+                key for key in theirs if key not in UNTIERED
+            )  # that is this cluster's choice
+            if differing := [key for key in compared if theirs[key] != ours[key]]:
                 self._result.remarks.append(
                     f"{name} keeps its settings, although Kafka has others by now:"
                     f" {', '.join(differing)}. `aegis topic alter` changes them."

@@ -87,6 +87,11 @@ def plan_new(
     if plan.replicas < source.replicas:
         plan.remarks.append(f"{name} gets {plan.replicas} of its {source.replicas} replicas.")
     plan.settings = replace(settings_for(plan, configs, options), is_importing=True)
+    if plan.settings.is_tiered:
+        plan.remarks.append(
+            f"{name} is tiered, so the nodes need remote storage. To keep all of it on their disks,"
+            " add --skip-config remote.storage.enable."
+        )
     return plan
 
 

@@ -77,6 +77,7 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """Whether a topic is created when a client names it."""
     partitions: int = KAFKA_PARTITIONS_DEFAULT
     """The partitions of a topic that a client creates without giving a number."""
+    has_remote_storage: bool = False
     certificate: str = ""
     """The certificate for TLS, a PEM file; "": connections are not encrypted."""
     certificate_key: str = ""

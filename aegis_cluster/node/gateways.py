@@ -125,6 +125,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> Ga
         first_join_ms=config.kafka_first_join_ms,
         create_topics=config.kafka_create_topics,
         partitions=config.kafka_partitions,
+        has_remote_storage=config.remote_storage is not None,
         certificate=str(config.tls.certificate or ""),
         certificate_key=str(config.tls.key or ""),
         client_authorities=str(config.tls.clients or ""),

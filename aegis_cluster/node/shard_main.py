@@ -64,6 +64,7 @@ from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.wire import descriptions
 
 if TYPE_CHECKING:
+    from aegis_cluster.archives.archive import Archive
     from aegis_cluster.broker.network.sockets import Sockets
     from aegis_cluster.node.directory.identity import Identity
     from aegis_cluster.wire.messages.records import AskView, LeaseAction, LeaseState, View
@@ -132,6 +133,7 @@ def open_shard(
         timeouts=Timeouts.of(config.election_timeout_ms, config.link_timeout_ms),
         memory_share=config.memory_share,
         leader_return_ms=config.leader_return_ms,
+        remote_storage=config.remote_storage or "",
     )
     stack.callback(sockets.close)
     limits = StoreLimits(
@@ -157,11 +159,22 @@ def open_shard(
         store_book=(lambda _: None)
         if embedded
         else partial(write_address_book, store.disk, config.data),
+        remote_storage=_open_remote_storage(config),
     )
     after_workers.callback(loop.shard.events.close)
     after_workers.callback(loop.shard.later.close)
     after_workers.callback(loop.shard.producer_memory.scratch.close)
     return loop, workers
+
+
+def _open_remote_storage(config: NodeConfig) -> Archive | None:
+    if config.remote_storage is None:
+        return None
+    from aegis_cluster.archives.location import open_archive
+
+    archive = open_archive(config.remote_storage, must_exist=True)
+    archive.stop_retries()  # the shard has its own, and reports each failure
+    return archive
 
 
 def listeners_of(config: NodeConfig) -> tuple[descriptions.Listener, ...]:

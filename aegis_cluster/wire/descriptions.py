@@ -30,6 +30,9 @@ FEED_KIND: Final = "cdc"
 """The kind of a topic with the changes of a database."""
 FIRST_LISTENER: Final = ""
 """The name of the listener at the address `kafka` of a node's configuration file."""
+DELETE_REMOTE: Final = "remote.log.delete.on.disable"
+_FIRST_SETTINGS: Final = 7
+"""The number of a topic's settings in release 0.1."""
 
 
 class Listener(NamedTuple):
@@ -88,6 +91,27 @@ class TopicSettings:
     """Names and values that Kafka clients have set, sorted; see `wire.kafka_configs`."""
     is_importing: bool = False
     """Whether only an import from Kafka may write, until its cutover."""
+    remote_storage: Text = "off"
+    local_retention_ms: Number | None = None
+    local_retention_bytes: Number | None = None
+    was_tiered: bool = False
+    """Whether remote storage has ever been on, so that it may have records."""
+
+    @property
+    def is_tiered(self) -> bool:
+        """Whether records are copied to remote storage."""
+        return self.remote_storage == "on"
+
+    @property
+    def needs_tiering(self) -> bool:
+        """Whether it has a setting that only a release with tiered storage can store."""
+        return self.is_tiered or bool(self.local_retention_ms or self.local_retention_bytes)
+
+    @property
+    def drops_remote_records(self) -> bool:
+        """Whether the records that are only in remote storage are deleted, whatever their age."""
+        is_off = self.was_tiered and not self.is_tiered
+        return is_off and (DELETE_REMOTE, "true") in self.kafka_configs
 
     @property
     def holds_events(self) -> bool:
@@ -114,7 +138,17 @@ class TopicSettings:
             new is not None and (old is None or new < old or not other.deletes)
             for new, old in limits
         )
-        return expires_sooner or (self.compacts and not other.compacts)
+        drops_remote = self.drops_remote_records and not other.drops_remote_records
+        return expires_sooner or drops_remote or (self.compacts and not other.compacts)
+
+
+UNTIERED: Final[dict[str, Any]] = {
+    "remote_storage": "off",
+    "local_retention_ms": None,
+    "local_retention_bytes": None,
+    "was_tiered": False,
+}
+"""The settings of a topic that has never used remote storage."""
 
 
 class PartitionInfo(NamedTuple):
@@ -177,9 +211,9 @@ def node_from_fields(values: Sequence[Any]) -> NodeInfo:
 
 def settings_to_fields(settings: TopicSettings) -> list[Any]:
     values = [getattr(settings, field.name) for field in fields(settings)]
-    if settings.is_importing:
-        return values
-    return values[:-1] if settings.kafka_configs else values[:-2]  # as release 0.1 writes them
+    while len(values) > _FIRST_SETTINGS and values[-1] == fields(settings)[len(values) - 1].default:
+        values.pop()  # as the releases before that setting write them
+    return values
 
 
 def settings_from_fields(values: Sequence[Any]) -> TopicSettings:

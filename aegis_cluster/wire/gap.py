@@ -93,6 +93,26 @@ def first_index(buffer: Bytes, header: FrameHeader, position: int = 0) -> LogInd
     return header.index
 
 
+def gap_after(
+    log_id: LogId,
+    frame: bytes,
+    header: FrameHeader,
+    *,
+    index: LogIndex,
+    chain: bytes,
+    offset: RecordOffset,
+) -> bytes:
+    """Return a gap without its part up to a frame. Replicas compact on their own, so the gap of one
+    may begin before the end of frames from another.
+
+    index, chain, offset: the log after that frame.
+    """
+    gap = decode_gap(frame, header)
+    if not gap.first <= index < header.index:
+        return frame
+    return encode_gap(log_id, Gap(LogIndex(index + 1), chain, offset, gap.end_offset), header)
+
+
 def check_received(
     log_id: LogId, buffer: Bytes, position: int, index: int, chain: bytes | None
 ) -> FrameHeader:

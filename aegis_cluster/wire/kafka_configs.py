@@ -18,6 +18,7 @@ SEGMENT_SIZE: Final = "segment.bytes"
 COMPACTION_LAG_MS: Final = "max.compaction.lag.ms"
 UNCOMPACTED_MS: Final = "min.compaction.lag.ms"
 DIRTY_RATIO: Final = "min.cleanable.dirty.ratio"
+STOP_COPYING: Final = "remote.log.copy.disable"
 
 
 def stamps_append_time(settings: TopicSettings) -> bool:

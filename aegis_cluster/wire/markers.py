@@ -12,12 +12,11 @@ have the sequence number -1.
     value  int16 version (0), int32 term of the coordinator that wrote it
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 
 from aegis_cluster.errors import CorruptRecord
+from aegis_cluster.ids import ProducerId, RecordOffset
 from aegis_cluster.wire.batch import decode_batch, encode_batch
 from aegis_cluster.wire.layout import (
     CONTROL_BIT,
@@ -31,6 +30,14 @@ _KEY: Final = struct.Struct(">hh")
 _VALUE: Final = struct.Struct(">hi")
 _ABORT: Final = 0
 _COMMIT: Final = 1
+
+
+class Aborted(NamedTuple):
+    """The aborted records of this producer, from `first` to the marker at `last`."""
+
+    producer: ProducerId
+    first: RecordOffset
+    last: RecordOffset
 
 
 class Marker(NamedTuple):

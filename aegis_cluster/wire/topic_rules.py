@@ -102,6 +102,34 @@ def check_settings(name: str, settings: TopicSettings) -> None:
             f"Topic {name!r} is of kind {settings.kind!r}, which needs all of its records: it"
             " cannot be compacted."
         )
+    if settings.is_tiered or settings.was_tiered:
+        _check_tiering(name, settings)
+
+
+def no_remote_storage_error(name: str) -> InvalidTopic:
+    return InvalidTopic(
+        f"Topic {name!r} cannot use remote storage, because this cluster has none. Give all nodes"
+        " the setting `remote_storage`, as `aegis cluster up --remote-storage` does.",
+        lacks_remote_storage=True,
+    )
+
+
+def _check_tiering(name: str, settings: TopicSettings) -> None:
+    if settings.holds_events:
+        raise InvalidTopic(
+            f"Topic {name!r} is an event store, which stays on the nodes, because its streams are"
+            " read in any order. Leave out remote storage and local retention."
+        )
+    if settings.compacts and settings.was_tiered and not settings.is_tiered:
+        raise InvalidTopic(
+            f"Topic {name!r} has used remote storage, where compaction does not reach its records."
+            " Publish them to another topic, and compact that."
+        )
+    if settings.compacts:
+        raise InvalidTopic(
+            f"Topic {name!r} cannot both be compacted and use remote storage: compacted topics stay"
+            " on the nodes. Choose one of the two."
+        )
 
 
 def _check_choice(topic: str, option: str, value: str, choices: tuple[str, ...]) -> None:

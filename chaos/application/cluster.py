@@ -19,12 +19,12 @@ from aegis_cluster.errors import GroupNotEmpty, SubscriptionInUse
 from aegis_cluster.testing.knobs import patched
 from aegis_cluster.testing.load.clients import LoadTopic
 from aegis_cluster.testing.simulator.machine import new_disk
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.operations import Operations
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.world import World
 from chaos import new_nodes
-from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.run import restore, start_from
 from chaos.users import Users
 

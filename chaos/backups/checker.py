@@ -31,7 +31,7 @@ from aegis_cluster.wire.frame import Framed, FrameKind, iter_frames
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from aegis_cluster.backup.archive import Archive
+    from aegis_cluster.archives.archive import Archive
     from aegis_cluster.backup.manifest import Manifest, SavedLog
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.ids import LogId

@@ -19,9 +19,9 @@ from aegis_cluster.broker.maintenance import backups
 from aegis_cluster.errors import Refused, TopicNotFound
 from aegis_cluster.testing.load import tables
 from aegis_cluster.testing.load.workload import Workload
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.wire.messages.backups import CutLogs, HoldLogs, ReadFrames
-from chaos.backups.memory_archive import MemoryArchive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -44,7 +44,8 @@ NOT_OFFERED: Final = (
     "DescribeTopicPartitions, and so kafka-python's `describe_topic_partitions`. Use"
     " `describe_topics`.",
     "ListConfigResources. From the requests on offer, kafka-python infers the broker version 3.8.",
-    "Tiered storage, and so `kafka-get-offsets --time earliest-local`.",
+    "Plugins for [tiered storage](../operations/tiered-storage.md#kafka-clients), which is built"
+    " in, and `kafka-get-offsets --time earliest-pending-upload`.",
     "`kafka-metadata-quorum`, `kafka-transactions abort` (use `aegis txn`) and its"
     " `--transactional-id-pattern`.",
     "Versions of requests that Kafka 4 has dropped, such as CreateTopics 1 of Faust with aiokafka"

@@ -35,9 +35,9 @@ from aegis_cluster.testing.knobs import TINY_CACHE, patched
 from aegis_cluster.testing.plan import SMALL_STORE
 from aegis_cluster.testing.simulator.disk import SimulatedCrash, SimulatedDisk
 from aegis_cluster.testing.simulator.machine import NODE_DIR, Machine, new_disk
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.simulator.watch import content_of
-from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.shop import (
     CALL_S,
     COPIES,

@@ -25,7 +25,7 @@ from aegis_cluster.errors import TaskNotFound
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.knobs import patched
 from aegis_cluster.testing.simulator.machine import new_disk
-from chaos.backups.memory_archive import MemoryArchive
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from chaos.restore.run import FAULTS, ask, restore, start_from
 from chaos.restore.shop import CALL_S, Broken, payloads, require
 

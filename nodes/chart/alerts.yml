@@ -68,6 +68,15 @@ groups:
         annotations:
           summary: The disk of the node at {{ $labels.address }} is full, so it takes no messages.
           description: Run `aegis cluster status`.
+      - alert: AegisRemoteStorageFailing
+        expr: >-
+          max by (job, node, address) (label_replace(kafka_broker_info, "node", "$1", "id", "(.*)"))
+          and on (job, node) aegis_remote_storage_failing > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The node at {{ $labels.address }} has a problem with remote storage, so disks may fill.
+          description: Run `aegis cluster status`.
       - alert: AegisClockWrong
         expr: abs(aegis_node_clock_ahead_seconds) > 60
         for: 5m

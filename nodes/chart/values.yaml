@@ -94,6 +94,11 @@ prometheus:
   rules: false
   labels: {} # by which your Prometheus selects them
 
+# For tiered topics. Never change the place without copying its objects.
+remoteStorage:
+  place: "" # such as s3://bucket/path
+  envSecret: "" # a Secret with AWS_ACCESS_KEY_ID and the like
+
 backup:
   enabled: false
   schedule: "0 3 * * *"

@@ -11,7 +11,7 @@ from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.topic import TopicRestore
 from aegis_cluster.client.tasks.functions import summarize
 from aegis_cluster.testing import simulated
-from chaos.backups.memory_archive import MemoryArchive
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 
 pytestmark = pytest.mark.simulation
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster import StreamingEngine, sync
+from aegis_cluster.archives.location import open_archive
 from aegis_cluster.backup import log_copy, presence
-from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.broker.maintenance import backups

@@ -30,6 +30,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import METADATA_LOG, Member
 from aegis_cluster.storage.types import LOG_BEGIN
 from aegis_cluster.testing import simulated
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.wire.messages.backups import (
     CutLogs,
     HoldLogs,
@@ -40,7 +41,6 @@ from aegis_cluster.wire.messages.backups import (
     ShardCut,
 )
 from aegis_cluster.wire.protocol import Api
-from chaos.backups.memory_archive import MemoryArchive
 from tests.places import run_simulated
 
 pytestmark = pytest.mark.usefixtures("quiet")

@@ -14,9 +14,10 @@ from unittest.mock import Mock
 import pytest
 
 from aegis_cluster import sync
-from aegis_cluster.backup import log_copy, object_store
+from aegis_cluster.archives import object_store
+from aegis_cluster.archives.location import open_archive
+from aegis_cluster.backup import log_copy
 from aegis_cluster.backup.create import create_backup
-from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.read_ahead import ReadAhead
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.remove import plan_delete, plan_prune, remove

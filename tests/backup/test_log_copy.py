@@ -13,11 +13,11 @@ from aegis_cluster.backup.manifest import BackupChunk, FrameRun, SavedState, dig
 from aegis_cluster.backup.reader import read_run
 from aegis_cluster.errors import Corruption
 from aegis_cluster.storage.types import LOG_BEGIN, LogPoint
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.frame import decode_header, encode_data_frame
 from aegis_cluster.wire.gap import Gap, encode_gap
 from aegis_cluster.wire.messages.backups import LogCut
-from chaos.backups.memory_archive import MemoryArchive
 
 RUN = 320
 

@@ -34,7 +34,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.storage.files.checked_file import encode_checked
 from aegis_cluster.testing import simulated
-from chaos.backups.memory_archive import MemoryArchive
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from chaos.restore.run import ask
 from tests.places import run_simulated
 

@@ -10,8 +10,8 @@ import sys
 import pytest
 
 from aegis_cluster import sync
+from aegis_cluster.archives.location import open_archive
 from aegis_cluster.backup import log_copy
-from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.cli.app import run
 from tests.backup.s3_server import BUCKET, counting_proxy, s3_server, use

@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from aegis_cluster.backup.object_store import ObjectStore
+from aegis_cluster.archives.object_store import ObjectStore
 from aegis_cluster.errors import ConfigError, StorageFailed
 from tools.benchmarks.certificates import certify
 

@@ -9,9 +9,9 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from aegis_cluster.backup import object_store
+from aegis_cluster.archives import object_store
+from aegis_cluster.archives.location import open_archive
 from aegis_cluster.backup.chunks import ChunkStore
-from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.manifest import BackupChunk, digest_of
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.errors import ConfigError, StorageFailed

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from aegis_cluster.backup.location import open_archive
+from aegis_cluster.archives.location import open_archive
 from aegis_cluster.errors import ConfigError, StorageFailed
 from aegis_cluster.host import system
-from chaos.backups.memory_archive import MemoryArchive
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 
 
 def object_store(monkeypatch, store=None):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.changes import ChangedKeys
 from aegis_cluster.broker.events.table import EventStateMachine
-from aegis_cluster.broker.maintenance.retention import Retention
+from aegis_cluster.broker.maintenance import retention
 from aegis_cluster.broker.reconcile.members import MemberReconciler
 from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
 from aegis_cluster.broker.records.fetch import Fetches
@@ -354,17 +354,17 @@ def a_clock_that_was_ahead_stands_still(patch: pytest.MonkeyPatch) -> None:
 
 def records_go_before_their_time(patch: pytest.MonkeyPatch) -> None:
     """Retention goes by a segment's first record, although its later records may be newer."""
-    right = Retention._wanted_start
+    right = retention.wanted_start
 
-    def wanted_start(self: Retention, partition: Partition, settings: TopicSettings) -> int:
+    def wanted_start(partition: Partition, settings: TopicSettings) -> int:
         segments = partition.log.segments
         limit = partition.time.ago(settings.retention_ms or 0)
         for segment in segments[:-1]:
             if segment.first_append_ms() >= limit and segment.base_index <= partition.applied:
                 return segment.header.before.offset
-        return right(self, partition, settings)
+        return right(partition, settings)
 
-    patch.setattr(Retention, "_wanted_start", wanted_start)
+    patch.setattr(retention, "wanted_start", wanted_start)
 
 
 def the_oldest_event_that_is_shown_goes_too(patch: pytest.MonkeyPatch) -> None:

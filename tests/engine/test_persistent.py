@@ -20,7 +20,7 @@ from aegis_cluster import (
     TopicConfig,
     TopicPartition,
 )
-from aegis_cluster.broker.maintenance.retention import Retention
+from aegis_cluster.broker.maintenance import retention
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.read import time_lookup
 from aegis_cluster.client.subscriptions import dead_letters, settling, settling_transaction
@@ -514,7 +514,7 @@ def test_messages_removed_by_retention_are_skipped_in_their_partition_only(
 ) -> None:
     """Partition 0 is empty, and the subscription has the same position in it."""
 
-    def wanted_start(_: Retention, partition: Partition, __: object) -> RecordOffset:
+    def wanted_start(partition: Partition, _: object) -> RecordOffset:
         return RecordOffset(3 if partition.name == TopicPartition(topic, 1) else 0)
 
     async def work(engine: StreamingEngine) -> None:
@@ -523,7 +523,7 @@ def test_messages_removed_by_retention_are_skipped_in_their_partition_only(
         async with engine.persistent_subscription(topic, "work"):
             pass  # the subscription starts at offset 0
         await engine.publish_many(topic, range(5), keys=[key[1]] * 5)
-        monkeypatch.setattr(Retention, "_wanted_start", wanted_start)
+        monkeypatch.setattr(retention, "wanted_start", wanted_start)
         async with asyncio.timeout(WAIT_MAX_S):
             while (await engine.offsets(topic))[1].log_start < 3:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)

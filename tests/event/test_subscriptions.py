@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.broker.maintenance.retention import Retention
+from aegis_cluster.broker.maintenance import retention
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event import Event, EventStore, EventSubscription, Outgoing, Position
@@ -148,7 +148,7 @@ def test_a_long_stream_that_grows_during_the_read_is_delivered_whole(
 def test_a_subscription_starts_at_the_first_retained_event(
     store_run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Retention, "_wanted_start", lambda *_: RecordOffset(3))
+    monkeypatch.setattr(retention, "wanted_start", lambda *_: RecordOffset(3))
 
     async def work(store: EventStore) -> None:
         config = TopicConfig(partitions=1, retention="1d", kind="eventstore")

@@ -12,7 +12,7 @@ from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.topic import TopicRestore
 from aegis_cluster.client.read.generations import ACK_WAIT_S
 from aegis_cluster.client.read.history import messages_after
-from chaos.backups.memory_archive import MemoryArchive
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from tests.growth.rig import (
     KEYS,
     TOPIC,

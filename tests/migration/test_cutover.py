@@ -14,7 +14,7 @@ from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import AegisError, InvalidTopic, SourceError
 from aegis_cluster.migration.cutover import Cutover
 from aegis_cluster.stream import Count, StreamProcessor
-from chaos.backups.memory_archive import MemoryArchive
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from chaos.restore.shop import records
 from tests.migration.rig import moving
 

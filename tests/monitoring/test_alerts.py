@@ -28,6 +28,10 @@ CASES = {
         'kafka_broker_info{id="2"}': "1x60",
     },
     "AegisDiskFull": {'aegis_disk_full{node="2"}': "1x60", 'kafka_broker_info{id="2"}': "1x60"},
+    "AegisRemoteStorageFailing": {
+        'aegis_remote_storage_failing{node="2"}': "1x60",
+        'kafka_broker_info{id="2"}': "1x60",
+    },
     "AegisClockWrong": {"aegis_node_clock_ahead_seconds": "-400x60"},
     "AegisCorruption": {"aegis_shard_corruptions_total": "1x60"},
     "AegisCertificateExpires": {"aegis_node_certificate_expiry_timestamp_seconds": "86400x60"},

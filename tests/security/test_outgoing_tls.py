@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 import aegis_cluster
 from aegis_cluster import AegisError, ConfigError
-from aegis_cluster.backup.object_store import ObjectStore
+from aegis_cluster.archives.object_store import ObjectStore
 from aegis_cluster.cdc import MySQLSource, PostgresSource, PostgresTarget
 from aegis_cluster.cdc.mysql.connection import Address
 from aegis_cluster.migration.kafka_source import KafkaSource
@@ -260,7 +260,7 @@ def test_the_table_has_every_module_that_opens_such_a_connection():
         if any(call in file.read_text() for call in calls)
     }
     assert modules == {
-        "backup/object_store.py",
+        "archives/object_store.py",
         "cdc/mysql/connection.py",
         "databases/postgres.py",
         "migration/kafka_source.py",

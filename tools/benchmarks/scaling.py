@@ -10,7 +10,17 @@ from aegis_cluster.bench.figures import FSYNC, less_is_better
 from aegis_cluster.bench.run import BenchPlan, run
 from aegis_cluster.bench.scenarios import GROWTH
 from aegis_cluster.cli.connection import cluster_status
-from tools.benchmarks import asking, backlog, events, imports, later, shards, task_lists, workflows
+from tools.benchmarks import (
+    asking,
+    backlog,
+    events,
+    imports,
+    later,
+    shards,
+    task_lists,
+    tiering,
+    workflows,
+)
 from tools.benchmarks.later import Figure
 from tools.benchmarks.ours import nodes_in
 
@@ -30,6 +40,7 @@ NAMES: Final = (
     "event_costs",
     "shards",
     "import",
+    "tiering",
 )
 SCENARIOS: Final = (
     "read_batches", "partitions", "exactly_once", "rebalance", "subscription",
@@ -63,6 +74,8 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
         figures = await shards.figures(place, seconds, rounds)
     elif name == "import":
         figures = await imports.figures(place, rounds, how.notify)
+    elif name == "tiering":
+        figures = await tiering.figures(place, rounds, how.notify)
     elif name == "event_costs":
         figures = await events.costs(place, seconds, rounds)
     else:

@@ -66,6 +66,7 @@ nav:
       - docs/operations/monitoring.md
       - docs/operations/removal.md
       - docs/operations/troubleshooting.md
+      - docs/operations/tiered-storage.md
       - docs/operations/backup.md
       - docs/operations/upgrading.md
   - Reference:
@@ -121,6 +122,7 @@ nav:
           - docs/internals/design/addresses.md
           - docs/internals/design/application.md
           - docs/internals/design/backups.md
+          - docs/internals/design/tiering.md
           - docs/internals/design/benchmarks.md
           - docs/internals/design/cdc.md
           - docs/internals/design/checkpoints.md

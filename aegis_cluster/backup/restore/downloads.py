@@ -19,7 +19,7 @@ from aegis_cluster.storage.files.disk import read_file
 from aegis_cluster.storage.log.segment import HEADER_BYTES, parse_segment_name
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import ArchiveSource
+    from aegis_cluster.archives.archive import ArchiveSource
     from aegis_cluster.backup.manifest import BackupChunk
     from aegis_cluster.storage.files.disk import Disk
 

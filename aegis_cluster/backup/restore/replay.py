@@ -18,7 +18,7 @@ from aegis_cluster.broker.replica.snapshots import SnapshotBody
 from aegis_cluster.broker.replica.timeline import Timeline
 from aegis_cluster.broker.shard import state_of
 from aegis_cluster.errors import CorruptLog
-from aegis_cluster.ids import LogIndex, Term
+from aegis_cluster.ids import LogIndex, ProducerId, RecordOffset, Term
 from aegis_cluster.raft.codec import membership_to_fields
 from aegis_cluster.storage.files.checked_file import pack_body
 from aegis_cluster.storage.files.snapshot import encode_slice
@@ -35,13 +35,45 @@ from aegis_cluster.wire.frame import (
     iter_frames,
 )
 from aegis_cluster.wire.layout import batch_header
+from aegis_cluster.wire.markers import Aborted, decode_marker
 from aegis_cluster.wire.protocol import encode_fields
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.manifest import SavedLog
     from aegis_cluster.backup.reader import Backup
+    from aegis_cluster.broker.replica.producers import ProducerTable
     from aegis_cluster.raft.voters import Membership
     from aegis_cluster.wire.frame import FrameHeader
+
+
+class _ForgottenAborts:
+    """Finds the aborted transactions below a log's local start, which only its objects list."""
+
+    def __init__(self, local_start: int) -> None:
+        self._local_start = local_start
+        self._open: dict[int, RecordOffset] = {}
+        self._aborted: list[Aborted] = []
+
+    def note(self, header: FrameHeader, frame: bytes) -> None:
+        if not self._local_start or header.kind is not FrameKind.DATA:
+            return
+        payload = frame_payload(frame, header)
+        batch = batch_header(payload)
+        offset = RecordOffset(batch.base_offset)
+        if not batch.is_transactional or offset >= self._local_start:
+            return
+        if not batch.is_control:
+            self._open.setdefault(batch.producer_id, offset)
+            return
+        first = self._open.pop(batch.producer_id, None)
+        if first is not None and not decode_marker(payload).committed:
+            self._aborted.append(Aborted(ProducerId(batch.producer_id), first, offset))
+
+    def add_to(self, producers: ProducerTable, start: RecordOffset) -> None:
+        if self._local_start:
+            producers.forget_below(RecordOffset(self._local_start))
+            producers.aborted_ranges[:0] = self._aborted
+            producers.forget_below(start)
 
 
 class Replay:
@@ -73,12 +105,15 @@ class Replay:
             for data in self._backup.slices(self._saved):
                 loader.add(data)
             loader.finish()
+            forgotten = _ForgottenAborts(self.state.remote.local_start)
             for run in self._backup.frames(self._saved):
                 frames = []
                 for position, header in iter_frames(run):
                     frames.append(run[position : position + header.size])
+                    forgotten.note(header, frames[-1])
                     self._apply(header, frames[-1])
                 yield frames
+            forgotten.add_to(self.state.producers, self.start_offset)
             if self.end.index < self._state_index:
                 raise CorruptLog("its state is ahead of its frames")
 
@@ -103,7 +138,7 @@ class Replay:
         elif header.kind is FrameKind.POSITION:
             self.state.apply_annotation(header, None, payload)
         elif header.kind is FrameKind.LOG_START:
-            self.state.producers.forget_below(self.start_offset)
+            self.state.apply_log_start(self.start_offset)
             self._timeline.apply_start(header, frame, read_log_start(frame))
         elif header.kind is FrameKind.NOOP:
             self._time.read(header.index, header.time_ms, bytes(payload))

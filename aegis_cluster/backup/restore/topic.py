@@ -11,6 +11,7 @@ that were open when the backup was taken.
 from __future__ import annotations
 
 import asyncio
+import logging
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -26,7 +27,7 @@ from aegis_cluster.errors import InvalidTopic, TopicExists, TopicNotFound
 from aegis_cluster.ids import SCHEMAS_TOPIC, TRANSACTIONS_TOPIC, is_internal_topic
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire.batch import decode_batch
-from aegis_cluster.wire.descriptions import TopicSettings, settings_to_fields
+from aegis_cluster.wire.descriptions import UNTIERED, TopicSettings, settings_to_fields
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import CONTROL_BIT, batch_header
 from aegis_cluster.wire.messages.base import Message
@@ -40,7 +41,7 @@ from aegis_cluster.wire.restored_batches import (
 from aegis_cluster.wire.rewrite import with_records
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import ArchiveSource
+    from aegis_cluster.archives.archive import ArchiveSource
     from aegis_cluster.backup.restore.logs import Progress, SavedCluster
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.session import Session
@@ -53,6 +54,8 @@ R = TypeVar("R", bound=Message)
 
 REQUEST_BYTES: Final = 1 * MIB
 TRY_S: Final = 10.0
+
+logger = logging.getLogger(__name__)
 
 
 class CommittedPart(NamedTuple):
@@ -176,10 +179,20 @@ class TopicRestore:
         self, cluster: ClusterClient, deadline: float, replicas: int | None
     ) -> TopicInfo:
         """Create the topic, unless an earlier run of the same restore has."""
+        settings = replace(self._source.settings, kind=TopicSettings().kind, is_importing=False)
+        try:
+            return await self._create_with(settings, cluster, deadline, replicas)
+        except InvalidTopic as error:
+            if not error.details.get("lacks_remote_storage"):
+                raise
+        logger.warning("This cluster has no remote storage, so all of %s stays local.", self._name)
+        local = replace(settings, **UNTIERED)
+        return await self._create_with(local, cluster, deadline, replicas)
+
+    async def _create_with(
+        self, settings: TopicSettings, cluster: ClusterClient, deadline: float, replicas: int | None
+    ) -> TopicInfo:
         source = self._source
-        settings = settings_to_fields(
-            replace(source.settings, kind=TopicSettings().kind, is_importing=False)
-        )
         # An idempotency key, by which a repeated restore recognises its topic.
         token = f"{RESTORE_TOKEN}{self._saved.backup.name} {source.identity}"
         count = len(source.partitions)
@@ -188,7 +201,7 @@ class TopicRestore:
                 self._name,
                 count,
                 replicas,
-                settings,
+                settings_to_fields(settings),
                 deadline,
                 token,
                 boundaries=source.growth.boundaries,

@@ -129,10 +129,11 @@ def transaction(visibility: Visibility, reply: transactions.TransactionState) ->
 def status(visibility: Visibility, reply: records.Status) -> None:
     """Hidden partitions lose their names and sizes, but stay: a health check has to cover them."""
     blank = dict.fromkeys(("partition", "log_start", "high_watermark", "last_stable", "bytes"), 0)
+    tiers = dict.fromkeys(("local_start", "remote_bytes", "upload_bytes"))
     reply.replicas = [
         row
         if visibility.topic(row.topic)
-        else replace(row, topic=HIDDEN_TOPIC, compaction=None, records_end=None, **blank)
+        else replace(row, topic=HIDDEN_TOPIC, compaction=None, records_end=None, **blank, **tiers)
         for row in reply.replicas
     ]
     reply.damaged = [_filter_problem(visibility, row) for row in reply.damaged]
@@ -143,7 +144,7 @@ def status(visibility: Visibility, reply: records.Status) -> None:
         placed = (partition for info in hidden for partition in info.partitions)
         reply.hidden = [(row.log_id, [node for node, _ in row.replicas]) for row in placed]
     if not visibility.sees(Kind.CLUSTER):
-        reply.identity |= {"scrub": None, "machine": None, "tables": None}
+        reply.identity |= {"scrub": None, "machine": None, "tables": None, "remote_storage": None}
 
 
 def _filter_problem(visibility: Visibility, row: dict[str, Any]) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from aegis_cluster.broker.api.table_sizes import table_sizes
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.majority import missing_majority, wanted_voters
 from aegis_cluster.broker.metadata.initial_members import unregistered_members
+from aegis_cluster.broker.replica.expiry import backlog_bytes
 from aegis_cluster.broker.replica.replicas import REPLICA_REMOVED
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import NodeId
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.violations import ViolationLog
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.replicas import ReplicaManager
+    from aegis_cluster.wire.descriptions import TopicInfo
 
 TAIL_BYTES_MAX: Final = 32 * MIB
 """About the most that one status reads at the ends of logs. The next one goes on with the rest."""
@@ -75,6 +77,7 @@ class StatusRequests:
             # The numbers of entries in the caches and maps in memory.
             "tables": table_sizes(env) if logs is None else None,
             "gateway_tables": self.gateway.tables if logs is None else None,
+            "remote_storage": context.remote_storage or None,
             "rules": env.metadata.acls.mode.value,
             "last_backup_ms": env.metadata.last_backup_ms,
             "failed_backups": env.metadata.failed_backups,
@@ -110,6 +113,7 @@ class StatusRequests:
         for partition in partitions:
             report = _replica_status(partition, self.env.now_ms)
             report.compaction = self.compaction.report(partition)
+            _add_tiers(report, partition, self.env.topic_of(partition.log_id))
             timeline = partition.applier.timeline
             state = partition.state
             end = report.high_watermark
@@ -122,7 +126,7 @@ class StatusRequests:
             if is_read and state.may_end_with_marker and timeline.tail[1] != end:
                 tail_bytes += min(max(report.bytes or 0, MIB // 16), MIB)
                 with suppress(Corruption):  # readers and the scrub deal with it
-                    first = timeline.find_removed_end(partition.log, state.producers, end)
+                    first = timeline.find_removed_end(partition.log, state, end)
                     timeline.tail = (first, end)
             if timeline.tail[0] < timeline.tail[1] == end:
                 report.records_end = timeline.tail[0]
@@ -164,6 +168,14 @@ def _replica_status(partition: Partition, now_ms: int) -> ReplicaReport:
         unfenced_writers=[kind for kind, at_ms in written if now_ms - at_ms < WRITERS_KEPT_MS]
         or None,
     )
+
+
+def _add_tiers(report: ReplicaReport, partition: Partition, topic: TopicInfo | None) -> None:
+    if topic is not None and topic.settings.was_tiered:
+        report.local_start = partition.local_start_offset
+        report.remote_bytes = partition.state.remote.size
+        with suppress(Corruption):  # readers and the scrub deal with it
+            report.upload_bytes = backlog_bytes(partition) if topic.settings.is_tiered else 0
 
 
 def _limits(partition: Partition) -> list[str]:

@@ -20,6 +20,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.broker.metadata.requests import reply_with_log_index
+from aegis_cluster.broker.replica.expiry import total_bytes
 from aegis_cluster.broker.replica.snapshots import encode_transfer_header
 from aegis_cluster.cluster.metadata import Command, NoteFailedBackup, SetLastBackup
 from aegis_cluster.errors import Corruption, NotReady, StorageFailed, Throttled
@@ -48,7 +49,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.replicas import ReplicaManager
     from aegis_cluster.broker.replica.snapshots import SnapshotTransferHeader
-    from aegis_cluster.storage.types import ReadResult
+    from aegis_cluster.broker.tiering.reads import RemoteReads
+    from aegis_cluster.storage.types import LogPoint, ReadResult
 
 PIN_MS = 15_000
 """A pin ends if it is not renewed for this time."""
@@ -111,8 +113,14 @@ class Backups:
     """Answers the requests of all backups to one shard."""
 
     def __init__(
-        self, env: Environment, replicas: ReplicaManager, clients: Clients, controller: Controller
+        self,
+        env: Environment,
+        replicas: ReplicaManager,
+        clients: Clients,
+        controller: Controller,
+        remote: RemoteReads,
     ) -> None:
+        self._remote = remote
         self._controller = controller
         self._env = env
         self._replicas = replicas
@@ -252,8 +260,12 @@ class Backups:
         partition = self._env.leader(request.log)
         first = LogIndex(request.first)
         last = LogIndex(request.last)
-        if not partition.log.first_index <= first <= last <= partition.applied:
+        if not _begin_of(partition).index < first <= last <= partition.applied:
             raise partition.log.out_of_range(first, last)
+        if first < partition.log.first_index:
+            read = partial(self._read_remote, exchange, request, partition)
+            self._remote.when_loaded(partition, read, exchange.refuse)
+            return
 
         def done(result: ReadResult | None) -> None:
             self._clients.set_aside(exchange.client, -FRAMES_BYTES)
@@ -263,6 +275,8 @@ class Backups:
                 )
             elif partition.integrity.damage is not None:
                 exchange.refuse(partition.integrity.not_serving_error())
+            elif _begin_of(partition).index < first < partition.log.first_index:
+                exchange.refuse(NotReady("These frames have just moved to remote storage."))
             else:
                 exchange.refuse(partition.log.out_of_range(first, last))
 
@@ -270,6 +284,10 @@ class Backups:
         partition.integrity.read_in_thread(
             partial(partition.log.read_range, first, last, FRAMES_BYTES), done
         )
+
+    def _read_remote(self, exchange: Exchange, request: ReadFrames, partition: Partition) -> None:
+        frames = self._remote.frames(partition, LogIndex(request.first), LogIndex(request.last))
+        exchange.reply(CutFrames(trusted_to=request.last), [frames])  # nothing compacts them
 
     def _trusted_to(self, request: ReadFrames, partition: Partition) -> int:
         """Return the index up to which the replica has had its frames, and a pin, since the cut."""
@@ -280,9 +298,21 @@ class Backups:
         return then[2] if then[1] == self._installs(request.log) else 0
 
 
+def _begin_of(partition: Partition) -> LogPoint:
+    """Return the log before its first frame, here or in remote storage."""
+    objects = partition.state.remote.objects
+    return min(objects[0].begin, partition.log.begin) if objects else partition.log.begin
+
+
+def _cut_begin(partition: Partition) -> LogPoint:
+    """Leave out expired objects, because the frames after them may be gone."""
+    remote = partition.state.remote
+    kept = (stored.begin for stored in remote.objects if stored.end.offset > remote.start)
+    return min(next(kept, partition.log.begin), partition.log.begin)
+
+
 def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
     """Describe a log up to its applied index: no client has seen more. Raises `Corruption`."""
-    log = partition.log
     end = partition.log.point_at(partition.applied)
     aborted = (transaction.first for transaction in partition.state.producers.aborted)
     return LogCut(
@@ -291,9 +321,9 @@ def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
         partition=partition.name.partition,
         term=partition.replica.term,
         voters=list(partition.replica.membership.voters),
-        begin=end if partition.is_command_log else log.begin,
+        begin=end if partition.is_command_log else _cut_begin(partition),
         end=end,
-        size=0 if partition.is_command_log else log.size,
+        size=0 if partition.is_command_log else total_bytes(partition),
         # All replicas are compacted below `clean_to`; tombstones below `expired_to` may be gone.
         clean_to=partition.settled.clean_to,
         expired_to=partition.settled.expired_to if is_settled else end.offset,

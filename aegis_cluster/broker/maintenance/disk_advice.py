@@ -51,6 +51,11 @@ def _how_to_shrink(topic: TopicInfo) -> str:
     delete = f"`aegis topic delete {topic.name}`"
     if topic.settings.holds_events:
         return f"Delete or truncate some of its streams, or remove all with {delete}."
+    if topic.settings.is_tiered:
+        return (
+            f"If its uploads work, run `aegis topic alter {topic.name} --local-retention-bytes"
+            " SIZE`, which deletes no messages."
+        )
     if not topic.settings.deletes:
         return f"It is compacted, so retention does not apply; remove it with {delete}."
     return (

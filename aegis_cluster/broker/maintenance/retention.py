@@ -15,6 +15,8 @@ timestamps instead, as far as all imported groups had read them.
 Queues with `keep_unfinished` hold back the deletion by age, and workflows also that by size; see
 `holds`.
 
+A tiered topic also deletes the segments below its local start; see `tiering`.
+
 A follower whose disk is full lags, so it does not get that frame. It asks its leader for the start.
 
 The rules it protects: the start of a log never moves back under any leader. Only data is deleted
@@ -23,7 +25,6 @@ that is committed and durable here, and covered by the snapshot on disk.
 
 from __future__ import annotations
 
-import itertools
 import math
 from contextlib import suppress
 from dataclasses import replace
@@ -32,8 +33,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.broker.maintenance import compaction, scavenging
 from aegis_cluster.broker.maintenance.holds import HoldChecker
-from aegis_cluster.broker.replica.ages import all_older, untouched_for
 from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
+from aegis_cluster.broker.replica.expiry import wanted_start
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, PeerViolation, Refused
 from aegis_cluster.ids import METADATA_LOG, RecordOffset
 from aegis_cluster.wire import kafka_configs
@@ -43,8 +44,8 @@ from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.tiering.reads import RemoteReads
     from aegis_cluster.ids import LogId
-    from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.wire.descriptions import TopicSettings
     from aegis_cluster.wire.protocol import Reply
 
@@ -56,9 +57,8 @@ FULL_SNAPSHOT_MS: Final = 5_000
 """On a full disk, coordinators' state is saved so often, since only that frees what was deleted."""
 PINNED_RESERVES: Final = 4
 """With less free space than so many reserves, old segments go although a backup is reading."""
-STEPS: Final = 32
-"""Imported records go in so many steps for each period of retention."""
-REPARTITION_SUFFIX: Final = ".repartition"
+LOCAL_ROLLS: Final = 8
+"""The number of segments within a local retention by size."""
 ROLL_BYTES_MIN: Final = 1024 * 1024
 """A write ends no smaller segment for its size, or one request could make thousands of files."""
 
@@ -66,8 +66,9 @@ ROLL_BYTES_MIN: Final = 1024 * 1024
 class Retention:
     """Checks all partitions of one shard regularly, almost without reading from disk."""
 
-    def __init__(self, env: Environment) -> None:
+    def __init__(self, env: Environment, remote: RemoteReads) -> None:
         self._env = env
+        self._remote = remote
         self._rotation = StaggeredCheck(env.partitions)
         self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         self._starts = 0
@@ -170,20 +171,23 @@ class Retention:
                 self._decide(partition, settings)
         if len(partition.log.segments) > 1:
             self._delete_segments(partition, partition.log_start_offset)
+            self._delete_uploaded(partition)
             if partition.admission.lacks_space and not partition.leads:
                 self._ask_leader(partition)
 
     # ---- on the leader
 
     def _decide(self, partition: Partition, settings: TopicSettings) -> None:
+        if settings.drops_remote_records:
+            self._set_start(partition, partition.local_start_offset)
         if settings.retention_ms is None and settings.retention_bytes is None:
             return
-        start = self._wanted_start(partition, settings)
+        start = wanted_start(partition, settings)
         if start > partition.log_start_offset and self._holds.is_needed:
             if self._holds.holds_by_size:
                 self._holds.add(partition)
                 return
-            by_size = self._wanted_start(partition, replace(settings, retention_ms=None))
+            by_size = wanted_start(partition, replace(settings, retention_ms=None))
             if start > by_size:
                 self._holds.add(partition)
             start = by_size
@@ -200,8 +204,8 @@ class Retention:
         if topic is None or not (is_usable and topic.settings.deletes):
             return False
         try:
-            start = self._wanted_start(partition, topic.settings)
-            by_size = self._wanted_start(partition, replace(topic.settings, retention_ms=None))
+            start = wanted_start(partition, topic.settings)
+            by_size = wanted_start(partition, replace(topic.settings, retention_ms=None))
         except Corruption as error:
             partition.integrity.record_corruption(error)
             return False
@@ -211,7 +215,8 @@ class Retention:
             self._set_start(partition, start)
             return False
         if topic.settings.kind != "topic":  # the events of one append stay together
-            firsts = (segment.header.before.offset for segment in partition.log.segments)
+            firsts = [segment.header.before.offset for segment in partition.log.segments]
+            firsts += [stored.begin.offset for stored in partition.state.remote.objects]
             needed = max((first for first in firsts if first <= needed), default=0)
         self._set_start(partition, RecordOffset(needed))
         return True
@@ -228,62 +233,6 @@ class Retention:
             with suppress(Refused):  # the next check tries again
                 partition.set_log_start(start)
 
-    def _wanted_start(self, partition: Partition, settings: TopicSettings) -> RecordOffset:
-        """Return the first offset to keep; the end of the log if there is none."""
-        kept_ms = settings.retention_ms
-        ended = partition.state.import_end
-        if kept_ms is None or not ended.time_ms or ended.time_ms < partition.time.ago(kept_ms):
-            return self._first_kept_segment(partition, settings)
-        # The time of its append says nothing about an imported record, so its timestamp counts.
-        limit_ms = partition.time.ago(kept_ms)
-        by_time = partition.log.offset_of_time(limit_ms - limit_ms % (kept_ms // STEPS or 1))
-        by_size = self._first_kept_segment(partition, replace(settings, retention_ms=None))
-        return RecordOffset(
-            max(by_size, min(ended.read_to, ended.read_to if by_time is None else by_time))
-        )
-
-    def _first_kept_segment(self, partition: Partition, settings: TopicSettings) -> RecordOffset:
-        segments = partition.log.segments
-        kept_bytes = sum(segment.end for segment in segments)
-        for segment, following in itertools.pairwise(segments):
-            kept_bytes -= segment.end
-            if following.header.before.index > partition.applied or not (
-                self._is_too_much(kept_bytes, settings)
-                or self._is_too_old(partition, segment, following, settings)
-            ):
-                return segment.header.before.offset
-        if self._is_all_too_old(partition, settings):
-            return partition.high_watermark
-        return segments[-1].header.before.offset if segments else RecordOffset(0)
-
-    def _is_too_much(self, bytes_without: int, settings: TopicSettings) -> bool:
-        """Whether the size limit is still reached without this segment."""
-        return settings.retention_bytes is not None and bytes_without >= settings.retention_bytes
-
-    def _is_too_old(
-        self,
-        partition: Partition,
-        segment: Segment,
-        following: Segment | None,
-        settings: TopicSettings,
-    ) -> bool:
-        kept_ms = settings.retention_ms
-        if kept_ms is None or not all_older(partition, segment, following, kept_ms):
-            return False
-        # A stream processor that was off together with its nodes still needs its records in
-        # transit.
-        is_in_transit = partition.name.topic.endswith(REPARTITION_SUFFIX)
-        return not is_in_transit or untouched_for(partition, following, kept_ms)
-
-    def _is_all_too_old(self, partition: Partition, settings: TopicSettings) -> bool:
-        """Whether all records of the last segment are committed and too old."""
-        log = partition.log
-        return (
-            bool(log.segments)
-            and partition.applied == log.last_index == log.written.index
-            and self._is_too_old(partition, log.segments[-1], None, settings)
-        )
-
     # ---- on every replica
 
     def _ask_leader(self, partition: Partition) -> None:
@@ -299,10 +248,11 @@ class Retention:
                 return
             with suppress(Refused, PeerViolation, Corruption):  # the next check asks again
                 for result in read(Results, reply.fields).results:
-                    start = _start_in(result)
-                    self._delete_segments(
-                        partition, RecordOffset(min(start, partition.high_watermark))
-                    )
+                    start, local_start = _starts_in(result)
+                    end = partition.high_watermark
+                    self._delete_segments(partition, RecordOffset(min(start, end)))
+                    if local_start and self._remote.is_readable(partition):
+                        _drop_below(partition, RecordOffset(min(local_start - 1, end)))
 
         if leader is not None:
             request = Fetch(0, [FetchItem(partition.log_id, partition.high_watermark, 0)])
@@ -315,9 +265,22 @@ class Retention:
 
     def _delete_segments(self, partition: Partition, start: RecordOffset) -> None:
         """Delete the segments below a start that is committed."""
-        below = [s for s in partition.log.segments if s.header.before.offset <= start]
-        if len(below) > 1 and (partition.is_command_log or not self._waits_for_backup()):
-            partition.drop_before(below[-1].base_index)
+        if partition.is_command_log or not self._waits_for_backup():
+            _drop_below(partition, start)
+
+    def _delete_uploaded(self, partition: Partition) -> None:
+        """Delete the segments whose records are read from remote storage."""
+        log = partition.log
+        remote = partition.state.remote
+        # The log of a restored cluster also has the entries of its original, which no longer hold.
+        if not remote.objects or remote.cluster_id != self._env.context.cluster_id:
+            return
+        # A backup also needs the frames without records.
+        uploaded = [s for s in log.segments[1:] if s.base_index <= remote.objects[-1].end.index + 1]
+        kept = [s.base_index for s in uploaded if s.header.before.offset <= remote.local_start]
+        if kept and remote.index <= log.durable_index and self._remote.is_readable(partition):
+            partition.drop_before(kept[-1])
+            partition.state.producers.forget_below(log.begin.offset)  # the objects have them
 
     def _waits_for_backup(self) -> bool:
         """Whether a backup may need old segments, and the disk has space to keep them."""
@@ -326,12 +289,20 @@ class Retention:
         return self._env.is_pinned and has_space and not store.space.is_full
 
 
-def _start_in(result: Any) -> int:
-    """Return the log's start from the result of a fetch, also of one that began below it."""
+def _drop_below(partition: Partition, start: RecordOffset) -> None:
+    below = [s for s in partition.log.segments if s.header.before.offset <= start]
+    if len(below) > 1:
+        partition.drop_before(below[-1].base_index)
+
+
+def _starts_in(result: Any) -> tuple[int, int]:
+    """Return the log's start and its local start from the result of a fetch, also of one that
+    began below them."""
     try:
-        return read_result(FetchResult, result).log_start
+        fetched = read_result(FetchResult, result)
     except OffsetOutOfRange as error:
-        return int(error.details.get("log_start", 0))
+        return int(error.details.get("log_start", 0)), 0
+    return fetched.log_start, fetched.local_start
 
 
 def _is_cutting(partition: Partition) -> bool:
@@ -356,6 +327,10 @@ def _set_rolls(partition: Partition, settings: TopicSettings) -> None:
     roll_ms: float = log.roll_ms or math.inf
     if settings.retention_ms is not None and settings.deletes:
         roll_ms = min(roll_ms, settings.retention_ms // compaction.ROLLS_PER_RETENTION)
+    if settings.is_tiered and settings.local_retention_ms is not None:
+        roll_ms = min(roll_ms, settings.local_retention_ms // compaction.ROLLS_PER_RETENTION)
+    if settings.is_tiered and settings.local_retention_bytes is not None:
+        log.roll_bytes = max(settings.local_retention_bytes // LOCAL_ROLLS, ROLL_BYTES_MIN)
     if settings.kafka_configs and len(log.segments) < compaction.SHORT_SEGMENTS_MAX:
         if (size := kafka_configs.number_of(settings, kafka_configs.SEGMENT_SIZE)) is not None:
             log.roll_bytes = int(min(max(size, ROLL_BYTES_MIN), log.roll_bytes or math.inf))

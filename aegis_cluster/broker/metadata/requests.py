@@ -205,6 +205,7 @@ class MetadataRequests:
         self._allow_folders(name, 0, partitions or 1)
         if settings.is_importing:
             self._allow(versions.IMPORTS)
+        self._allow_tiering(settings)
         if request.boundaries:
             self._allow(versions.GROWTH)
 
@@ -223,6 +224,7 @@ class MetadataRequests:
                 initial_size=initial_size,
                 down=down,
                 boundaries=request.boundaries or (),
+                has_remote_storage=bool(self._env.context.remote_storage),
             )
 
         self._controller.submit(decide, reply_with_log_index(exchange))
@@ -232,7 +234,7 @@ class MetadataRequests:
         partitions = request.partitions
         changes = request.settings
         replicas = request.replicas if isinstance(request.replicas, int) else None
-        settings_with(TopicSettings(), changes)  # checked before anything else
+        self._allow_tiering(settings_with(TopicSettings(), changes))  # this also checks them
         down = self._env.unreachable_or_full_nodes()
         known = self._env.metadata.topics.get(name)
         if partitions is not None and known is not None:
@@ -253,6 +255,7 @@ class MetadataRequests:
                 replicas=replicas,
                 down=down,
                 must_keep=request.must_keep is True,
+                has_remote_storage=bool(self._env.context.remote_storage),
             )
             keeps_order = versions.supports_feature(versions.GROWTH, table.release)
             # A processor chooses the partitions of its changelogs, and moves their keys itself.
@@ -344,6 +347,10 @@ class MetadataRequests:
         """
         if controller.has_cut_folders(self._env.metadata, topic, first, count):
             self._allow(versions.LONG_TOPICS)
+
+    def _allow_tiering(self, settings: TopicSettings) -> None:
+        if settings.is_tiered and self._env.context.remote_storage:
+            self._allow(versions.TIERED_STORAGE)
 
     def _allow(self, wanted: versions.FormatFeature) -> None:
         """Finalize a single-node cluster that lacks a feature. Raises `NotReady` until then."""

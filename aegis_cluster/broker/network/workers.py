@@ -1,6 +1,8 @@
 """Helper threads for a shard's blocking disk work.
 
 One thread syncs the journal, one writes checkpoints, one reads from disk, and one compacts logs.
+Each request to remote storage has its own.
+
 Results return through a queue, and a pipe wakes the shard's loop. Errors that a job expects are
 part of its result. Any exception that it raises is raised again on the owner's thread, which ends
 the process.
@@ -41,6 +43,10 @@ class Workers:
     def submit(self, name: str, job: Job, done: Done) -> None:
         """Run `job` on the named thread. `drain` then passes its result to `done`."""
         self._jobs[name].put((job, done))
+
+    def submit_alone(self, job: Job, done: Done) -> None:
+        """Run `job` on a thread of its own, for which neither other jobs nor `close` wait."""
+        NodeThread(target=self._run_job, args=(job, done), name="remote", daemon=True).start()
 
     def drain(self) -> None:
         """Pass on all available results, on the owner's thread. Raises what a job has raised."""

@@ -11,6 +11,8 @@ fetches wait until some of these answers are sent, or until they time out.
 A long poll of a user at its quota waits in the same way; see `quotas.delays`.
 
 A fetch in a session (`sessions`) looks only at the partitions that have changed.
+
+A partition whose frames are on their way from remote storage has no news until they are here.
 """
 
 from __future__ import annotations
@@ -24,6 +26,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.broker.network.exchange import error_result
 from aegis_cluster.broker.quotas.delays import accepts_delays
 from aegis_cluster.broker.records.sessions import FetchSession, FetchSessions
+from aegis_cluster.broker.replica.producers import aborted_for_fetch
+from aegis_cluster.broker.tiering.cache import Loading
+from aegis_cluster.broker.tiering.reads import REMOTE_WAIT_MS
 from aegis_cluster.errors import AegisError, Corruption, Forbidden, NotLeader, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import (
@@ -45,6 +50,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.quotas.delays import QuotaThrottle
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.tiering.reads import RemoteReads
     from aegis_cluster.storage.types import ReadResult
 
 
@@ -79,6 +85,8 @@ class FetchCall:
     """Partitions that are confirming their leadership before they deny the offset."""
     confirmed: set[LogId] = field(default_factory=set)
     """Partitions that have confirmed their leadership."""
+    loading: set[LogId] = field(default_factory=set)
+    """Partitions that wait for remote storage."""
     reported: dict[LogId, list[Any]] = field(default_factory=dict)
     """In a session, the results of partitions that stay in it."""
     kept: int = 0
@@ -121,9 +129,16 @@ class Fetches:
     """Answers fetch requests, and keeps those that wait for data by partition."""
 
     def __init__(
-        self, env: Environment, clients: Clients, delays: QuotaThrottle, rng: random.Random
+        self,
+        env: Environment,
+        clients: Clients,
+        delays: QuotaThrottle,
+        rng: random.Random,
+        remote: RemoteReads,
     ) -> None:
         self._env = env
+        self._remote = remote
+        remote.on_loaded = self.wake
         self._delays = delays
         self._rng = rng
         self._over_quota: dict[Budget, dict[int, FetchCall]] = {}
@@ -206,6 +221,9 @@ class Fetches:
             return
         if call.asked:
             call.deadline_ms = max(call.deadline_ms, now_ms + CONFIRM_MS)
+        if call.loading and call.session is None:  # an empty answer could be taken for the end
+            wait_ms = min(REMOTE_WAIT_MS, call.exchange.refusal_timeout_ms)
+            call.deadline_ms = max(call.deadline_ms, now_ms + wait_ms)
         if call.deadline_ms <= now_ms:
             self._answer_empty(call)
             return
@@ -400,7 +418,11 @@ class Fetches:
             partition = find(item.log_id)
             if not self._awaits_confirmation(call, item, partition):
                 partition.check_fetch(item.offset, item.fingerprint)
-            return self._find(partition, item, bytes_max, committed=call.committed)
+            try:
+                return self._find(partition, item, bytes_max, committed=call.committed)
+            except Loading:
+                call.loading.add(item.log_id)
+                return self._find(partition, item, 0, committed=call.committed)
         except AegisError as error:
             if item.log_id in self._env.partitions:
                 # A recovery from a lost majority must not reuse offsets that a reader has passed.
@@ -412,12 +434,22 @@ class Fetches:
     ) -> _Answer:
         end = partition.readable_end(committed=committed)
         fields: list[Any] = [0, partition.high_watermark, partition.log_start_offset, end]
+        remote = partition.state.remote
         if item.offset >= end or bytes_max == 0:
-            return _Answer([*fields, [], end], b"")
+            fields += [[], end]
+            if remote.objects:
+                fields += [0, partition.local_start_offset, remote.objects[-1].end.offset]
+            return _Answer(fields, b"")
+        old = None
+        if remote.objects and item.offset < partition.local_start_offset:
+            old = self._remote.read(partition, item.offset, bytes_max)
         if committed:
-            fields += partition.state.producers.aborted_from(item.offset, end)
+            aborted = partition.state.producers.aborted_ranges if old is None else old.aborted
+            fields += aborted_for_fetch(aborted, item.offset, end if old is None else old.end)
         if fence := partition.state.fence.committed:
             fields += [fence] if committed else [[], None, fence]
+        if old is not None:
+            return _Answer(fields, _for_clients(item.log_id, old.frames).data)
         last = partition.applied
         try:
             first = partition.log.index_of_offset(item.offset)
@@ -511,7 +543,12 @@ class Fetches:
         if call.session is not None:
             self._answer_changed(call, call.session, {})
             return
-        answers = [self._check_partition(call, item, 0) for item in call.items]
+        answers = [
+            _Answer(error_result(self._remote.timeout_error()), b"")
+            if item.log_id in call.loading
+            else self._check_partition(call, item, 0)
+            for item in call.items
+        ]
         call.done = True
         self._reply(call, [answer.fields for answer in answers], [b"" for _ in answers])
 

@@ -8,15 +8,16 @@ frame before that offset.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict
 
 from aegis_cluster.broker.network.exchange import ResultCollector
-from aegis_cluster.broker.replica.timeline import batch_before, is_aborted
+from aegis_cluster.broker.replica.timeline import batch_before, first_batch, is_aborted
 from aegis_cluster.errors import AegisError, Corruption, NotLeader
+from aegis_cluster.ids import RecordOffset
 from aegis_cluster.limits import LOOK_UPS_PER_TURN
 from aegis_cluster.wire import fingerprint
 from aegis_cluster.wire.layout import CONTROL_BIT
@@ -33,13 +34,16 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.tiering.reads import RemoteReads
+    from aegis_cluster.wire.markers import Aborted
 
 
 class Offsets:
     """Answers offset requests. Times are looked up in later turns, to keep heartbeats on time."""
 
-    def __init__(self, env: Environment) -> None:
+    def __init__(self, env: Environment, remote: RemoteReads) -> None:
         self._env = env
+        self._remote = remote
         self.look_ups: deque[Callable[[], None]] = deque()
         env.registry.register(handlers={ListOffsets: self.handle})
 
@@ -69,13 +73,15 @@ class Offsets:
     ) -> None:
         find: Callable[[], FoundOffsets]
         if isinstance(request.before, int):
-            find = partial(_history, partition, request.before)
+            find = partial(_history, self._remote, partition, request.before)
         elif isinstance(request.time_ms, int):
-            find = partial(_at_time, partition, request.time_ms)
+            find = partial(_at_time, self._remote, partition, request.time_ms)
         else:
             call.settle(slot, _ends(partition))
             return
-        self.look_ups.append(partial(self._look_up, call, slot, partition, find))
+        look_up = partial(self._look_up, call, slot, partition, find)
+        refuse = partial(call.refuse, slot)
+        self.look_ups.append(partial(self._remote.when_loaded, partition, look_up, refuse))
 
     def _look_up(
         self,
@@ -95,27 +101,37 @@ class Offsets:
         try:
             call.settle(slot, find())
         except Corruption as error:
-            call.refuse(slot, partition.integrity.unreadable(error))
+            is_remote = "object" in error.details
+            call.refuse(slot, error if is_remote else partition.integrity.unreadable(error))
 
 
-def _at_time(partition: Partition, time_ms: int) -> FoundOffsets:
+def _at_time(remote: RemoteReads, partition: Partition, time_ms: int) -> FoundOffsets:
     """Uncommitted records are left out, because they may still vanish."""
-    offset = partition.log.offset_of_time(time_ms)
+    offset = remote.offset_of_time(partition, time_ms)
+    if offset is None:
+        offset = partition.log.offset_of_time(time_ms)
     is_committed = offset is not None and offset < partition.high_watermark
     return FoundOffsets(**asdict(_ends(partition)), at_time=offset if is_committed else None)
 
 
-def _history(partition: Partition, offset: int) -> FoundTerms:
+def _history(remote: RemoteReads, partition: Partition, offset: int) -> FoundTerms:
     terms = FoundTerms(
         **asdict(_ends(partition)),
         removed_end=partition.removed_end,
         terms=tuple(partition.applier.timeline.spans),
     )
-    found = batch_before(partition.log, offset) if offset <= partition.high_watermark else None
+    found = None
+    aborted: Sequence[Aborted] = partition.state.producers.aborted_ranges
+    if partition.log_start_offset < offset < partition.local_start_offset:
+        old = remote.read(partition, RecordOffset(offset - 1), 1)
+        found = first_batch(old.frames.data)
+        aborted = old.aborted
+    elif offset <= partition.high_watermark:
+        found = batch_before(partition.log, offset)
     if found is None:
         return terms
     header, batch = found
-    was_aborted = is_aborted(batch, partition.state.producers)
+    was_aborted = is_aborted(batch, aborted)
     is_unread = was_aborted or batch.attributes & CONTROL_BIT
     return FoundHistory(
         **asdict(terms),

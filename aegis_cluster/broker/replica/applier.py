@@ -181,6 +181,6 @@ class Applier:
             state.apply_annotation(header, None, frame_payload(frame, header))
         elif header.kind is FrameKind.LOG_START and is_new:
             start = RecordOffset(unpack_body(bytes(frame_payload(frame, header))))
-            state.producers.forget_below(start)
+            state.apply_log_start(start)
             self.timeline.apply_start(header, frame, start)
         self.applied = header.index

@@ -238,7 +238,13 @@ class Partition:
 
     @property
     def log_start_offset(self) -> RecordOffset:
-        return self.log.log_start_offset
+        remote = self.state.remote
+        return remote.start if remote.objects else max(remote.start, self.log.log_start_offset)
+
+    @property
+    def local_start_offset(self) -> RecordOffset:
+        """The first offset that is not read from remote storage."""
+        return max(self.state.remote.local_start, self.log.log_start_offset, self.log_start_offset)
 
     @property
     def removed_end(self) -> int:
@@ -509,8 +515,7 @@ class Partition:
 
         Raises `NotLeader` or `DiskFull` if nothing was written.
         """
-        if not (frees_space and self.is_ready_leader and self._store.space.has_space_for_deletions):
-            self._check_capacity()
+        self._check_capacity(frees_space)
         size = FRAME_HEADER_BYTES + len(annotation) + len(batch)
         entry = self._propose(DATA, size)
         stamp = self._frames.propose_batch(entry, batch, header.last_offset_delta + 1, annotation)
@@ -520,18 +525,19 @@ class Partition:
         self._manager.due(self)
         return stamp
 
-    def append_state_entry(self, payload: bytes) -> LogIndex:
-        """Append a frame that changes the state without a record. Raises the errors of `append`."""
-        self._check_capacity()
+    def append_state_entry(self, payload: bytes, *, frees_space: bool = False) -> LogIndex:
+        """Append a frame that changes the state without a record; otherwise as `append`."""
+        self._check_capacity(frees_space)
         entry = self._propose(FrameKind.POSITION, FRAME_HEADER_BYTES + len(payload))
         self._frames.proposed[entry.index, entry.term] = payload
         self._manager.due(self)
         return entry.index
 
-    def _check_capacity(self) -> None:
+    def _check_capacity(self, frees_space: bool) -> None:
         if not self.is_ready_leader:
             raise self.integrity.not_serving_error()
-        self.admission.check()
+        if not (frees_space and self._store.space.has_space_for_deletions):
+            self.admission.check()
 
     def _propose(self, kind: FrameKind, size: int) -> Entry:
         try:
@@ -636,7 +642,7 @@ class Partition:
         end: int = start
         if not self.is_internal:
             with suppress(Corruption):  # these frames are about to go
-                end = self.applier.timeline.find_removed_end(self.log, self.state.producers, start)
+                end = self.applier.timeline.find_removed_end(self.log, self.state, start)
         return pack_body(end) if end < start else b""
 
     def keep_time(self) -> None:

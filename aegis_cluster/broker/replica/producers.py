@@ -24,10 +24,10 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain, islice, starmap, takewhile
 from operator import attrgetter, itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -55,6 +55,7 @@ from aegis_cluster.limits import (
     PRODUCERS_PER_PARTITION_MAX,
 )
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
+from aegis_cluster.wire.markers import Aborted as Aborted
 from aegis_cluster.wire.markers import serial_of
 
 if TYPE_CHECKING:
@@ -71,16 +72,29 @@ SLICE_ABORTED = 2_000
 PRODUCERS_MAX = PRODUCERS_PER_PARTITION_MAX
 
 
-class Aborted(NamedTuple):
-    """The aborted records of this producer, from `first` to the marker at `last`."""
-
-    producer: ProducerId
-    first: RecordOffset
-    last: RecordOffset
-
-
 _LAST: Final = attrgetter("last")
 _FIRST: Final = attrgetter("first")
+
+
+def aborted_between(ranges: Sequence[Aborted], offset: int, end: int) -> list[Aborted]:
+    """Return the ranges that overlap the offsets `offset` to `end`. They are ordered by `last`."""
+    start = bisect_left(ranges, offset, key=_LAST)
+    return [aborted for aborted in ranges[start:] if aborted.first < end]
+
+
+def aborted_for_fetch(
+    ranges: Sequence[Aborted], offset: RecordOffset, end: RecordOffset
+) -> tuple[list[Aborted], RecordOffset]:
+    """Return `aborted_between` up to a limit, and the offset up to which that list is complete."""
+    if not ranges or ranges[-1].last < offset:
+        return [], end
+    found = aborted_between(ranges, offset, end)
+    # A reader that lacked one of those around its offset would take it for committed.
+    count = max(ABORTED_PER_FETCH_MAX, sum(aborted.first <= offset for aborted in found))
+    if len(found) <= count:
+        return found, end
+    nearest = heapq.nsmallest(count + 1, found, key=_FIRST)
+    return nearest[:-1], nearest[-1].first
 
 
 class ProducerTable:
@@ -378,20 +392,8 @@ class ProducerTable:
     def aborted_from(
         self, offset: RecordOffset, end: RecordOffset
     ) -> tuple[list[Aborted], RecordOffset]:
-        """Return the aborted ranges that overlap offsets `offset` to `end`, up to a limit.
-
-        The second value is the offset up to which the list is complete.
-        """
-        if not self.aborted_ranges or self.aborted_ranges[-1].last < offset:
-            return [], end
-        start = bisect_left(self.aborted_ranges, offset, key=_LAST)
-        ranges = [aborted for aborted in self.aborted_ranges[start:] if aborted.first < end]
-        # A reader that lacked one of those around its offset would take it for committed.
-        count = max(ABORTED_PER_FETCH_MAX, sum(aborted.first <= offset for aborted in ranges))
-        if len(ranges) <= count:
-            return ranges, end
-        nearest = heapq.nsmallest(count + 1, ranges, key=_FIRST)
-        return nearest[:-1], nearest[-1].first
+        """See `aborted_for_fetch`."""
+        return aborted_for_fetch(self.aborted_ranges, offset, end)
 
     @property
     def aborted(self) -> tuple[Aborted, ...]:

@@ -15,6 +15,7 @@ from aegis_cluster import versions
 from aegis_cluster.broker.replica.fence import FENCE, GrowthFence
 from aegis_cluster.broker.replica.import_end import IMPORT_END, ImportEnd
 from aegis_cluster.broker.replica.producers import ProducerTable
+from aegis_cluster.broker.replica.remote_log import REMOTE, RemoteLog
 from aegis_cluster.broker.replica.settled import SETTLED, CompactionStateMachine
 from aegis_cluster.broker.replica.state_machine import UsesRuns
 from aegis_cluster.errors import CorruptLog, NotLeader, PeerViolation
@@ -54,11 +55,14 @@ class PartitionState:
         self.settled = CompactionStateMachine(self.producers)
         self.fence = GrowthFence()
         self.import_end = ImportEnd()
-        self.auxiliary_machines: Mapping[str, StateMachine] = (
-            {**noted, SETTLED: self.settled, FENCE: self.fence, IMPORT_END: self.import_end}
-            if noted
-            else {}
-        )
+        self.remote = RemoteLog()
+        common: dict[str, StateMachine] = {
+            SETTLED: self.settled,
+            FENCE: self.fence,
+            IMPORT_END: self.import_end,
+            REMOTE: self.remote,
+        }
+        self.auxiliary_machines: Mapping[str, StateMachine] = {**noted, **common} if noted else {}
         self.state_machines = (
             {**self.auxiliary_machines, MAIN_STATE: state_machine}
             if state_machine is not None
@@ -103,6 +107,10 @@ class PartitionState:
         """Apply the annotation of a frame, or the payload of a frame without records."""
         for state_machine in self.auxiliary_machines.values():
             state_machine.apply(header, batch, annotation)
+
+    def apply_log_start(self, start: RecordOffset) -> None:
+        self.producers.forget_below(start)
+        self.remote.apply_log_start(start)
 
     def _end_transaction(
         self, header: FrameHeader, batch: BatchHeader, payload: memoryview

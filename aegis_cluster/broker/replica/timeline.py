@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from aegis_cluster import limits
+from aegis_cluster.broker.replica.producers import aborted_between
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.wire.fingerprint import TermSpan
@@ -24,7 +25,10 @@ from aegis_cluster.wire.frame import FrameKind, decode_header, frame_annotation,
 from aegis_cluster.wire.layout import CONTROL_BIT, batch_header
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.producers import ProducerTable
+    from collections.abc import Sequence
+
+    from aegis_cluster.broker.replica.producers import Aborted, ProducerTable
+    from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.layout import BatchHeader
@@ -67,15 +71,17 @@ class Timeline:
         """The offset after the last record below the log's start."""
         return self._empty[0] if self._empty[0] <= start <= self._empty[1] else start
 
-    def find_removed_end(self, log: PartitionLog, producers: ProducerTable, start: int) -> int:
+    def find_removed_end(self, log: PartitionLog, state: PartitionState, start: int) -> int:
         """Compute the removed end for a new log start. Raises `Corruption`."""
         end = start
         size = 0
         for _ in range(LOOK_BACK_FRAMES):
+            if (stored := state.remote.ending_at(end)) is not None:
+                return stored.records_end
             if end <= log.log_start_offset:
                 return min(end, self.removed_end(log.log_start_offset))
             found = batch_before(log, end)
-            if found is None or size > LOOK_BACK_BYTES or _had_records(*found, producers):
+            if found is None or size > LOOK_BACK_BYTES or _had_records(*found, state.producers):
                 break
             end = found[1].base_offset
             size = size + found[0].size
@@ -105,20 +111,23 @@ def batch_before(log: PartitionLog, offset: int) -> tuple[FrameHeader, BatchHead
     if not log.begin.offset < offset <= log.end_offset:
         return None
     index = log.index_of_offset(RecordOffset(offset - 1))
-    frame = log.read(index, index, 1).data
-    header = decode_header(frame)
+    return first_batch(log.read(index, index, 1).data)
+
+
+def first_batch(frames: bytes) -> tuple[FrameHeader, BatchHeader] | None:
+    """The batch in the first of these frames, if that has one."""
+    header = decode_header(frames)
     if header.kind is not FrameKind.DATA:
         return None
-    return header, batch_header(frame_payload(frame, header))
+    return header, batch_header(frame_payload(frames, header))
 
 
-def is_aborted(batch: BatchHeader, producers: ProducerTable) -> bool:
-    offset = RecordOffset(batch.base_offset)
-    ranges, _ = producers.aborted_from(offset, RecordOffset(offset + 1))
+def is_aborted(batch: BatchHeader, known: Sequence[Aborted]) -> bool:
+    ranges = aborted_between(known, batch.base_offset, batch.base_offset + 1)
     return batch.is_transactional and any(aborted[0] == batch.producer_id for aborted in ranges)
 
 
 def _had_records(header: FrameHeader, batch: BatchHeader, producers: ProducerTable) -> bool:
-    if batch.attributes & CONTROL_BIT or is_aborted(batch, producers):
+    if batch.attributes & CONTROL_BIT or is_aborted(batch, producers.aborted_ranges):
         return False
     return batch.count > 0 or header.is_rewritten

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.backup.location import open_archive
+from aegis_cluster.archives.location import open_archive
 from aegis_cluster.backup.manifest import number_of
 from aegis_cluster.backup.reader import backup_names, choose, clusters_of, read_manifest
 from aegis_cluster.backup.remove import plan_delete, plan_prune, remove, require_content
@@ -29,7 +29,7 @@ from aegis_cluster.monitoring.explain.findings import pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.backup.archive import Archive
+    from aegis_cluster.archives.archive import Archive
     from aegis_cluster.backup.remove import RemovalPlan
 
 location_argument = click.argument("location", metavar="PLACE")

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster import limits
-from aegis_cluster.backup.location import open_archive
+from aegis_cluster.archives.location import open_archive
+from aegis_cluster.archives.object_store import ObjectStore
 from aegis_cluster.backup.manifest import digest_of, number_of
-from aegis_cluster.backup.object_store import ObjectStore
 from aegis_cluster.backup.reader import Backup, newest
 from aegis_cluster.cli.backup.progress import progress
 from aegis_cluster.cli.connection import (
@@ -40,7 +40,7 @@ from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive, ArchiveSource
+    from aegis_cluster.archives.archive import Archive, ArchiveSource
     from aegis_cluster.backup.restore.directory import RestoredCluster
     from aegis_cluster.backup.restore.logs import Progress
 

@@ -9,12 +9,13 @@ import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cli.doctor.checks import Check, check_diagnostics, skew
 from aegis_cluster.client.admin.status import ask_shard
 from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import join_names
+from aegis_cluster.wire.messages.records import REMOTE_PROBLEM
 from aegis_cluster.wire.messages.users import AskKeys
 
 if TYPE_CHECKING:
@@ -47,6 +48,14 @@ async def check_nodes(
             what = f"This machine gets no answer from it, but {join_names(others)} can reach it."
             node.checks = [Check("ports", "problem", "no_answer", what, _ONLY_HERE)]
     return {node.info.name: node.checks for node in nodes}
+
+
+def _check_remote_storage(location: str | None, problems: Sequence[dict[str, Any]]) -> list[Check]:
+    texts = dict.fromkeys(row["why"] for row in problems if row.get("about") == REMOTE_PROBLEM)
+    if location and not texts:
+        return [Check("disk", "ok", "remote_storage_works", f"Remote storage {location} works.")]
+    do = "Restore the store, or this node's access to it. The disks fill while uploads fail."
+    return [Check("disk", "problem", "remote_storage", text, do) for text in texts]
 
 
 class _Node:
@@ -109,5 +118,6 @@ class _Node:
         self.checks += check_diagnostics(
             diagnostics, max(len(each.replicas) for each in self.shards)
         )
+        self.checks += _check_remote_storage(shard.identity.get("remote_storage"), damages)
         wall_ms = diagnostics["wall_ms"]
         self.checks.append(skew(wall_ms - min(max(wall_ms, before_ms), after_ms)))

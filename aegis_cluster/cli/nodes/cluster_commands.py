@@ -7,6 +7,7 @@ node's running process, if it has one.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -89,6 +90,28 @@ def http_options(command: Command) -> Command:
     )(command)
 
 
+def _remote_location(_context: click.Context, _option: click.Parameter, text: str | None) -> Any:
+    from aegis_cluster.archives.location import directory_of
+    from aegis_cluster.node_options import REMOTE_STORAGE
+
+    if text is None:
+        return None
+    path = directory_of(text)
+    try:
+        return REMOTE_STORAGE.parse(os.path.abspath(path) if path and text else text.rstrip("/"))
+    except ValueError:
+        raise click.BadParameter(f"give {REMOTE_STORAGE.allowed}") from None
+
+
+remote_storage_option: Final = click.option(
+    "--remote-storage",
+    metavar="PLACE",
+    callback=_remote_location,
+    help="Where tiered topics keep old messages: s3://bucket/prefix, gs://…, az://… or a"
+    " directory.  [default: as in ./nodes, or none]",
+)
+
+
 def bring_up(wanted: ClusterOptions, timeout_ms: int) -> list[LocalNode]:
     """Start the nodes of this directory with all that is wanted."""
     if wanted.http_port is not None:
@@ -162,9 +185,11 @@ def _what_runs() -> str:
 @click.option("--secure", is_flag=True, help="Encrypt and authenticate nodes and clients.")
 @http_options
 @click.option("--ui", is_flag=True, help="Like --http, with the dashboard and all messages.")
+@remote_storage_option
 @timeout_option("60s")
 @prints_result
 def up(
+    *,
     nodes: int | None,
     shards: int | None,
     base_port: int | None,
@@ -173,6 +198,7 @@ def up(
     http: bool,
     http_port: int | None,
     ui: bool,
+    remote_storage: str | None,
     timeout_ms: int,
 ) -> Output:
     """Start the nodes that ./nodes describes, and return when all of them serve.
@@ -181,8 +207,8 @@ def up(
     keys are created in ./nodes/keys, and ./aegis.toml makes commands and applications in this
     directory use them.
 
-    --secure, --http and --ui can be added later, and stay on. Nodes that run are then restarted:
-    for HTTP one after the other, for keys all together.
+    --secure, --http, --ui and --remote-storage can be added later, and stay on. Nodes that run are
+    then restarted: for keys all together, and otherwise one after the other.
 
     \b
     Examples:
@@ -190,9 +216,11 @@ def up(
       aegis cluster up --from ./data        (with the data of an application)
       aegis cluster up --base-port 8000     (a second one, in another directory)
       aegis cluster up --secure --http
+      aegis cluster up --remote-storage s3://bucket/shop
     """
     wanted = ClusterOptions(nodes, shards, base_port, secure, http=http or ui, http_port=http_port)
-    running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
+    wanted = wanted._replace(http_ui=ui or None, source=source, remote_storage=remote_storage)
+    running = bring_up(wanted, timeout_ms)
     addresses = bootstrap_of(running)
     listed = [
         {"name": node.name, "endpoint": node.config.endpoint, "data": str(node.config.data)}

@@ -18,6 +18,7 @@ from aegis_cluster.cli.nodes.cluster_commands import (
     http_urls,
     interruptible,
     local_cluster,
+    remote_storage_option,
 )
 from aegis_cluster.cli.nodes.from_directory import from_option
 from aegis_cluster.errors import ConfigError
@@ -68,6 +69,7 @@ def kafka() -> None:
 @from_option
 @http_options
 @click.option("--ui", is_flag=True, help="Like --http, with the dashboard and all messages.")
+@remote_storage_option
 @timeout_option("60s")
 @prints_result
 def up(
@@ -80,6 +82,7 @@ def up(
     http: bool,
     http_port: int | None,
     ui: bool,
+    remote_storage: str | None,
     timeout_ms: int,
 ) -> Output:
     """Start the brokers of this directory, and return when Kafka clients can use them.
@@ -100,7 +103,8 @@ def up(
         nodes, kafka=True, kafka_port=port, http=http or ui, http_port=http_port
     )
     wanted = wanted._replace(kafka_create_topics=create_topics, kafka_partitions=partitions)
-    running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
+    wanted = wanted._replace(http_ui=ui or None, source=source, remote_storage=remote_storage)
+    running = bring_up(wanted, timeout_ms)
     addresses = ",".join(map(str, _served_at(running)))
     already = " already" if ran_before else ""
     lines = [f"{pluralize(len(running), 'broker', 'run')}{already}: bootstrap.servers={addresses}"]

@@ -64,12 +64,18 @@ def show_topics(topics: Sequence[Topic], *, empty: str = "") -> None:
             len(topic["partitions"]),
             max((len(partition["replicas"]) for partition in topic["partitions"]), default=0),
             _messages(topic),
-            size(_total(topic, "bytes")),
+            _sizes(topic),
             AlertCell(problem_of(topic)) or "in sync",
         )
         for topic in topics
     ]
     show(("topic", "partitions", "replicas", "messages", "size", "state"), rows, empty=empty)
+
+
+def _sizes(topic: Topic) -> str:
+    local = size(_total(topic, "bytes"))
+    remote = _total(topic, "remote_bytes")
+    return f"{local}, {size(remote)} remote" if remote else local
 
 
 def _total(topic: Topic, field: str) -> int | None:
@@ -94,6 +100,8 @@ def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None
     with_names: with that of its topic.
     """
     rows = []
+    partitions = (partition for topic in topics for partition in topic["partitions"])
+    has_tiers = any(partition.get("remote_bytes") is not None for partition in partitions)
     for topic in topics:
         for partition in topic["partitions"]:
             number = partition["partition"]
@@ -110,5 +118,12 @@ def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None
                 offsets(partition["log_start"], partition["high_watermark"]),
                 size(partition.get("bytes")),
             )
-            rows.append(row)
-    show(("partition", "leader", "replicas", "in sync", "offsets", "size"), rows)
+            rows.append((*row, *_tiers(partition)) if has_tiers else row)
+    sizes = ("local", "remote", "local from") if has_tiers else ("size",)
+    show(("partition", "leader", "replicas", "in sync", "offsets", *sizes), rows)
+
+
+def _tiers(partition: Partition) -> tuple[str, str]:
+    local_start = partition.get("local_start")
+    first = "-" if local_start is None else format_count(local_start)
+    return size(partition.get("remote_bytes")), first

@@ -53,7 +53,10 @@ VIEW_S: Final = 0.7
 
 LOGS_MAX: Final = 100_000
 """The logs that fit a request."""
-_FIGURES: Final = "term log_start high_watermark last_stable records_end compaction bytes limits"
+_FIGURES: Final = (
+    "term log_start high_watermark last_stable records_end compaction bytes limits local_start"
+    " remote_bytes upload_bytes"
+)
 
 ViewAnswer = dict[str, Any]
 """One node's copy of the view, as `described` in `node.view.view` returns it."""

@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import WireBuffer
     from aegis_cluster.wire.records import RecordColumns
 
+STORE_FAILURES_UNREPORTED: Final = 3
 DENIALS_UNREPORTED: Final = 12
 WAIT_MS: Final = 1_000
 ANSWER_S: Final = 3.0
@@ -569,6 +570,8 @@ class Fetcher:
             self._fail(error)
             self.failed_partition = cursor.partition
         else:
+            if error.details.get("remote_storage") and cursor.failures >= STORE_FAILURES_UNREPORTED:
+                self._warning.warn("remote", f"Reading {cursor.partition} waits. {error}")
             self._pause(cursor, error)
 
     def _failed(self, cursor: FetchCursor, error: AegisError) -> None:

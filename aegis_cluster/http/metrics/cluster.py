@@ -15,6 +15,7 @@ from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.admin.status import disk_of, last_backup
 from aegis_cluster.http.metrics.text import Metric
 from aegis_cluster.monitoring.groups import NOT_ASKED
+from aegis_cluster.wire.messages.records import REMOTE_PROBLEM
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
@@ -68,6 +69,7 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     failed.add(cluster.snapshot.identity.get("failed_backups", 0))
     yield failed
     yield from _topic_metrics(cluster.snapshot)
+    yield from _remote_metrics(cluster.snapshot)
     yield from _group_metrics(cluster.groups)
     if cluster.later is not None:
         yield from _later_metrics(*cluster.later)
@@ -123,6 +125,25 @@ def _topic_metrics(snapshot: StatusSnapshot) -> Iterator[Metric]:
     short.add(sum(row.is_under_replicated for row in every))
     yield from (offline, short)
     yield from (partitions, end, oldest, leader, preferred, replicas, in_sync, lacking, why)
+
+
+def _remote_metrics(snapshot: StatusSnapshot) -> Iterator[Metric]:
+    failing = Metric("aegis_remote_storage_failing", "1 if a node has a problem with that storage.")
+    for node, shards in snapshot.nodes.items():
+        problems = (problem for shard in shards if shard for problem in shard.damaged)
+        has_problem = any(problem.get("about") == REMOTE_PROBLEM for problem in problems)
+        if has_problem or any(shard.identity.get("remote_storage") for shard in shards if shard):
+            failing.add(int(has_problem), node=node.node)
+    local = Metric("aegis_topic_local_bytes", "Size of one copy of a tiered topic on the nodes.")
+    remote = Metric("aegis_topic_remote_bytes", "Size of a topic in remote storage.")
+    waiting = Metric("aegis_topic_upload_bytes", "Size of its records that are not uploaded yet.")
+    for topic, rows in snapshot.topics.items():
+        reports = [row.report for row in rows if row.report and row.report.remote_bytes is not None]
+        if len(reports) == len(rows):
+            local.add(sum(report.bytes or 0 for report in reports), topic=topic)
+            remote.add(sum(report.remote_bytes or 0 for report in reports), topic=topic)
+            waiting.add(sum(report.upload_bytes or 0 for report in reports), topic=topic)
+    yield from (failing, local, remote, waiting)
 
 
 def _group_metrics(groups: Groups) -> Iterator[Metric]:

@@ -144,6 +144,7 @@ class TopicRow(Struct):
     rate: float
     leaderless: int
     under_replicated: int
+    remote_bytes: int | None
 
 
 class Topics(Struct):
@@ -163,6 +164,7 @@ class PartitionRow(Struct):
     start: int | None
     end: int | None
     bytes: int | None
+    remote_bytes: int | None = None
 
 
 class May(Struct):

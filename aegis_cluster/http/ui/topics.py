@@ -77,6 +77,9 @@ def _row(watch: ClusterMonitor, snapshot: StatusSnapshot, name: str) -> shapes.T
         round(watch.history.rates.get(name, 0.0), 1),
         leaderless,
         sum(row.is_under_replicated for row in partitions),
+        sum(row.remote_bytes or 0 for row in led)
+        if settings.was_tiered and not leaderless
+        else None,
     )
 
 

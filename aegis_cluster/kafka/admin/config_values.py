@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.wire import kafka_configs
+from aegis_cluster.wire.descriptions import DELETE_REMOTE
 
 LONG_MAX: Final = 2**63 - 1
 INT_MAX: Final = 2**31 - 1
@@ -74,18 +75,22 @@ WITH_EFFECT: Final = {
     ),
     "compression.type": _word("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"),
     "delete.retention.ms": _long(86_400_000),
-    "remote.storage.enable": _OFF._replace(form=("false", "false; all data is on the nodes")),
+    "local.retention.bytes": _long(-2, -2),
+    "local.retention.ms": _long(-2, -2),
+    "remote.storage.enable": _OFF,
     "retention.bytes": _long(-1, -LONG_MAX - 1),
     "retention.ms": _long(604_800_000, -1),
     AFTER_MS: _long(3_600_000),
     BATCH_BYTES: _int(1_048_588),
     BEFORE_MS: _long(LONG_MAX),
+    DELETE_REMOTE: _OFF,
     DIFFERENCE_MS: _long(LONG_MAX),
     RECORD_BYTES: _int(INT_MAX - 8, 1, INT_MAX - 8),
     kafka_configs.COMPACTION_LAG_MS: _long(LONG_MAX, 1),
     kafka_configs.DIRTY_RATIO: Config(Type.DOUBLE, "0.5", 0, 1),
     kafka_configs.SEGMENT_MS: _long(604_800_000, 1),
     kafka_configs.SEGMENT_SIZE: _int(134_217_728, 14),
+    kafka_configs.STOP_COPYING: _OFF,
     kafka_configs.TIMESTAMP_TYPE: _word("CreateTime", kafka_configs.APPEND_TIME),
     kafka_configs.UNCOMPACTED_MS: _long(0),
 }
@@ -101,16 +106,12 @@ WITHOUT_EFFECT: Final = {
     "index.interval.bytes": _int(65_536),
     INTERNAL: _int(1_073_741_824),
     "leader.replication.throttled.replicas": _REPLICAS,
-    "local.retention.bytes": _long(-2, -2),
-    "local.retention.ms": _long(-2, -2),
     "message.downconversion.enable": _OFF,
     "message.format.version": Config(Type.STRING, "3.0-IV1"),
     "min.insync.replicas": _int(1, 1),
     "preallocate": _OFF,
     "remote.copy.lag.bytes": _long(-1, -1),
     "remote.copy.lag.ms": _long(0, -1),
-    "remote.log.copy.disable": _OFF,
-    "remote.log.delete.on.disable": _OFF,
     "segment.index.bytes": _int(10_485_760, 4),
     "segment.jitter.ms": _long(0),
     "unclean.leader.election.enable": _OFF,

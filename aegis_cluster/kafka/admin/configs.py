@@ -21,12 +21,12 @@ from aegis_cluster.kafka.admin.config_values import (
 )
 from aegis_cluster.kafka.admin.named_topics import NamedTopics
 from aegis_cluster.kafka.admin.reassignments import THROTTLES, throttle
-from aegis_cluster.kafka.admin.topic_settings import DEFAULTS, changes_for, configs_of
+from aegis_cluster.kafka.admin.topic_settings import DEFAULTS, configs_of
 from aegis_cluster.kafka.admin.topics import (
     DEFAULT_REPLICAS,
     FROM_DEFAULT,
+    checked_changes,
     sourced_configs,
-    stores_configs,
 )
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.gateway import Settings
@@ -270,8 +270,7 @@ async def _alter(
         topics.require_once(name)
         info = topics.changeable(name)
         configs = {step.name: _after(info, step) for step in steps}
-        # During an upgrade, the cluster may be unable to store the texts of Kafka's configs.
-        changes = changes_for(name, info.settings, configs, stores=stores_configs(gateway))
+        changes = checked_changes(gateway, name, info.settings, configs)
         await _change_topic(access, topics, info, changes, dry=dry)
     except (AegisError, Refusal) as error:
         return AlterConfigsResourceResponse(*refusal_of(error), kind, name)

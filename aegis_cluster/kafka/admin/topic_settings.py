@@ -69,10 +69,17 @@ def _codec(text: str) -> str:
     return "none" if text in ("producer", "uncompressed") else text
 
 
+_LOCAL: Final = ("local.retention.ms", "local.retention.bytes")
+"""As in Kafka, these may be set at any time, and have no effect without remote storage."""
 _IRREGULAR: Final[dict[str, tuple[Callable[[str], Any], Callable[[Any], str]]]] = {
     "cleanup.policy": (lambda text: ",".join(sorted(items_of(text))), str),
     "compression.type": (_codec, lambda codec: "producer" if codec == "none" else codec),
     BATCH_BYTES: (_size, _size_text),
+    "remote.storage.enable": (
+        lambda text: "on" if text == "true" else "off",
+        lambda state: "true" if state == "on" else "false",
+    ),
+    **dict.fromkeys(_LOCAL, (_limit, lambda limit: str(-2 if limit is None else limit))),
 }
 
 
@@ -172,6 +179,8 @@ def changes_for(
         for name, text in texts.items()
         if (setting := SETTINGS.get(name))
     }
+    if not settings.was_tiered:
+        _defer_local_retention(changes, _stored(settings))
     if stores and texts:
         changes["kafka_configs"] = _in_chunks(texts)
     if not stores:
@@ -190,6 +199,16 @@ def changes_for(
     return changes
 
 
+def _defer_local_retention(changes: dict[str, Any], stored: Mapping[str, str]) -> None:
+    """Keep only the texts until remote storage is first turned on, as the releases up to 0.6 do."""
+    for name in _LOCAL:
+        setting = SETTINGS[name]
+        if changes.get("remote_storage") != "on":
+            changes.pop(setting.field, None)
+        elif name in stored:
+            changes.setdefault(setting.field, setting.read(stored[name]))
+
+
 def _stored(settings: TopicSettings) -> dict[str, str]:
     """Return the stored texts that are valid, and that our own client has not outdated."""
     chunks = dict(settings.kafka_configs)
@@ -201,7 +220,7 @@ def _stored(settings: TopicSettings) -> dict[str, str]:
                 text += chunks.get(chunk, "")
         with suppress(ConfigError):  # any client can store any text
             text = checked(name, text)
-            setting = SETTINGS.get(name)
+            setting = SETTINGS.get(name) if settings.was_tiered or name not in _LOCAL else None
             if setting is None or setting.read(text) == getattr(settings, setting.field):
                 texts[name] = text
     return texts

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import limits, versions
 from aegis_cluster.client.connection.coordinators import internal_topic
-from aegis_cluster.errors import AegisError, NotEnoughReplicas, TopicExists
+from aegis_cluster.errors import AegisError, ConfigError, NotEnoughReplicas, TopicExists
 from aegis_cluster.ids import GROUPS_TOPIC, SCHEMAS_TOPIC
 from aegis_cluster.kafka.admin.named_topics import NamedTopics
 from aegis_cluster.kafka.admin.topic_settings import DEFAULTS, changes_for, configs_of, set_in
@@ -32,7 +32,12 @@ from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.descriptions import settings_with
-from aegis_cluster.wire.topic_rules import check_schemas_topic, check_topic_name, check_underscores
+from aegis_cluster.wire.topic_rules import (
+    check_schemas_topic,
+    check_topic_name,
+    check_underscores,
+    no_remote_storage_error,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
@@ -56,6 +61,17 @@ def sourced_configs(settings: TopicSettings, replicas: int) -> list[tuple[str, s
         (name, value, FROM_TOPIC if name in overridden else FROM_DEFAULT)
         for name, value in configs_of(settings, replicas).items()
     ]
+
+
+def checked_changes(
+    gateway: Gateway, topic: str, settings: TopicSettings, configs: Mapping[str, str | None]
+) -> dict[str, Any]:
+    """Return `changes_for`, as far as this cluster can store and apply them."""
+    changes = changes_for(topic, settings, configs, stores=stores_configs(gateway))
+    turns_on = changes.get("remote_storage") == "on" and not settings.is_tiered
+    if turns_on and not gateway.settings.has_remote_storage:
+        raise ConfigError(str(no_remote_storage_error(topic)))
+    return changes
 
 
 def stores_configs(gateway: Gateway) -> bool:
@@ -142,7 +158,7 @@ async def _create(
     configs = {config.name: config.value for config in asked.configs}
     if None in configs.values():
         raise Refusal(ErrorCode.INVALID_CONFIG, "A config has no value; leave it out.")
-    changes = changes_for(name, DEFAULTS, configs, stores=stores_configs(gateway))
+    changes = checked_changes(gateway, name, DEFAULTS, configs)
     settings = settings_with(DEFAULTS, changes)
     check_schemas_topic(name, partitions, settings)
     nodes = len(cluster.metadata.nodes)

@@ -172,7 +172,7 @@ class ListOffsetsTopic(MessagePart):
 
 
 class ListOffsetsRequest(KafkaRequest[ListOffsetsResponse]):
-    api = Api(2, "1-7", flexible="6+")
+    api = Api(2, "1-9", flexible="6+")
     replica_id: Int32 = 0
     isolation_level: Annotated[Int8, "2+"] = 0
     topics: Sequence[ListOffsetsTopic] = ()

@@ -45,12 +45,14 @@ from aegis_cluster.wire.protocol import NUMBER_MAX, Isolation, buffer_at
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers, Peer
     from aegis_cluster.kafka.leaders import Route
+    from aegis_cluster.wire.protocol import WireBuffer
 
 LATEST: Final = -1
 EARLIEST: Final = -2
 NEWEST_TIME: Final = -3
-"""Special values that stand in place of a time. The last one asks for the record with the largest
-timestamp."""
+"""Asks for the record with the largest timestamp."""
+EARLIEST_LOCAL: Final = -4
+LATEST_TIERED: Final = -5
 _STEP_BYTES: Final = 64 * 1024
 _GROWTH: Final = 16
 _MARKERS_MAX: Final = 16
@@ -132,6 +134,10 @@ class Search:
 
     async def read(self, route: Route, offset: int, most: int) -> list[memoryview]:
         """Return the batches from an offset on: up to `most` bytes, but at least one."""
+        result, frames = await self.fetch(route, offset, most)
+        return batches_in(frames, result)
+
+    async def fetch(self, route: Route, offset: int, most: int) -> tuple[FetchResult, WireBuffer]:
         sub = SubRequest(route.endpoint, {0: route})
         fetch = Fetch(0, [FetchItem(route.log, RecordOffset(offset), most)], Isolation.UNCOMMITTED)
         link = await self._leaders.link(sub.endpoint, self._peer)
@@ -139,7 +145,7 @@ class Search:
             fetch.api, fetch, answer_s=SHARD_ANSWER_S, wait_s=0
         )
         result: FetchResult = _raised(results_of(FetchResult, reply, sub)[0])
-        return batches_in(buffer_at(reply.parts, 0, "frames"), result)
+        return result, buffer_at(reply.parts, 0, "frames")
 
     async def _ask(
         self, sub: SubRequest, time_ms: int | None = None
@@ -180,6 +186,11 @@ async def _offset(
         return Timed(offset=end)
     if time_ms == NEWEST_TIME:
         return await search.newest(route, ends.log_start, end)
+    if time_ms in (EARLIEST_LOCAL, LATEST_TIERED):
+        tiers, _ = await search.fetch(route, ends.high_watermark, 0)
+        if time_ms == LATEST_TIERED:
+            return Timed(offset=tiers.remote_end - 1)
+        return Timed(offset=max(tiers.log_start, tiers.local_start))
     if time_ms < 0:
         return Timed(offset=ends.log_start if time_ms == EARLIEST else -1)
     return await search.at(route, time_ms, end)
@@ -203,7 +214,7 @@ async def list_offsets(
                 code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
             elif not is_offsets_partition(name, asked.partition_index):
                 record = await _offset(search, ends[number], asked.timestamp, stable=stable)
-            elif asked.timestamp in (EARLIEST, LATEST):
+            elif asked.timestamp in (EARLIEST, EARLIEST_LOCAL, LATEST):
                 record = Timed(offset=0)
         except AegisError as error:
             code = fetch_code_of(error)

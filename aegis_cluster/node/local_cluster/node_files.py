@@ -2,7 +2,7 @@
 
 The idea: the files define the cluster. `cluster up` writes them only if there are none, so users
 can read and change them. Later options must agree with them, but may add what they lack: keys,
-and the gateways for Kafka and HTTP. Only how Kafka clients create topics can be changed.
+remote storage, and gateways. Only how Kafka clients create topics can be changed.
 
 The rule it protects: all files describe one cluster. The ids of its initial members follow from the
 list of peers, so two files with different lists would give one node two ids.
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
 from aegis_cluster.config import BASE_PORT_MIN, PORT_MAX, HostPort, NodeAddress, port_span
-from aegis_cluster.errors import ConfigError, NotReady
+from aegis_cluster.errors import ConfigError, NotReady, StorageFailed
 from aegis_cluster.host import owners, system
 from aegis_cluster.node.directory.address_file import read_address_book
 from aegis_cluster.node.directory.identity import (
@@ -106,9 +106,10 @@ class ClusterOptions(NamedTuple):
     http_ui: bool | None = None
     source: Path | None = None
     """The real path of an embedded node's directory that becomes the first node; see `adoption`."""
+    remote_storage: str | None = None
 
 
-_CHANGEABLE: Final = ("kafka_create_topics", "kafka_partitions", "http_ui")
+_CHANGEABLE: Final = ("kafka_create_topics", "kafka_partitions", "http_ui", "remote_storage")
 """The options that replace the settings of the same names."""
 
 
@@ -329,6 +330,12 @@ def _change(
     node: LocalNode, text: str, wanted: ClusterOptions, nodes: Sequence[NodeConfig]
 ) -> FileEdit:
     config = node.config
+    if wanted.remote_storage and config.remote_storage not in (None, wanted.remote_storage):
+        raise ConfigError(
+            f"--remote-storage is {wanted.remote_storage}, but {config.remote_storage} according to"
+            f" {node.file}, and old records may be only there. To move them, stop the cluster, copy"
+            " all objects, and change `remote_storage` in the nodes' files."
+        )
     gateways = new_gateways(config, wanted, nodes)
     settings: dict[str, str | int] = {f"node.{name}": str(at) for name, at in gateways.items()}
     for key in _CHANGEABLE:
@@ -349,8 +356,27 @@ def _change(
 
 def prepare(changes: Sequence[FileEdit]) -> None:
     """Create the keys that the changes refer to; nodes may run meanwhile. Raises `ConfigError`."""
+    for location in {change.settings.get("node.remote_storage") for change in changes} - {None}:
+        _prepare_remote_storage(str(location))
     for change in changes:
         write_keys(change.node.file.parent, change.node.config, change.settings)
+
+
+def _prepare_remote_storage(location: str) -> None:
+    """Create a directory, or check that a store answers, before any node depends on it."""
+    from aegis_cluster.archives.location import directory_of, open_archive
+
+    try:
+        if (path := directory_of(location)) is not None:
+            owners.make_folders(path, 0o700)
+        archive = open_archive(location, must_exist=True)
+        archive.stop_retries()
+        archive.folders("")
+    except OSError as error:
+        raise ConfigError(f"{location} cannot be created: {error.strerror}.") from error
+    except StorageFailed as error:
+        why = f"{error.details['reason']}. {error.details.get('advice', '')}".strip()
+        raise ConfigError(f"Remote storage {location} cannot be used: {why}") from error
 
 
 def write(changes: Sequence[FileEdit]) -> None:

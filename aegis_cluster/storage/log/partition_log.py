@@ -49,12 +49,11 @@ from aegis_cluster.wire.frame import (
     check_frame,
     decode_header,
 )
-from aegis_cluster.wire.gap import Gap, decode_gap, encode_gap, first_index
+from aegis_cluster.wire.gap import first_index, gap_after
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import File
     from aegis_cluster.storage.log.segment import LogDirectory
-    from aegis_cluster.wire.frame import FrameHeader
 
 ALIGNED_READ_BYTES_MIN = 512 * KIB
 """A smaller read is quickly copied, and should fill its limit."""
@@ -324,6 +323,15 @@ class PartitionLog:
         """The bytes of all segments, with the frames that are still on their way there."""
         return sum(segment.end for segment in self.segments) + self._tail.pinned_bytes
 
+    def size_from(self, index: LogIndex) -> int:
+        """Return about the bytes of the frames from this one on. Raises `Corruption`."""
+        number = _number_among(self.segments, index)
+        if number < 0:
+            return self.size
+        entry = self.segments[number].index.by_index(index)
+        before = HEADER_BYTES if entry is None else entry.position
+        return sum(segment.end for segment in self.segments[number:]) - before
+
     def term_runs(self) -> list[tuple[LogIndex, Term]]:
         """Return (first index, term) of each run of frames with the same term, oldest first."""
         return list(self._marks.terms)
@@ -592,7 +600,14 @@ class PartitionLog:
             if header.kind is not DATA or header.term != point.term:
                 changes_metadata = True
                 if header.kind is FrameKind.GAP:
-                    frame = self._gap_after(point, frame, header)
+                    frame = gap_after(
+                        self.log_id,
+                        frame,
+                        header,
+                        index=point.index,
+                        chain=point.chain,
+                        offset=point.offset,
+                    )
             meta = read_meta(frame, point.offset, 0, header)
             if meta.first != point.index + 1 or header.term < point.term or meta.size != len(frame):
                 raise InvariantBroken("whole frames follow the end", have=meta, end=point)
@@ -607,14 +622,6 @@ class PartitionLog:
         self.end = point
         self._cache.extend(self._tail, staged, metas)
         return FramesOp(staged, metas, size, point.index)
-
-    def _gap_after(self, point: LogPoint, frame: bytes, header: FrameHeader) -> bytes:
-        """Return a gap without the part of it that the log has already."""
-        gap = decode_gap(frame, header)
-        if not gap.first <= point.index < header.index:
-            return frame
-        rest = Gap(LogIndex(point.index + 1), point.chain, point.offset, gap.end_offset)
-        return encode_gap(self.log_id, rest, header)
 
     def stage_truncate(self, from_index: LogIndex) -> TruncateOp:
         """Remove the frames at or above `from_index` in memory."""

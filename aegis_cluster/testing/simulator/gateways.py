@@ -74,7 +74,8 @@ class SimulatedGateway:
         program.loop.set_exception_handler(self._failed)
         address = node.address
         shards = tuple(control_endpoint(*address, shard) for shard in range(node.shards))
-        arguments = replace(self._arguments, shards=shards)
+        has_store = node.remote_storage is not None
+        arguments = replace(self._arguments, shards=shards, has_remote_storage=has_store)
         factory = cache(lambda: self._serve(arguments))  # in the program's loop
         self._server = self._programs.ports.listen(program, port, lambda: factory()())
         program.pause()

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.address_book import AddressBook
     from aegis_cluster.storage.types import StoreLimits
     from aegis_cluster.testing.simulator.network import Network
+    from aegis_cluster.testing.simulator.object_store import SimulatedStore
     from aegis_cluster.testing.simulator.scheduler import Scheduler
     from aegis_cluster.wire.descriptions import Listener
 
@@ -77,6 +78,8 @@ class Machine:
         self.listeners: tuple[Listener, ...] = ()
         """Where Kafka clients reach it, from its next start on."""
         self.rack = ""
+        self.remote_storage: SimulatedStore | None = None
+        """Takes effect at the next start."""
         self.run_job: Callable[[Any, Callable[[], None]], None] = lambda _process, job: job()
         """Runs a job of a process's helper thread; `ThreadPreemption` may pause it."""
         self.keeps_settled = False
@@ -142,6 +145,7 @@ class Machine:
             rack=self.rack,
             has_gone_back=self.has_gone_back,
             group_retention_ms=self.group_retention_ms,
+            remote_storage="" if self.remote_storage is None else str(self.remote_storage),
         )
 
     def note_release(self, release: int) -> None:

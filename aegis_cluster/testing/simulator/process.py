@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from aegis_cluster.broker.maintenance.compaction import compact_here
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.shard import Shard
+from aegis_cluster.broker.tiering.store import RemoteAccess
 from aegis_cluster.storage.files.manifest import PARTITIONS_DIR, entry_from_directory
 from aegis_cluster.storage.log.segment import parse_segment_name
 from aegis_cluster.storage.store import ShardStore
@@ -125,6 +126,7 @@ class SimulatedProcess:
 
     def _open_shard(self) -> None:
         node = self.node
+        store = node.remote_storage
         self._store = ShardStore(
             node.disk, node.directory, self.number, clock_ms=lambda: node.now_ms, limits=node.limits
         )
@@ -138,6 +140,7 @@ class SimulatedProcess:
             supervisor=node.supervisor,
             note_release=node.note_release,
             store_book=node.store_book,
+            remote=None if store is None else RemoteAccess(store, self._run_remote),
         )
 
     def end(self, *, silent: bool) -> None:
@@ -407,6 +410,17 @@ class SimulatedProcess:
     ) -> None:
         store = self._running.store
         self.run_in_thread(lambda: compact_here(store, job), done)
+
+    def _run_remote(self, job: Callable[[], T], done: Callable[[T], None]) -> None:
+        """Run a job beside all others. Its requests take effect at one moment within its time."""
+        store = self.node.remote_storage
+        assert store is not None
+        boot = self.boot
+
+        def run() -> None:
+            self._scheduler.after(store.delay_us(), self.input, boot, done, job())
+
+        self._scheduler.after(store.delay_us(), self._in_thread, boot, run)
 
     def _read(self, job: Callable[[], T], done: Callable[[T], None]) -> None:
         self._reads.append((job, done))

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from aegis_cluster.broker.replica.integrity import COPYING_AS_NEW_MEMBER
+from aegis_cluster.broker.replica.remote_log import REMOTE, RemoteLog
 from aegis_cluster.broker.replica.replicas import REBUILD_INTERRUPTED, REPLICA_REMOVED
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import LogId, LogIndex
@@ -480,7 +481,11 @@ def applied_state(partition: Partition) -> tuple[object, ...]:
     slices = [] if state_machine is None else list(state_machine.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
     states = msgspec.msgpack.encode((auxiliary_states, slices), order="deterministic")
-    return table, producers.open_transactions, producers.aborted_ranges, states
+    # Below the local start, objects have the aborted ranges, and replicas drop them at any time.
+    remote = partition.state.auxiliary_machines.get(REMOTE)
+    local_start = remote.local_start if isinstance(remote, RemoteLog) else 0
+    aborted = [each for each in producers.aborted_ranges if each[2] >= local_start]
+    return table, producers.open_transactions, aborted, states
 
 
 def content_of(state: PartitionState) -> bytes:

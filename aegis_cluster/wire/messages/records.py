@@ -218,6 +218,8 @@ class ReplicaReport(Struct):
     limits: those at which it rejects some writes.
     records_end: the offset after the last record, if only markers or aborted records follow.
     unfenced_writers: the kinds of clients that have written lately, and that a growth cannot stop.
+    local_start, remote_bytes, upload_bytes: of a topic that has used remote storage, the first
+        offset on the nodes' disks, the size in that storage, and what is not there yet.
     """
 
     group: Log
@@ -241,6 +243,13 @@ class ReplicaReport(Struct):
     compaction: Any = None
     records_end: int | None = None
     unfenced_writers: list[str] | None = None
+    local_start: int | None = None
+    remote_bytes: int | None = None
+    upload_bytes: int | None = None
+
+
+REMOTE_PROBLEM: Final = "remote storage"
+"""The field `about` of such a problem in a `Status`."""
 
 
 class Status(Message):
@@ -477,6 +486,8 @@ class FetchResult(Message):
         skip. The list is complete up to `aborted_to`; frames from there on have to be fetched
         again. None: it is complete.
     fence: the partition's; see `wire.growth`.
+    local_start, remote_end: the first offset that is read from the nodes' disks, and the one after
+        those in remote storage. Only a result without frames has them.
     """
 
     code: Number
@@ -486,6 +497,8 @@ class FetchResult(Message):
     aborted: tuple[tuple[Number, Number, Number], ...] = ()
     aborted_to: Number | None = None
     fence: Number = 0
+    local_start: Number = 0
+    remote_end: Number = 0
 
 
 class FetchItem(Message):

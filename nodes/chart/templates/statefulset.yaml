@@ -5,6 +5,8 @@
 {{- $fixed := dict "name" "$(POD_NAME)" "host" (printf "$(POD_NAME).%s" (include "aegis.domain" .)) }}
 {{- $_ := merge $fixed (dict "peers" (include "aegis.peers" .) "base_port" 7100 "data" "/var/lib/aegis/data") }}
 {{- $_ = set $fixed "secret_file" "/etc/aegis/secret/secret" }}
+{{- $remote := .Values.remoteStorage | default dict }}
+{{- with $remote.place }}{{ $_ = set $fixed "remote_storage" . }}{{ end }}
 {{- range $key, $_ := .Values.settings }}
 {{- if or (hasKey $fixed $key) (eq $key "secret") }}
 {{- fail (printf "settings.%s cannot be changed: the chart sets it." $key) }}
@@ -111,6 +113,9 @@ spec:
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
+          {{- with $remote.envSecret }}
+          envFrom: [{secretRef: {name: {{ quote . }}}}]
+          {{- end }}
           ports:
             - {name: native, containerPort: 7101}
             - {name: metrics, containerPort: 9100}

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from aegis_cluster.archives.location import open_archive
 from aegis_cluster.backup import log_copy
-from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore import staging
 from aegis_cluster.backup.restore.directory import restore_directory

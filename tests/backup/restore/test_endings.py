@@ -27,10 +27,10 @@ from aegis_cluster.event import Event, EventStore
 from aegis_cluster.ids import HardState
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.machine import new_disk
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.wire.feed_writers import RestoredPosition
 from aegis_cluster.wire.frame import FrameKind
 from aegis_cluster.wire.messages.transactions import Phase
-from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.run import ask, restore, start_from
 from chaos.restore.shop import payloads
 

@@ -19,9 +19,9 @@ from aegis_cluster.node.directory.identity import RESTORE_NAME
 from aegis_cluster.raft.codec import membership_to_fields
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.machine import new_disk
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.wire.frame import FrameKind
 from aegis_cluster.wire.protocol import encode_fields
-from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore import run
 from chaos.restore.shop import Broken, require
 from tests.planted import assert_found, fails, find

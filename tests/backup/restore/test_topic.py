@@ -15,12 +15,12 @@ from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.errors import InvalidBatch, InvalidTopic
 from aegis_cluster.ids import SCHEMAS_TOPIC
 from aegis_cluster.testing import simulated
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.wire.batch import check_client_batch, encode_batch, with_header
 from aegis_cluster.wire.descriptions import settings_to_fields
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT, batch_header
 from aegis_cluster.wire.messages.records import DeleteRecords, RestoreBatches
 from aegis_cluster.wire.restored_batches import RESTORE_TOKEN, empty_batches
-from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.shop import records
 
 

@@ -32,9 +32,9 @@ from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.machine import new_disk
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.wire.messages.quotas import Direction, Entity, QuotaChange
 from aegis_cluster.wire.messages.records import DeleteRecords
-from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.run import ask, restore, start_from
 from chaos.restore.shop import records
 from tests.security.acl.cluster import allow

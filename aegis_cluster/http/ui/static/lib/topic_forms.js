@@ -46,7 +46,7 @@ export function alterTopic(page, { name, partitions, replicas, options: present 
     const changed = options.changes();
     fill(warnings,
       "partitions" in changed && notice("Partitions cannot be removed again. Most keys move, so readers finish the present messages first. Kafka's clients may not.", "warn"),
-      Object.keys(changed).some((option) => /retention|cleanup/.test(option)) && notice("Messages that the new settings do not keep are deleted for good.", "warn"));
+      Object.keys(changed).some((option) => /^(?!local).*(retention|cleanup)/.test(option)) && notice("Messages that the new settings do not keep are deleted for good.", "warn"));
   };
   dialog(`Settings of ${name}`, [options, warnings], "Save", async () => {
     await json(api`/topics/${name}`, { method: "PATCH", body: options.checked() });

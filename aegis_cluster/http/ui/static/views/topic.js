@@ -65,7 +65,9 @@ function partitions(page, { name }) {
     ["Replicas", (row) => [row.replicas.map(replica(row)), !isWell(row) && explainLink("partition", `${name}/${row.partition}`)]],
     ["First offset", (row) => number(row.start), "number.wide"],
     ["Next offset", (row) => number(row.end), "number"],
-    ["Size", (row) => size(row.bytes), "number.wide"],
+    ...(topic.settings.was_tiered
+      ? [["Local", (row) => size(row.bytes), "number.wide"], ["Remote", (row) => size(row.remote_bytes), "number.wide"]]
+      : [["Size", (row) => size(row.bytes), "number.wide"]]),
   ], topic.partition_list));
   return [plots(page, { topic: name }), live(page, api`/topics/${name}`, draw, 1000)];
 }
@@ -115,7 +117,8 @@ export function topic(page, name) {
     newest = topic;
     if (!content.firstChild) begin(topic);
     trouble.of(topic.leaderless || topic.under_replicated ? [name] : []);
-    return figures(["Offsets", stored(topic)], ["Rate", topicRate(topic)], ["Size", size(topic.bytes)],
+    return figures(["Offsets", stored(topic)], ["Rate", topicRate(topic)],
+      ...(topic.settings.was_tiered ? [["Local", size(topic.bytes)], ["Remote", size(topic.remote_bytes)]] : [["Size", size(topic.bytes)]]),
       ["Partitions", [number(topic.partitions), h("small.muted.wide", ` × ${count(topic.replicas, "replica")}`)]],
       ["Keeps", kept(topic.settings)], ["State", badge(...health(topic))]);
   }, 1000);

@@ -20,7 +20,7 @@ export const TOPIC_FIGURES = [
   ["Replicas", (topic) => number(topic.replicas), "number.wide"],
   ["Rate", (topic) => topicRate(topic), "number.wide"],
   ["Offsets", stored, "number"],
-  ["Size", (topic) => size(topic.bytes), "number.wide"],
+  ["Size", (topic) => [size(topic.bytes), topic.remote_bytes > 0 && h("small.muted", ` + ${size(topic.remote_bytes)} remote`)], "number.wide"],
 ];
 
 export function topics(page) {

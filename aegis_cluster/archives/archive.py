@@ -1,4 +1,4 @@
-"""An archive is where backups are kept: named files in a directory, or objects in a store.
+"""An archive keeps backups or remote records: named files in a directory, or objects in a store.
 
 The rule it protects: a file that has its name is whole and durable.
 """
@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.host import owners, system
-from aegis_cluster.storage.files.reserve import NO_SPACE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -47,10 +46,11 @@ def no_check() -> None:
 
 
 class Archive(ArchiveSource, Protocol):
-    """A place for backups, whose `str` is its location.
+    """A place for files that never change, whose `str` is its location.
 
-    Calls block, may come from several threads, and raise `StorageFailed`. A change calls `check`
-    before each attempt, because it may no longer be safe after minutes of retries.
+    Calls block, may come from several threads, and raise `StorageFailed`, with the detail `reason`.
+    A change calls `check` before each attempt, because it may no longer be safe after minutes of
+    retries.
     """
 
     parallel_reads: int
@@ -60,6 +60,12 @@ class Archive(ArchiveSource, Protocol):
     def entries(self, folder: str) -> Iterator[ArchiveEntry]:
         """Yield the files below a folder, in any order."""
 
+    def folders(self, folder: str) -> list[str]:
+        """Return the folders directly within one, without their parent's name."""
+
+    def read_range(self, name: str, start: int, size: int) -> bytes | None:
+        """Return a part of a file, or less if that ends before; None if it is missing."""
+
     def write(
         self, name: str, data: bytes | bytearray, check: Callable[[], None] = no_check
     ) -> None:
@@ -68,18 +74,25 @@ class Archive(ArchiveSource, Protocol):
     def delete(self, *names: str, check: Callable[[], None] = no_check) -> None:
         """Remove those of the files that are there."""
 
+    def forget_folder(self, folder: str) -> None:
+        """Remove what an empty folder leaves behind."""
+
     def stop_retries(self) -> None:
         """Let calls fail at their next error, also those in other threads."""
 
 
 class Directory:
-    """An archive in a directory. Only its owner may read it, because it has users' credentials."""
+    """An archive in a directory. Only its owner may read it, because it has users' credentials.
+
+    must_exist: without the directory, calls fail. It may be a file system that is not mounted.
+    """
 
     parallel_reads = 4
     has_cold_storage = False
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, must_exist: bool = False) -> None:
         self._path = path
+        self._must_exist = must_exist
 
     def __str__(self) -> str:
         return str(self._path)
@@ -94,6 +107,21 @@ class Directory:
                     else:
                         stat = child.stat()
                         yield ArchiveEntry(name, stat.st_size, stat.st_mtime)
+
+    def folders(self, folder: str) -> list[str]:
+        with self._explained("read"), suppress(FileNotFoundError):
+            return [child.name for child in (self._path / folder).iterdir() if child.is_dir()]
+        return []
+
+    def read_range(self, name: str, start: int, size: int) -> bytes | None:
+        with (
+            self._explained("read"),
+            suppress(FileNotFoundError),
+            (self._path / name).open("rb") as file,
+        ):
+            file.seek(start)
+            return file.read(size)
+        return None
 
     def read(self, name: str) -> bytes | None:
         with self._explained("read"), suppress(FileNotFoundError):
@@ -127,19 +155,34 @@ class Directory:
                 path.unlink()
                 _sync_folder(path.parent)
 
+    def forget_folder(self, folder: str) -> None:
+        with suppress(OSError):  # it is gone, or has a new file
+            (self._path / folder).rmdir()
+
     def stop_retries(self) -> None:
         """A directory makes no retries."""
 
     @contextmanager
     def _explained(self, verb: str) -> Iterator[None]:
         try:
+            self._require_directory()
             yield
+            self._require_directory()  # or a file would seem to be missing
         except OSError as error:
-            advice = FREE_SPACE if error.errno in NO_SPACE else "Fix that, and try again."
+            advice = (
+                FREE_SPACE
+                if error.errno in (errno.ENOSPC, errno.EDQUOT)
+                else "Fix that, and try again."
+            )
             raise StorageFailed(
                 f"The backups in {self} cannot be {verb}: {error.strerror or error}. Finished"
-                f" backups are not affected. {advice}"
+                f" backups are not affected. {advice}",
+                reason=error.strerror or str(error),
             ) from error
+
+    def _require_directory(self) -> None:
+        if self._must_exist and not self._path.is_dir():
+            raise OSError("there is no such directory")
 
 
 def _open_private(path: str, flags: int) -> int:

@@ -1,11 +1,11 @@
-"""An archive of backups in memory."""
+"""An archive in memory."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
 
-from aegis_cluster.backup.archive import ArchiveEntry, no_check
+from aegis_cluster.archives.archive import ArchiveEntry, no_check
 
 
 class MemoryArchive:
@@ -29,6 +29,16 @@ class MemoryArchive:
 
     def read(self, name: str) -> bytes | None:
         return self.files[name][0] if name in self.files else None
+
+    def folders(self, folder: str) -> list[str]:
+        names = (entry.name.removeprefix(f"{folder}/") for entry in self.entries(folder))
+        return sorted({name.partition("/")[0] for name in names if "/" in name})
+
+    def read_range(self, name: str, start: int, size: int) -> bytes | None:
+        return self.files[name][0][start : start + size] if name in self.files else None
+
+    def forget_folder(self, folder: str) -> None:
+        """Memory has no empty folders."""
 
     def write(
         self, name: str, data: bytes | bytearray, check: Callable[[], None] = no_check

@@ -16,8 +16,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from aegis_cluster.backup.archive import FREE_SPACE, ArchiveEntry, no_check
-from aegis_cluster.backup.aws_profile import profile_options
+from aegis_cluster.archives.archive import FREE_SPACE, ArchiveEntry, no_check
+from aegis_cluster.archives.aws_profile import profile_options
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.errors import ConfigError, StorageFailed
@@ -45,6 +45,8 @@ _RESTORE_OBJECTS: Final = (
     "A lifecycle rule has moved it to cold storage. Restore the objects in the store, and end that"
     " rule. `aegis backup create` writes the files that a new backup needs again."
 )
+_BEYOND_END: Final = "status code: 416|InvalidRange|StartTooLarge"
+_AGAIN: Final = "Run the command again when the store has recovered."
 _BUSY_CODES: Final = (
     "RequestTimeout|SlowDown|InternalError|OperationAborted|.*(Throttl|RequestLimitExceeded).*"
     "|KMS.*(Internal|DependencyTimeout|Unavailable).*"
@@ -71,7 +73,7 @@ class ObjectStore:
             from obstore import exceptions, store
         except ImportError:
             raise ConfigError(
-                f"Backups in an object store need obstore: {install_command('backup')}."
+                f"An object store needs obstore: {install_command('backup')}."
             ) from None
         self._url = url.rstrip("/")
         self._errors = (exceptions.BaseError, OSError, ValueError)
@@ -117,6 +119,25 @@ class ObjectStore:
             )
         return iter(found)
 
+    def folders(self, folder: str) -> list[str]:
+        listed = self._retried("read", lambda: self._store.list_with_delimiter(folder))
+        return [path.rstrip("/").rpartition("/")[2] for path in listed["common_prefixes"]]
+
+    def read_range(self, name: str, start: int, size: int) -> bytes | None:
+        def get() -> bytes | None:
+            try:
+                return bytes(self._store.get_range(name, start=start, length=size))
+            except FileNotFoundError as error:
+                if "NoSuchBucket" in str(error):
+                    raise
+                return None
+            except self._errors as error:
+                if not re.search(_BEYOND_END, str(error)):
+                    raise
+                return b""
+
+        return self._retried("read", get)
+
     def read(self, name: str) -> bytes | None:
         def get() -> bytes | None:
             try:
@@ -155,6 +176,9 @@ class ObjectStore:
             for name in names:
                 self.delete(name, check=check)
 
+    def forget_folder(self, folder: str) -> None:
+        """A store has no empty folders."""
+
     def stop_retries(self) -> None:
         self._stopped.set()
 
@@ -192,6 +216,8 @@ class ObjectStore:
     def _failed(self, verb: str, failure: _StoreFailure) -> StorageFailed:
         return StorageFailed(
             f"The backups in {self} cannot be {verb}: {failure.reason}. {failure.advice}",
+            reason=failure.reason,
+            advice=failure.advice.replace(_AGAIN, "").strip(),
             **({"is_in_cold_storage": True} if failure.advice == _RESTORE_OBJECTS else {}),
         )
 
@@ -243,17 +269,18 @@ def _failure_of(text: str) -> _StoreFailure:
             "Check its address and port. One without TLS needs http:// and AWS_ALLOW_HTTP=true."
         )
         return _StoreFailure("it does not accept a TLS connection", advice)
-    again = "Run the command again when the store has recovered."
     kind = found(r"HttpError \{\s+kind: (\w+)")
     if kind == "Timeout":
         return _StoreFailure(
-            "a request timed out", f"{again} A slow link needs AWS_TIMEOUT=5min.", True
+            "a request timed out", f"{_AGAIN} A slow link needs AWS_TIMEOUT=5min.", True
         )
     if kind == "Connect":
         cause = found(r'(?:message|error): "(.*?)"') or "failed"
-        return _StoreFailure(f"no connection ({cause})", f"Check its address. {again}", True, False)
+        return _StoreFailure(
+            f"no connection ({cause})", f"Check its address. {_AGAIN}", True, False
+        )
     if kind and "kind: Builder" not in text:
-        return _StoreFailure("the connection broke", again, True)
+        return _StoreFailure("the connection broke", _AGAIN, True)
     status = found(r"status code: (\d+)")
     code = found(r"(?:<Code>|\(code: )([\w.]+)")
     reason = found(r"<Message>(.+?)</Message>") or found(r"(.*)")
@@ -261,7 +288,7 @@ def _failure_of(text: str) -> _StoreFailure:
         return _StoreFailure(reason, FREE_SPACE)
     is_busy = re.fullmatch(r"408|429|5(?!01)\d\d", status)
     if is_busy or re.fullmatch(_BUSY_CODES, code):
-        return _StoreFailure(f"{reason} ({status or code})", again, True)
+        return _StoreFailure(f"{reason} ({status or code})", _AGAIN, True)
     if code in ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"):
         return _StoreFailure("a file is archived", _RESTORE_OBJECTS)
     if code == "AccessDenied":

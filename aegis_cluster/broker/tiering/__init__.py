@@ -1,0 +1,1 @@
+"""Tiered storage: moves old records to remote storage, and reads them from there."""

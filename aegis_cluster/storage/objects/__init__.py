@@ -1,0 +1,1 @@
+"""The formats in which a log's frames are kept in an archive."""

@@ -1,0 +1,124 @@
+"""A backup has the remote records too, and what is restored leaves the original's objects alone."""
+
+import asyncio
+import copy
+import random
+
+import pytest
+
+from aegis_cluster.backup.create import create_backup
+from aegis_cluster.backup.reader import Backup
+from aegis_cluster.backup.restore.logs import SavedCluster
+from aegis_cluster.backup.restore.topic import TopicRestore
+from aegis_cluster.errors import CorruptLog
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.knobs import patched
+from aegis_cluster.testing.simulator.machine import new_disk
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
+from aegis_cluster.testing.simulator.object_store import SimulatedStore
+from aegis_cluster.testing.simulator.scheduler import MS
+from chaos.restore.run import restore, start_from
+from chaos.tiering import TINY_OBJECTS
+from tests.broker.tiering.tiered_cluster import TOPIC, TieredCluster
+
+
+def back_up(cluster, archive):
+    return cluster.call(create_backup, cluster.inner.cluster, archive, timeout_s=20)
+
+
+@pytest.fixture(scope="module")
+def taken():
+    """Two backups, of which the second continues the first, and the objects at that time."""
+    archive = MemoryArchive()
+    with patched(TINY_OBJECTS), simulated() as world:
+        cluster = TieredCluster(world)
+        cluster.fill(20)
+        cluster.transact(range(100, 110), aborts=True)
+        back_up(cluster, archive)
+        cluster.transact(range(20, 40), aborts=False)
+        cluster.transact(range(110, 120), aborts=True)
+        cluster.wait_until_remote()
+        cluster.engine.alter_topic(TOPIC, local_retention="5s")
+        cluster.publish(range(40, 50))
+        back_up(cluster, archive)
+        return SavedCluster(Backup(archive)), cluster.store.files
+
+
+def test_a_topic_is_restored_without_the_store(taken, cluster):
+    saved, _ = taken
+    job = TopicRestore(saved, TOPIC, TOPIC, lambda *_: None)
+    assert cluster.call(job.run, cluster.inner.cluster, 20) == 50
+    cluster.wait_until_remote()
+    assert cluster.numbers() == list(range(50))
+
+
+def test_a_topic_stays_local_in_a_cluster_without_a_store(taken, cluster, caplog):
+    for node in cluster.world.nodes:
+        cluster.give_store(node, None)
+    cluster.call(
+        TopicRestore(taken[0], TOPIC, TOPIC, lambda *_: None).run, cluster.inner.cluster, 20
+    )
+    assert "all of orders stays local" in caplog.text
+    assert cluster.numbers() == list(range(50))
+
+
+@pytest.mark.parametrize("has_store_at_once", [True, False])
+def test_a_restored_cluster_has_all_records_and_its_own_objects(taken, has_store_at_once):
+    saved, originals = taken
+    disk = new_disk()
+    restore(saved, disk, 3)
+    with patched(TINY_OBJECTS), simulated(1) as world:
+        store = SimulatedStore(world.scheduler, random.Random(0))
+        store.files = copy.copy(originals)
+        start_from(world, disk)
+        store.is_down = not has_store_at_once
+        cluster = TieredCluster(world, store)
+        world.nodes[0].wipe()
+        world.nodes[0].start()
+        cluster.wait_until(
+            lambda: [it.high_watermark for it in cluster.replicas()] == [73] * 3, "it is replaced"
+        )
+        cluster.sleep(3)
+        if not has_store_at_once:
+            assert [replica.log.begin.offset for replica in cluster.replicas()] == [0] * 3
+        assert cluster.numbers() == list(range(50))
+        store.is_down = False
+        cluster.wait_until_remote()
+        assert cluster.numbers() == list(range(50))
+        cluster.engine.delete_topic(TOPIC)
+        cluster.wait_until(lambda: store.files == originals, "only its own objects are gone")
+
+
+def test_records_that_expire_during_a_backup_are_in_it(cluster):
+    cluster.fill(100)
+    cluster.store.latency_us = 1_500 * MS
+    archive = MemoryArchive()
+
+    async def expire_meanwhile():
+        has_begun = asyncio.Event()
+        backup = asyncio.create_task(
+            create_backup(
+                cluster.inner.cluster, archive, timeout_s=20, on_progress=lambda *_: has_begun.set()
+            )
+        )
+        await has_begun.wait()
+        await cluster.inner.alter_topic(TOPIC, retention="1s")
+        await asyncio.sleep(2)
+        assert cluster.leader().log_start_offset == 100
+        assert not backup.done()
+        await backup
+
+    cluster.call(expire_meanwhile)
+    cluster.wait_until(lambda: not cluster.store.files, "all has expired")
+    cluster.store.latency_us = MS
+    job = TopicRestore(SavedCluster(Backup(archive)), TOPIC, "again", lambda *_: None)
+    cluster.call(job.run, cluster.inner.cluster, 20)
+    assert cluster.numbers("again") == list(range(100))
+
+
+def test_a_backup_fails_for_a_missing_object(cluster):
+    cluster.fill(20)
+    name = cluster.leader().state.remote.objects[0].name
+    del cluster.store.files[name]
+    with pytest.raises(CorruptLog, match=name):
+        back_up(cluster, MemoryArchive())

@@ -1,0 +1,236 @@
+"""A tiered topic beside a local one, with MinIO behind a proxy that delays each request.
+
+Then a node is started and replaced, with some history and with ten times as much.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import socket
+import statistics
+import time
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+from threading import Thread
+from typing import TYPE_CHECKING, Final, NamedTuple
+from unittest import mock
+
+from aegis_cluster import Offset
+from aegis_cluster.bench.failover import leaders_when_in_sync
+from aegis_cluster.bench.stage import family
+from aegis_cluster.client.admin.status import topics_status
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.node.local_cluster.free_ports import free_base_port
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions
+from chaos.servers.minio_server import BUCKET, MINIO, MinioServer, environment_for
+from tools.benchmarks import load, ours
+from tools.benchmarks.later import LIMIT_S, Figure
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+DELAY_S: Final = 0.03
+RECORDS: Final = 1_500_000
+"""Of one turn, and of the shorter history."""
+LONGER: Final = 10
+PARTITIONS: Final = 3
+LOCAL_SIZE: Final = "16MB"
+SEEKS: Final = 6
+_POLL_S: Final = 0.2
+
+
+class DelayingProxy(ThreadingTCPServer):
+    """Passes HTTP on to a port of this machine, and counts the requests for ranges."""
+
+    daemon_threads = True
+
+    def __init__(self, port: int) -> None:
+        super().__init__(("127.0.0.1", 0), _Connection)
+        self.target = port
+        self.ranges = 0
+
+
+class _Connection(BaseRequestHandler):
+    server: DelayingProxy
+
+    def handle(self) -> None:
+        self._is_answered = True
+        with contextlib.suppress(OSError), socket.socket() as store:
+            store.connect(("127.0.0.1", self.server.target))
+            for each in (store, self.request):
+                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            Thread(target=self._pass_replies, args=(store,), daemon=True).start()
+            for data in _received(self.request):
+                if self._is_answered:
+                    self._is_answered = False
+                    self.server.ranges += b"\r\nrange:" in bytes(data[:2_000]).lower()
+                    time.sleep(DELAY_S)
+                store.sendall(data)
+
+    def _pass_replies(self, store: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            for data in _received(store):
+                self._is_answered = True
+                self.request.sendall(data)
+            self.request.shutdown(socket.SHUT_RDWR)
+
+
+def _received(source: socket.socket) -> Iterator[memoryview]:
+    buffer = memoryview(bytearray(1 << 20))
+    while size := source.recv_into(buffer):
+        yield buffer[:size]
+
+
+@contextlib.contextmanager
+def _slow_store(place: Path) -> Iterator[DelayingProxy]:
+    """Give the nodes that start within the block a store."""
+    if not MINIO.exists():
+        raise ConfigError("This needs MinIO, which `./tools/test databases --install` installs.")
+    with MinioServer(place, free_base_port(1)) as store, DelayingProxy(store.port) as proxy:
+        Thread(target=proxy.serve_forever, daemon=True).start()
+        names = (name for name in os.environ if not name.startswith("AWS_"))
+        kept = {name: os.environ[name] for name in names if not name.upper().endswith("_PROXY")}
+        with mock.patch.dict(
+            os.environ, kept | environment_for(proxy.server_address[1]), clear=True
+        ):
+            yield proxy
+        proxy.shutdown()
+
+
+class NodeCosts(NamedTuple):
+    start_s: float
+    memory_mb: float
+    replacement_s: float
+
+
+async def figures(
+    place: Path, rounds: int, notify: Callable[[str], None], records: int = RECORDS
+) -> list[Figure]:
+    (place / "nodes").mkdir()
+    with _slow_store(place / "store") as proxy:
+        async with ours.running(place / "nodes", synced=True) as system:
+            wanted = ClusterOptions(remote_storage=f"s3://{BUCKET}/bench")
+            await asyncio.to_thread(system.stage.cluster.up, wanted)
+            times = max(1, records // len(load.real()))
+            return [
+                *await _rates(system, times, rounds, notify),
+                *await _history(system, proxy, times, notify),
+            ]
+
+
+async def _rates(
+    system: ours.Ours, times: int, rounds: int, notify: Callable[[str], None]
+) -> list[Figure]:
+    records = load.real()
+    count = times * len(records)
+    writes: dict[str, list[float]] = {"local": [], "tiered": []}
+    reads: dict[str, list[float]] = {"local": [], "tiered": []}
+    for _ in range(rounds):
+        for topic, write_rates in writes.items():
+            await _create(system, topic)
+            write_rates.append(await _write(system, topic, times))
+            if topic == "tiered":
+                await system.stage.engine.alter_topic(topic, local_retention="1s")
+                await _until_uploaded(system, topic, local_bytes=100_000)
+            sizes = system.read(topic, count)
+            reads[topic].append(await load.reading_rate(sizes, count, times * records.size))
+            notify(
+                f"{topic}: {write_rates[-1]:,.0f} writes, {reads[topic][-1]:,.0f} reads a second"
+            )
+            await system.delete(topic)
+    return [_ratio("writing while uploads run", writes, 0.85), _ratio("reading", reads, 0.7)]
+
+
+def _ratio(what: str, rates: dict[str, list[float]], goal: float) -> Figure:
+    medians = {topic: statistics.median(some) for topic, some in rates.items()}
+    ratio = medians["tiered"] / medians["local"]
+    return Figure(f"tiered ÷ local, {what}", ratio, goal, False, medians)
+
+
+async def _create(system: ours.Ours, topic: str, partitions: int = PARTITIONS) -> None:
+    await system.create(topic, partitions)
+    if topic != "local":
+        await system.stage.engine.alter_topic(topic, local_retention_bytes=LOCAL_SIZE)
+
+
+async def _write(system: ours.Ours, topic: str, times: int) -> float:
+    records = load.real()
+    began = time.perf_counter()
+    for _ in range(times):
+        await system.writers["calls"](topic, records)
+    await system.flush()
+    return times * len(records) / (time.perf_counter() - began)
+
+
+async def _until_uploaded(system: ours.Ours, topic: str, local_bytes: int) -> None:
+    cluster = system.stage.engine.cluster
+    async with asyncio.timeout(LIMIT_S):
+        while True:
+            topics = await topics_status(cluster, cluster.deadline_in(LIMIT_S))
+            partitions = next(each for each in topics if each["name"] == topic)["partitions"]
+            if all(row["bytes"] is not None and row["bytes"] < local_bytes for row in partitions):
+                return
+            await asyncio.sleep(_POLL_S)
+
+
+async def _history(
+    system: ours.Ours, proxy: DelayingProxy, times: int, notify: Callable[[str], None]
+) -> list[Figure]:
+    topic = "history"
+    await _create(system, topic, 1)
+    costs = []
+    for more in (times, (LONGER - 1) * times):
+        await _write(system, topic, more)
+        await _until_uploaded(system, topic, local_bytes=24_000_000)
+        costs.append(_medians([await _node_costs(system, topic) for _ in range(3)]))
+        notify(f"{await system.stored(topic):,} records: {costs[-1]}")
+    requests = await _requests_of_seeks(system, proxy, topic)
+    titles = ("a node's start", "its memory", "its replacement")
+    return [
+        Figure("requests for the first record of a seek", max(requests), 4, True, {}),
+        *(
+            Figure(f"{LONGER} times the history, {title}", long / short, 1.5, True, parts)
+            for title, short, long in zip(titles, *costs, strict=True)
+            for parts in [{"short": short, "long": long}]
+        ),
+    ]
+
+
+def _medians(costs: Sequence[NodeCosts]) -> NodeCosts:
+    return NodeCosts(*map(statistics.median, zip(*costs, strict=True)))
+
+
+async def _node_costs(system: ours.Ours, topic: str) -> NodeCosts:
+    stage = system.stage
+    node = stage.nodes[-1]
+
+    async def seconds_until_in_sync() -> float:
+        began = time.perf_counter()
+        await system.restart()
+        await leaders_when_in_sync(stage, topic)
+        return time.perf_counter() - began
+
+    await asyncio.to_thread(stage.cluster.stop, node.name)
+    start_s = await seconds_until_in_sync()
+    memory_mb = sum(process.memory_info().rss for process in family(node)) / 1e6
+    await asyncio.to_thread(stage.cluster.stop, node.name)
+    shutil.rmtree(node.config.data)
+    return NodeCosts(start_s, memory_mb, await seconds_until_in_sync())
+
+
+async def _requests_of_seeks(system: ours.Ours, proxy: DelayingProxy, topic: str) -> list[int]:
+    """No node has read these records before."""
+    engine = system.stage.engine
+    end = (await engine.offsets(topic))[0].high_watermark
+    requests = []
+    for number in range(SEEKS):
+        await asyncio.sleep(20 * DELAY_S)  # what the last reader has asked for ends meanwhile
+        before = proxy.ranges
+        start = Offset.at(end * number // SEEKS)
+        async with engine.subscribe(topic, start=start) as reader:
+            await anext(reader)
+            requests.append(proxy.ranges - before)
+    return requests
