@@ -11,6 +11,7 @@ from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
 from aegis_cluster.limits import MIB
 from aegis_cluster.storage.files.shard_disk import ShardFile
+from aegis_cluster.storage.log import partition_log
 from aegis_cluster.storage.log.sparse_index import IndexEntry, SparseIndex
 from aegis_cluster.storage.log.tail_cache import FRAME_OVERHEAD_BYTES, Tail, TailCache, read_meta
 from aegis_cluster.storage.types import LOG_BEGIN, NO_TIME, LogPoint, StoreLimits
@@ -442,6 +443,32 @@ def test_the_disk_starts_early_with_several_large_writes_and_each_is_still_synce
     assert files == [logs[number].segments[-1].file for number in started]
     assert all(file in written.files.values() for file in files)
     assert [log.durable_index for log in logs] == [0, 0, 0]
+
+
+def test_a_long_read_of_small_frames_ends_between_two_of_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    _, store, log = a_log(replace(NO_CACHE, segment_bytes=MIB))
+    point, frames = LOG_BEGIN, []
+    for _ in range(200):
+        frames.append(data_frame(LOG_ID, point))
+        point = after(point, frames[-1])
+        store.append(LOG_ID, frames[-1:])
+        commit_round(store)
+        run_checkpoint(store)
+    log.uncache(log.last_index)
+    sizes, pread = [], ShardFile.pread
+    monkeypatch.setattr(
+        ShardFile, "pread", lambda file, size, at: sizes.append(size) or pread(file, size, at)
+    )
+    monkeypatch.setattr(partition_log, "ALIGNED_READ_BYTES_MIN", 0)
+    bytes_max = len(joined(frames)) // 3 + 1
+    reads = [log.read(log.first_index, log.last_index, bytes_max)]
+    while reads[-1].last < log.last_index:
+        reads.append(log.read(LogIndex(reads[-1].last + 1), log.last_index, bytes_max))
+    assert joined([read.data for read in reads]) == joined(frames)
+    assert sizes == [len(read.data) for read in reads]
+    assert all(bytes_max * 3 // 4 <= size <= bytes_max for size in sizes[:-1])
 
 
 def test_large_frames_are_found_without_a_read_and_read_once(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import cramjam
+import lz4.frame
 import pytest
 
 from aegis_cluster.errors import ConfigError, CorruptRecord
@@ -90,4 +91,13 @@ def test_lz4_frames_are_read_by_the_library_whichever_blocks_shrink(size: int) -
     data = (random.Random(2).randbytes(70_000) + TEXT * 2)[:size]
     frame = compress(CODEC_OF_NAME["lz4"], data)
     assert bytes(cramjam.lz4.decompress(frame)) == data
+    assert compression.has_usual_framing(CODEC_OF_NAME["lz4"], memoryview(frame), size)
+
+
+@pytest.mark.parametrize("size", [256 * 1_024, 2**20, 2**20 + 1, 3 * 2**20])
+def test_large_lz4_frames_are_read_by_another_library(size: int) -> None:
+    data = (b"text " * size)[: size // 2] + random.Random(size).randbytes(size - size // 2)
+    frame = compress(CODEC_OF_NAME["lz4"], data)
+    assert lz4.frame.get_frame_info(frame)["block_size"] == 2**20
+    assert lz4.frame.decompress(frame) == data == decompress(CODEC_OF_NAME["lz4"], frame)
     assert compression.has_usual_framing(CODEC_OF_NAME["lz4"], memoryview(frame), size)

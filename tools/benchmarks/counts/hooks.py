@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from array import array
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -19,13 +20,13 @@ DIRECTORY: Final = "AEGIS_COUNTS_DIRECTORY"
 """The variable that names the directory for the counters, which have a file for each process."""
 VALGRIND: Final = "AEGIS_COUNTS_VALGRIND"
 """If this variable is set, valgrind counts instructions, and nothing else is counted."""
-SLOWDOWN: Final = 25
+SLOWDOWN: Final = 10_000
 """While requests are counted, the shards' clocks run slower by this factor. Otherwise the counts
 would depend on the machine's speed, by the ticks that pass and the commits that count as slow."""
 SWITCH: Final = signal.SIGUSR2
 """Begins and ends that."""
-POLL_MS_MAX: Final = 200
-"""Pings keep their real intervals."""
+POLL_MS_MAX: Final = 500
+"""The longest sleep, since the supervisor expects signs of life in real time."""
 COMMITS, SYNCS, MESSAGES, ITERATIONS = NAMES = ("commits", "syncs", "messages", "iterations")
 
 _PLAIN: Final = "aegis_cluster.broker.network.plain_sockets:PlainSockets"
@@ -110,19 +111,26 @@ class SlowClock:
 
     def __init__(self) -> None:
         self._divisor = 1
-        self._switched_ms = self._shown_ms = time.monotonic() * 1_000
-        _wrap("aegis_cluster.broker.loop:monotonic_ms", lambda _: int(self._now_ms()))
+        self._sign_of_life: Callable[[], None] = lambda: None
+        self._switched_ms = self._shown_ms = time.monotonic_ns() // 10**6
+        vars(import_module("aegis_cluster.broker.loop"))["monotonic_ms"] = self._now_ms
         _wrap("aegis_cluster.broker.sync_pace:SyncPace.note", lambda note, pace, _: note(pace, 0))
+        _wrap("aegis_cluster.network.shard_board:ShardHeartbeats.turned", self._turned)
         _wrap(f"{_PLAIN}.poll", self._poll)
         _wrap(f"{_ZEROMQ}.poll", self._poll)
 
     def switch(self, *_: object) -> None:
         self._shown_ms = self._now_ms()
-        self._switched_ms = time.monotonic() * 1_000
+        self._switched_ms = time.monotonic_ns() // 10**6
         self._divisor = SLOWDOWN if self._divisor == 1 else 1
 
-    def _now_ms(self) -> float:
-        return self._shown_ms + (time.monotonic() * 1_000 - self._switched_ms) / self._divisor
+    def _now_ms(self) -> int:
+        return self._shown_ms + (time.monotonic_ns() // 10**6 - self._switched_ms) // self._divisor
+
+    def _turned(self, original: Callable[..., None], *args: Any) -> None:
+        self._sign_of_life = partial(original, *args)
+        self._sign_of_life()
 
     def _poll(self, original: Callable[..., None], sockets: Any, timeout_ms: int) -> None:
+        self._sign_of_life()
         original(sockets, min(timeout_ms * self._divisor, POLL_MS_MAX))
