@@ -29,7 +29,7 @@ def objects_lack_their_aborted_transactions(patch):
 
 
 def objects_in_pages_count_as_unlisted(patch):
-    patch.setattr(cleanup, "_names_of", lambda objects, _: (stored.name for stored in objects))
+    patch.setattr(cleanup, "_with_contents", lambda objects, _: objects)
 
 
 def objects_of_earlier_leaders_stay(patch):

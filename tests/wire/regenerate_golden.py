@@ -11,13 +11,17 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
+from aegis_cluster.broker.replica.remote_log import RemoteChange
 from aegis_cluster.broker.replica.settled import CleanPoint
 from aegis_cluster.errors import NotLeader
+from aegis_cluster.storage.objects.log_objects import Block, ObjectIndex, RemoteObject
+from aegis_cluster.storage.types import LogPoint
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.frame import FrameKind, decode_header
 from aegis_cluster.wire.gap import Gap, encode_gap
 from aegis_cluster.wire.hello import Hello
+from aegis_cluster.wire.markers import Aborted
 from aegis_cluster.wire.partitioner import murmur2, partition_for
 from aegis_cluster.wire.payload import encode_key, encode_payload
 from aegis_cluster.wire.protocol import Api, encode_reply, encode_request
@@ -38,6 +42,12 @@ GOLDEN_KINDS = [
     FrameKind.LOG_START,
     FrameKind.DATA,
 ]
+_ENDS = LogPoint(4, 2, b"previous", 30), LogPoint(9, 3, b"the last", 77)
+_OBJECT = RemoteObject("cluster/5/object", 0, *_ENDS, 900, 120, 1_000, 1_001, 76)
+GOLDEN_REMOTE_INDEX = ObjectIndex(
+    "cluster/5/index", (Block(0, 900, *_ENDS, 1_000),), (Aborted(8, 31, 40),), (_OBJECT,)
+)
+GOLDEN_REMOTE_CHANGE = RemoteChange("cluster", 31, 77, 0, 0, (_OBJECT,), 12)
 GOLDEN_SETTLED = CleanPoint(90, 70, (1, 2, 3), ((60, 1_700_000_000_000),), 40)
 GOLDEN_HELLO = Hello(1, "peer", "c1f2", 2, "inc-7", "boot-9", 1, 2, "0.2.0")
 GOLDEN_PAYLOADS: list[Payload] = [
@@ -81,6 +91,8 @@ def golden_files() -> dict[str, bytes]:
     first, *_, last = map(decode_header, log_of(GOLDEN_GROUP, GOLDEN_KINDS))
     files["gap-v1.bin"] = encode_gap(GOLDEN_GROUP, Gap(2, first.chain, 0, 77), last)
     files["settled-v1.bin"] = GOLDEN_SETTLED.encode()
+    files["remote-index-v7.bin"] = GOLDEN_REMOTE_INDEX.encode()
+    files["remote-change-v7.bin"] = GOLDEN_REMOTE_CHANGE.encode()
     for name in COMPRESSIONS:
         batch = encode_batch(
             ROWS, producer_id=77, producer_epoch=2, base_sequence=5, compression=name

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster.broker.replica.producers import ProducerTable
+from aegis_cluster.broker.replica.remote_log import RemoteLog
 from aegis_cluster.broker.replica.settled import CompactionStateMachine
 from aegis_cluster.errors import NotLeader
 from aegis_cluster.ids import LogId
+from aegis_cluster.storage.objects.log_objects import decode_index
 from aegis_cluster.wire.batch import batch_header, decode_batch
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.frame import CHAIN_START, check_frame, frame_annotation, iter_frames
@@ -70,6 +72,15 @@ def test_the_golden_frames_of_compaction_can_be_read() -> None:
     state_machine = CompactionStateMachine(ProducerTable())
     state_machine.apply(header, None, memoryview((GOLDEN / "settled-v1.bin").read_bytes()))
     assert state_machine.committed == golden.GOLDEN_SETTLED
+
+
+def test_golden_formats_of_remote_storage_can_be_read() -> None:
+    index = golden.GOLDEN_REMOTE_INDEX
+    assert decode_index((GOLDEN / "remote-index-v7.bin").read_bytes(), index.name) == index
+    remote = RemoteLog()
+    _, header = next(iter_frames((GOLDEN / "frames-v1.bin").read_bytes()))
+    remote.apply(header, None, memoryview((GOLDEN / "remote-change-v7.bin").read_bytes()))
+    assert (remote.start, remote.local_start, remote.objects) == (31, 77, index.objects)
 
 
 def parts_of(name: str) -> list[bytes]:

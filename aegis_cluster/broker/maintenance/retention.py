@@ -71,6 +71,7 @@ class Retention:
         self._remote = remote
         self._rotation = StaggeredCheck(env.partitions)
         self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
+        self._prepared = ChangeCursor()
         self._starts = 0
         """On a full disk, the number of LOG_START frames that have not freed anything yet."""
         self._snapshot_at_ms = 0
@@ -79,7 +80,11 @@ class Retention:
         self._overdue: list[Partition] | None = None
         """At a stop, the replicas that still have something to delete."""
         self._holds = HoldChecker(env, self._delete_aged)
-        env.registry.register(jobs=[(EVERY_MS, self.tick)], overdue=self._delete_overdue)
+        env.registry.register(
+            jobs=[(EVERY_MS, self.tick)],
+            overdue=self._delete_overdue,
+            on_metadata=self._prepare_changed,
+        )
 
     def tick(self) -> None:
         is_full = self._env.store.space.is_full
@@ -148,6 +153,14 @@ class Retention:
         """Set the segment limits of all replicas, for a run that may end before the first check."""
         for partition in self._env.partitions.values():
             self.prepare(partition)
+
+    def _prepare_changed(self) -> None:
+        """A node opens its replicas before it knows their topics, and may catch up at once."""
+        partitions = self._env.partitions
+        changed = self._prepared.take(self._env.metadata.changed_logs)
+        for log_id in partitions if changed is None else changed:
+            if log_id in partitions:
+                self.prepare(partitions[log_id])
 
     def prepare(self, partition: Partition) -> None:
         """Set the segment limits of a replica that was opened, before its first append."""

@@ -66,31 +66,34 @@ class CleanupSchedule:
 
     def failed(self, now_ms: int) -> None:
         self.want(now_ms)
-        self._least_ms = now_ms + RETRY_MS
+        self._least_ms = max(self._least_ms, now_ms + RETRY_MS)
 
 
 class Listing(NamedTuple):
-    """The names in a log's folder that its list lacks, and the number of all."""
+    """How a log's folder differs from its list, which has `listed` objects."""
 
     unlisted: list[str]
-    total: int
+    missing: list[RemoteObject]
+    listed: int
 
 
 def list_folder(folder: str, objects: Sequence[RemoteObject], archive: Archive) -> Listing:
-    needed = set(_names_of(objects, archive))
-    names = [entry.name for entry in archive.entries(folder)]
-    return Listing(sorted(set(names) - needed), len(names))
+    needed = {stored.name: stored for stored in _with_contents(objects, archive)}
+    names = {entry.name for entry in archive.entries(folder)}
+    own = (stored for stored in needed.values() if stored.name.startswith(f"{folder}/"))
+    missing = [stored for stored in own if stored.name not in names]
+    return Listing(sorted(names - needed.keys()), missing, len(needed))
 
 
-def _names_of(objects: Sequence[RemoteObject], archive: Archive) -> Iterator[str]:
+def _with_contents(objects: Sequence[RemoteObject], archive: Archive) -> Iterator[RemoteObject]:
     for stored in objects:
-        yield stored.name
+        yield stored
         if stored.level:
             try:
                 listed = read_index(stored, archive).objects
             except Corruption as error:
                 raise StorageFailed(f"{stored.name}: {error.message}") from error
-            yield from _names_of(listed, archive)
+            yield from _with_contents(listed, archive)
 
 
 class WriterHistory(NamedTuple):

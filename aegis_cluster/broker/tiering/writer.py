@@ -16,7 +16,14 @@ from aegis_cluster.broker.replica.producers import aborted_between
 from aegis_cluster.broker.replica.remote_log import RemoteChange
 from aegis_cluster.broker.tiering import cleanup, planning
 from aegis_cluster.broker.tiering.store import read_index, write_verified
-from aegis_cluster.errors import AegisError, Corruption, NotReady, OffsetOutOfRange, Refused
+from aegis_cluster.errors import (
+    AegisError,
+    Corruption,
+    CorruptLog,
+    NotReady,
+    OffsetOutOfRange,
+    Refused,
+)
 from aegis_cluster.storage.objects.log_objects import (
     Authorship,
     Frames,
@@ -210,16 +217,19 @@ class RemoteWriter:
                 return
             self._open_page_at_ms = self._env.now_ms + PAGE_RETRY_MS
             if isinstance(index, Corruption):
-                self._confirm(partial(self._report_damage, page, index))
+                self._confirm(partial(damaged, index))
             else:
                 self._on_done(self, True)
 
+        def damaged(error: Corruption) -> None:
+            self._report_damage(page, error)
+            self._on_done(self, True)
+
         self._store.request(CLEANING, partial(read_index, page), opened)
 
-    def _report_damage(self, page: RemoteObject, error: Corruption) -> None:
-        damage = self._store.damaged(self.partition, page, error)
+    def _report_damage(self, stored: RemoteObject, error: Corruption) -> None:
+        damage = self._store.damaged(self.partition, stored, error)
         self._store.note_failure(f"read {self.partition.name}", damage)
-        self._on_done(self, True)
 
     def _confirm(self, then: Step) -> None:
         """Go on if no later leader can have changed the objects that were just looked at."""
@@ -235,9 +245,9 @@ class RemoteWriter:
             if isinstance(listing, AegisError):
                 self._deleted(listing)
                 return
-            self._cleanups.ended(self._env.now_ms, listing.total - len(listing.unlisted))
-            if listing.unlisted:
-                self._confirm(partial(self._delete, listing.unlisted))
+            self._cleanups.ended(self._env.now_ms, listing.listed)
+            if listing.unlisted or listing.missing:
+                self._confirm(partial(self._delete, listing))
             else:
                 self._deleted(None)
 
@@ -245,7 +255,10 @@ class RemoteWriter:
         job = partial(cleanup.list_folder, self._folder, self._remote.objects)
         self._store.request(CLEANING, job, listed)
 
-    def _delete(self, unlisted: list[str]) -> None:
+    def _delete(self, listing: cleanup.Listing) -> None:
+        for stored in listing.missing[:1]:  # otherwise only a reader would find that out
+            self._report_damage(stored, CorruptLog("it is missing"))
+            self._cleanups.failed(self._env.now_ms)
         recovery = self._env.metadata.recoveries.get(self.partition.log_id)
         history = cleanup.WriterHistory(
             self._remote.writers,
@@ -253,7 +266,7 @@ class RemoteWriter:
             self._leadership.term_start,
             recovery.term if recovery else 0,
         )
-        own, foreign = cleanup.split_by_history(unlisted, history)
+        own, foreign = cleanup.split_by_history(listing.unlisted, history)
         if foreign:
             error = self._foreign_objects_error(foreign[0])
             self._store.note_failure(f"clean {self.partition.name}", error)

@@ -12,6 +12,7 @@ from aegis_cluster.client.read.continuity import Continuity
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.single_fetch import fetch_once
 from aegis_cluster.errors import CorruptLog
+from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.wire.messages.records import FetchItem
 from tests.broker.tiering.tiered_cluster import TOPIC
@@ -52,20 +53,60 @@ def test_an_open_transaction_is_not_uploaded(cluster):
     assert cluster.numbers() == list(range(7))
 
 
-def test_a_queue_delivers_remote_records(cluster):
+async def work_off(engine, count, after_first=lambda: None):
+    handled = []
+    async with engine.persistent_subscription(TOPIC, "work", start="earliest") as queue:
+        async for message in queue:
+            handled.append(message.payload[0])
+            await message.ack()
+            if len(handled) == 1:
+                after_first()
+            if len(handled) == count:
+                break
+    return sorted(handled)
+
+
+@pytest.mark.parametrize("outage_s", [0, 200])
+def test_a_queue_delivers_remote_records_and_parks_none_for_an_outage(cluster, outage_s):
+    cluster.fill(100)
+
+    def begin_outage():
+        cluster.store.is_down = True
+        cluster.world.scheduler.after(outage_s * SECOND, setattr, cluster.store, "is_down", False)
+
+    assert cluster.call(work_off, cluster.inner, 100, begin_outage) == list(range(100))
+
+
+def test_a_queue_skips_no_missing_object(cluster):
+    cluster.fill(30)
+    name = cluster.leader().state.remote.objects[1].name
+    del cluster.store.files[name]
+    with pytest.raises(CorruptLog, match=name):
+        cluster.call(work_off, cluster.inner, 30)
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_group_within_remote_records_has_its_lag(cluster, is_down):
     cluster.fill(30)
 
-    async def work():
-        handled = []
-        async with cluster.inner.persistent_subscription(TOPIC, "work", start="earliest") as queue:
-            async for message in queue:
-                handled.append(message.payload[0])
-                await message.ack()
-                if len(handled) == 30:
-                    return handled
-        return handled
+    async def read_some():
+        async with cluster.inner.subscribe(TOPIC, group="slow", start="earliest") as reader:
+            async for message in reader:
+                if message.offset == 10:
+                    break
 
-    assert sorted(cluster.call(work)) == list(range(30))
+    cluster.call(read_some)
+    cluster.sleep(60)
+    cluster.store.is_down = is_down
+
+    async def collect():
+        async with collector_of(cluster.inner.session) as collector:
+            return (await collector.take()).observed
+
+    (consumer,) = cluster.call(collect)
+    (backlog,) = consumer.behind
+    assert backlog.records == 19
+    assert backlog.seconds is None if is_down else backlog.seconds >= 60
 
 
 def test_a_search_by_time_finds_each_record(cluster):

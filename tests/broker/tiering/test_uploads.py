@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from aegis_cluster import Offset
+from aegis_cluster.broker.maintenance import retention
 from aegis_cluster.broker.tiering import planning, writers
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.errors import AegisError, InvalidTopic, UnsupportedVersion
@@ -41,6 +42,18 @@ def test_a_local_size_is_kept(cluster):
     cluster.wait_until(lambda: all(r.log.size < 20_000 for r in cluster.replicas()), "it shrinks")
     assert all(replica.log.size >= 10_000 for replica in cluster.replicas())
     assert cluster.numbers() == list(range(200))
+
+
+def test_a_node_that_returns_ends_its_segments_by_the_local_size(cluster, monkeypatch):
+    monkeypatch.setattr(retention, "ROLL_BYTES_MIN", 1_000)
+    cluster.engine.create_topic(TOPIC, local_retention_bytes="8KB")
+    cluster.publish([0])
+    cluster.sleep(2)
+    node = cluster.world.nodes[0]
+    node.kill()
+    node.start()
+    cluster.sleep(0.3)
+    assert [replica.log.roll_bytes for replica in cluster.replicas()] == [1_024] * 3
 
 
 def test_a_quiet_partition_without_a_local_retention_is_uploaded(cluster, monkeypatch):
@@ -152,7 +165,7 @@ def test_a_store_that_hangs_delays_no_write_election_or_fresh_read(cluster, monk
 
 
 @pytest.mark.parametrize("full", [1, 3])
-def test_disks_that_have_filled_are_freed_when_the_store_returns(cluster, full):
+def test_disks_that_have_filled_are_freed_when_the_store_returns(cluster, full, caplog):
     for node in cluster.world.nodes:
         node.limits = replace(node.limits, reserve_bytes=64_000)  # enough for a snapshot
         cluster.give_store(node, cluster.store)
@@ -170,13 +183,20 @@ def test_disks_that_have_filled_are_freed_when_the_store_returns(cluster, full):
             cluster.sleep(0.02)
     except AegisError:
         assert full == 3
-    assert all(next(node.running()).store.space.is_full for node in nodes[:full])
+    assert all(f"The disk of {node.name} is full" in caplog.text for node in nodes[:full])
     cluster.store.is_down = False
     cluster.wait_until(lambda: all(r.log.size < 15_000 for r in cluster.replicas()), "all shrink")
     cluster.publish([1_000])
     read = cluster.numbers()
     assert read[: len(written)] == written
     assert read[-1] == 1_000
+
+
+def test_a_missing_object_is_reported_before_anybody_reads_it(cluster):
+    cluster.fill(30)
+    name = cluster.leader().state.remote.objects[0].name
+    del cluster.store.files[name]
+    cluster.wait_until(lambda: name in cluster.problems(), "the status names it")
 
 
 def test_a_node_with_another_store_keeps_its_records(cluster):
