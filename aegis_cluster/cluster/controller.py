@@ -228,6 +228,14 @@ def alter_topic(
             have=have,
             want=want,
         )
+    # Only the import itself names that setting.
+    if want > have and info.settings.is_importing and "is_importing" not in changes:
+        raise InvalidTopic(
+            f"Topic {name!r} is being imported, and keeps the partitions that it has in Kafka. Add"
+            " partitions there, or here after `aegis kafka cutover`.",
+            have=have,
+            want=want,
+        )
     # The other kinds are event stores and CDC topics.
     if want > have and settings.kind != PLAIN:
         raise InvalidTopic(

@@ -109,9 +109,9 @@ class Cutover:
             if (offsets := {p: at for p, at in group.offsets.items() if p in copies})
         }
         await self._check_groups(groups)
+        await self._check_settings(plans)
         await self._compare(copies)
         await self._copy_the_others()
-        await self._name_changed_settings(plans)
         _refuse_changes(quiet, await observe(self._source, partitions))
         await self._note_groups(copies, groups)
         for name, offsets in groups.items():
@@ -174,20 +174,30 @@ class Cutover:
             await copy_schemas(session, theirs)
         self._result.remarks += await copy_access(self._cluster, self._source, self._options)
 
-    async def _name_changed_settings(self, plans: list[TopicPlan]) -> None:
+    async def _check_settings(self, plans: list[TopicPlan]) -> None:
+        """Name the settings that differ. Retention begins with the cutover, so a copy that would
+        keep less than Kafka is not opened."""
         configs = await self._source.configs([plan.source.name for plan in plans])
+        blockers = []
         for plan in plans:
             name = plan.source.name
-            theirs = asdict(planning.settings_for(plan, configs[name], self._options))
-            ours = asdict(self._cluster.metadata.topic(name).settings) | {"is_importing": False}
-            compared = (
-                key for key in theirs if key not in UNTIERED
-            )  # that is this cluster's choice
+            in_kafka = planning.settings_for(plan, configs[name], self._options)
+            here = self._cluster.metadata.topic(name).settings
+            if here.keeps_less_than(in_kafka):
+                blockers.append(
+                    f"{name} would remove records that Kafka keeps by its present configs. Give"
+                    " both the same retention and cleanup, here by `aegis topic alter`; you can"
+                    " shorten it after the cutover."
+                )
+            theirs = asdict(in_kafka)
+            ours = asdict(here) | {"is_importing": False}
+            compared = (key for key in theirs if key not in UNTIERED)  # this cluster's choice
             if differing := [key for key in compared if theirs[key] != ours[key]]:
                 self._result.remarks.append(
                     f"{name} keeps its settings, although Kafka has others by now:"
                     f" {', '.join(differing)}. `aegis topic alter` changes them."
                 )
+        _refuse(blockers)
 
     # ---- groups
 

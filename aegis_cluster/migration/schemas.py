@@ -6,10 +6,12 @@ import asyncio
 import base64
 import copy
 import json
+import re
 import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
+from http.client import HTTPException
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.text.passwords import without_passwords
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 
 RECORDS_AT_ONCE: Final = 500
 HTTP_S: Final = 30.0
+_CONTEXT: Final = re.compile(r":\.[^:]*:")
 
 
 async def read_registry(session: Session, source: ImportSource, url: str | None) -> Registry | None:
@@ -74,7 +77,7 @@ def missing_records(theirs: Registry, ours: Registry) -> list[records.Record]:
         if known is None or (version.is_deleted and not known.is_deleted):
             missing.append(records.version_record(version))
             merged.apply(missing[-1].key.encode(), (missing[-1].value or "").encode())
-    for subject in (GLOBAL, *subjects):
+    for subject in theirs.having("CONFIG"):
         config = theirs.setting("CONFIG", subject)
         if config is not None and ours.setting("CONFIG", subject) is None:
             missing.append(records.setting_record("CONFIG", subject, config))
@@ -124,7 +127,13 @@ class _HttpRegistry:
 
     def read(self) -> Iterator[records.Record]:
         yield from self._config(GLOBAL, "/config")
-        for subject in self._get("/subjects?deleted=true&subjectPrefix=:*:"):
+        subjects = self._get("/subjects?deleted=true&subjectPrefix=:*:")
+        if not (isinstance(subjects, list) and all(isinstance(name, str) for name in subjects)):
+            raise SourceError(f"{self._url}/subjects answers no list of names. Is it a registry?")
+        contexts = {found[0] for name in subjects if (found := _CONTEXT.match(name))}
+        for context in sorted(contexts):
+            yield from self._config(context, f"/config/{urllib.parse.quote(context, safe='')}")
+        for subject in subjects:
             path = f"/subjects/{urllib.parse.quote(subject, safe='')}/versions"
             living = self._get(path, missing=[])
             for number in self._get(f"{path}?deleted=true", missing=[]):
@@ -155,7 +164,7 @@ class _HttpRegistry:
                 return missing
             kind = SourceUnavailable if error.code >= 500 or error.code == 429 else SourceError
             raise kind(f"{self._url}{path} answers {error.code} {error.reason}.") from error
-        except OSError as error:
+        except (OSError, HTTPException) as error:
             raise SourceUnavailable(
                 f"Cannot reach the registry at {self._url}: {error}."
             ) from error

@@ -42,7 +42,11 @@ async def create_copy(cluster: ClusterClient, plan: TopicPlan) -> TopicInfo:
         await cluster.await_metadata([source.name], deadline, index)
     elif len(cluster.metadata.topic(source.name).partitions) < source.partitions:
         await cluster.alter_topic(
-            source.name, partitions=source.partitions, replicas=None, changes={}, deadline=deadline
+            source.name,
+            partitions=source.partitions,
+            replicas=None,
+            changes={"is_importing": True},
+            deadline=deadline,
         )
     return await cluster.topic(source.name, deadline)
 

@@ -151,6 +151,11 @@ class Registry:
         """A setting ("CONFIG" or "MODE") of exactly this subject, or of `GLOBAL`."""
         return self._settings.get((name, subject))
 
+    def having(self, name: str) -> list[str]:
+        """The subjects with a setting of their own, even without versions; also `GLOBAL` and
+        contexts."""
+        return sorted(subject for kind, subject in self._settings if kind == name)
+
     # ---- the rule
 
     def conflict(self, new: Version) -> str | None:

@@ -2,9 +2,11 @@
 
 import json
 
+import httpx2
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
+from aegis_cluster.testing.kafka_broker import kafka_broker
 from tests.cluster_directory import Directory
 from tests.migration import traffic
 
@@ -45,3 +47,40 @@ def test_a_group_with_a_backlog_moves(kafka_module, tmp_path):
     assert {(m["partition"], m["offset"]) for m in copied} == traffic.contents(at, "transactional")[
         1
     ].keys()
+
+
+def test_sql_reads_a_copy_with_gaps_by_the_schemas_of_an_http_registry(tmp_path):
+    with kafka_broker(http=True) as old:
+
+        def call(method, path, body=None):
+            answer = httpx2.request(method, old.schema_registry_url + path, json=body, timeout=60)
+            answer.raise_for_status()
+            return answer.json()
+
+        def register(subject, name, kind, **more):
+            schema = {"type": "record", "name": name, "fields": [{"name": "v", "type": kind}]}
+            return call(
+                "POST", f"/subjects/{subject}/versions", {"schema": json.dumps(schema)} | more
+            )
+
+        register("gone", "Gone", "int")
+        call("DELETE", "/subjects/gone")
+        register("a%2Fb", "Money", "long")
+        references = [{"name": "Money", "subject": "a/b", "version": 1}]
+        schema = register("sales-value", "Sale", "Money", references=references)["id"]
+        at = {"bootstrap.servers": old.bootstrap_servers}
+        traffic.create(at, {"sales": {}}, replicas=1)
+        producer = Producer(at | {"transactional.id": "shop"})
+        producer.init_transactions(60)
+        for cents in range(4):
+            producer.begin_transaction()
+            producer.produce("sales", b"\0" + schema.to_bytes(4) + bytes([2 * cents]), partition=0)
+            assert producer.flush(60) == 0
+            (producer.commit_transaction if cents % 2 else producer.abort_transaction)(60)
+        here = Directory(tmp_path / "new", 0)
+        place = ("--bootstrap", "./data")
+        here.run("topic", "create", "own", *place)
+        source = ("--from", old.bootstrap_servers, "--schema-registry", old.schema_registry_url)
+        here.run("kafka", "import", *source, "--topics", "sales", *place)
+    found = here.run("sql", 'SELECT "offset", v.v FROM sales ORDER BY 1', *place)
+    assert [line.split() for line in found.splitlines()[1:]] == [["2", "1"], ["6", "3"]]

@@ -220,3 +220,15 @@ async def test_a_backup_and_a_processor_step_over_the_gaps(move):
     async with Background(engine, processor):
         await asyncio.sleep(30)
     assert (await records(engine, "counts"))[-1].payload == 13
+
+
+@moving
+async def test_a_copy_that_would_keep_less_than_kafka_stays_closed(move):
+    move.kafka.create("plans", 1, {"retention.ms": "-1"})
+    move.write(3, "plans", time_ms=now_ms() - 30 * DAY_MS)
+    await move.copy()
+    await move.engine.alter_topic("plans", retention="7d")
+    with pytest.raises(SourceError, match="plans would remove records that Kafka keeps"):
+        await move.cut_over()
+    await move.engine.alter_topic("plans", retention="unlimited")
+    assert (await move.cut_over()).opened == ["orders", "plans"]

@@ -219,3 +219,29 @@ def test_an_import_waits_for_finalize():
 
     with simulated(nodes=3, finalized=6) as world:
         world.run(work(world))
+
+
+@moving
+async def test_a_copy_grows_only_with_its_source_and_claims_no_boundary(move):
+    await move.copy()
+    with pytest.raises(InvalidTopic, match="Add partitions there"):
+        await move.engine.alter_topic("orders", partitions=3)
+    move.kafka.grow("orders", 1)
+    await move.cut_over()
+    info = move.engine.cluster.metadata.topic("orders")
+    assert (len(info.partitions), info.growth.boundaries) == (2, ())
+    await move.engine.alter_topic("orders", partitions=3)
+    assert move.engine.cluster.metadata.topic("orders").growth.boundaries == ((10, 0),)
+
+
+@moving
+async def test_the_compatibility_of_a_subject_without_versions_comes_along(move):
+    move.kafka.create("_schemas", 1)
+    register(move, "orders-value", 1, '"long"')
+    key = b'{"keytype":"CONFIG","subject":"later-value","magic":0}'
+    move.kafka.log("_schemas").append(key, b'{"compatibilityLevel":"NONE"}', now_ms())
+    await move.copy()
+    store = SchemaStore(move.engine.session)
+    registry = await store.current(move.engine.deadline(None))
+    assert registry.setting("CONFIG", "later-value")["compatibilityLevel"] == "NONE"
+    await store.close()

@@ -260,6 +260,8 @@ class MetadataRequests:
             keeps_order = versions.supports_feature(versions.GROWTH, table.release)
             # A processor chooses the partitions of its changelogs, and moves their keys itself.
             keeps_order &= not is_changelog(table.topics.get(name))
+            # An import does not know at which offsets its source has grown.
+            keeps_order &= command is not None and not command.settings.is_importing
             has_to_grow = keeps_order and command is not None and bool(command.added)
             return None if has_to_grow else command
 
