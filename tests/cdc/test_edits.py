@@ -74,6 +74,16 @@ def test_a_rollback_that_shows_hidden_values_gets_a_warning(shop, settings, hidd
     assert not any("no longer hide" in warning for warning in left_out.plan().warnings)
 
 
+def test_a_text_as_the_mask_of_a_key_is_rejected_before_the_table_is_emptied(shop):
+    first, mirror = started(shop.connector()), started(shop.mirror())
+    shop.settle(first, mirror)
+    first.stop()
+    masked = shop.connector(tables={"users": CDCConfig(masks={"id": "***"})})
+    (refusal,) = masked.plan().refusals
+    assert refusal.startswith("'id' is part of the key of users")
+    assert refusal in str(masked.start())
+
+
 def test_rows_that_only_the_mirror_has_stay_until_their_loss_is_accepted(shop):
     def deployed(**settings):
         version = shop.connector(tables={"users": CDCConfig(**settings)})

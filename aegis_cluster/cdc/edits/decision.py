@@ -260,6 +260,13 @@ class _TableEdit:
         if not changes:
             return
         decision.changes += (f"{name}: {change}" for change in changes)
+        key = self._names(self._table.key or ())
+        decision.refusals += (
+            f"{column!r} is part of the key of {name}, so its mask has to be a function that"
+            " returns different texts for different values."
+            for column in self._new.masks
+            if self._names([column]) <= key
+        )
         if not self._old.has_deletions:
             decision.archives.add(name)
         if self._has_edited_function and self._config.on_edit != "rebuild":
