@@ -142,3 +142,17 @@ class CapturedFile:
         self._minor = max(self._minor, above) + 1
         self.floor = (major, self._minor)
         return self.floor
+
+
+@contextlib.contextmanager
+def naming_damage(file: CapturedFile, table: TableSchema) -> Iterator[None]:
+    """Raise `SourceError` with the table's name if its pages are damaged."""
+    try:
+        yield
+    except sqlite3.OperationalError:
+        raise
+    except sqlite3.DatabaseError as error:
+        raise SourceError(
+            f"SQLite cannot read table {table.name!r} of {file.name}: {error}."
+            " Fix it, or leave it out (exclude=[…])."
+        ) from error

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from aegis_cluster.cdc.names import quoted
+from aegis_cluster.cdc.sqlite.file import naming_damage
 from aegis_cluster.cdc.sqlite.schema import LOG, TableSchema, logged_key, row_order
 
 if TYPE_CHECKING:
@@ -126,7 +127,8 @@ class ReplacedColumns:
     def _has_row(self, table: TableSchema, column: _Column, condition: str) -> bool:
         where = f"{quoted(column.name)} COLLATE BINARY {condition}"
         select = f"SELECT 1 FROM {quoted(table.name)} WHERE {where} LIMIT 1"
-        return self._file.one(select, column.default) is not None
+        with naming_damage(self._file, table):
+            return self._file.one(select, column.default) is not None
 
     def _declarations(self, table: TableSchema) -> list[str]:
         """SQLite has the expression of a generated column only in the table's statement."""

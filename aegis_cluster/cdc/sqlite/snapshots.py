@@ -6,7 +6,6 @@ snapshot resumes after a crash.
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
@@ -19,7 +18,7 @@ from aegis_cluster.cdc.source import (
     CHUNK_ROWS_MAX,
     SourceBatch,
 )
-from aegis_cluster.cdc.sqlite.file import NEW_ENTRIES_SQL, CapturedFile
+from aegis_cluster.cdc.sqlite.file import NEW_ENTRIES_SQL, CapturedFile, naming_damage
 from aegis_cluster.cdc.sqlite.schema import (
     SNAPSHOTS,
     TableSchema,
@@ -31,7 +30,6 @@ from aegis_cluster.cdc.sqlite.table_rows import (
     rows_between,
 )
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.errors import SourceError
 from aegis_cluster.limits import FEED_MARK_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -146,17 +144,10 @@ class Snapshots:
             if not self._is_open(snapshot):  # the table was altered or dropped
                 self.pending.pop(0)
                 return SourceBatch()
-            try:
+            with naming_damage(self._file, table):
                 end = chunk.end if again else None
                 most = 1 if is_signal else min(self._rows_max, CHUNK_ROWS_MAX)
                 selected, more = rows_between(self._file.connection, table, chunk.after, end, most)
-            except sqlite3.DatabaseError as error:
-                if isinstance(error, sqlite3.OperationalError):
-                    raise
-                raise SourceError(
-                    f"SQLite cannot read table {table.name!r} of {self._file.name}: {error}."
-                    " Fix it, or leave it out (exclude=[…])."
-                ) from error
         more = more and not is_signal
         rows = [image_of(table, columns, number) for number, *columns in selected]
         self._lacking = frozenset()

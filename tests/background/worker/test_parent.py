@@ -204,9 +204,9 @@ def test_code_that_cannot_be_loaded_leaves_the_old_process_at_work(caplog):
 
 def test_a_successor_learns_how_many_jobs_its_predecessors_run():
     machine = Machine([(0, 1, None, [ENDLESS, ENDLESS._replace(partition=7)])], {20: sigterm})
-    machine.events[5] = lambda: machine.started[0].kill()
+    machine.events[5.05] = lambda: machine.started[0].kill()  # between two polls
     _, successor = machine.run()
-    assert {(at < 5, *orders.taken.values()) for at, orders in successor.orders} == {
+    assert {(at < 5.05, *orders.taken.values()) for at, orders in successor.orders} == {
         (True, 2),
         (False,),
     }
