@@ -236,6 +236,17 @@ def local_cluster(line):
 
 
 @pytest.mark.processes
+def test_tiered_topics(tmp_path):
+    (tmp_path / "store").mkdir()
+    store = {"s3://bucket/shop": tmp_path / "store"}
+    up, create = fragment("operations/tiered-storage", "cluster up", store).splitlines()
+    with local_cluster(f"{up} --base-port {free_base_port()}"):
+        aegis(create)
+        _, described, _ = session(fragment("operations/tiered-storage", "topic describe"))
+        assert "remote" in described
+
+
+@pytest.mark.processes
 def test_backups_and_the_users_of_a_restored_cluster(engine, tmp_path, monkeypatch):
     archive = {"/backups/shop": tmp_path / "backups"}
     engine.create_topic("orders")
