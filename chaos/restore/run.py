@@ -150,7 +150,13 @@ def ask(world: World, work: Callable[[StreamingEngine], Awaitable[T]]) -> T:
 # ---- the directory
 
 
-def restore(saved: SavedCluster, disk: SimulatedDisk, nodes: int, shards: int = 1) -> int:
+def restore(
+    saved: SavedCluster,
+    disk: SimulatedDisk,
+    nodes: int,
+    shards: int = 1,
+    remote_storage: MemoryArchive | None = None,
+) -> int:
     """Restore as the command does, but for the node files. Returns its number of steps."""
     first = disk.operations
     make_dir_durable(disk, DIRECTORY)
@@ -161,7 +167,9 @@ def restore(saved: SavedCluster, disk: SimulatedDisk, nodes: int, shards: int = 
             NodeConfig(f"node-{n}", peer.base_port, data / f"node-{n}", peers, shards=shards)
             for n, peer in enumerate(peers, start=1)
         ]
-        write_node_directories(saved, disk, folder, configs, store=SMALL_STORE)
+        write_node_directories(
+            saved, disk, folder, configs, store=SMALL_STORE, remote_storage=remote_storage
+        )
         make_dir_durable(disk, f"{folder}/{NODES_DIRECTORY}")
     return disk.operations - first
 

@@ -40,7 +40,7 @@ def objects_of_earlier_leaders_stay(patch):
 
 
 def folders_of_deleted_topics_stay(patch):
-    patch.setattr(cleanup, "_delete_folders", lambda *_: None)
+    patch.setattr(cleanup, "delete_folders", lambda *_: None)
 
 
 @pytest.mark.mistakes

@@ -15,12 +15,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits, versions
+from aegis_cluster.archives.location import open_archive
 from aegis_cluster.backup.restore.downloads import Downloads
 from aegis_cluster.backup.restore.logs import NewCluster, SavedCluster
+from aegis_cluster.backup.restore.remote import NewRemoteStorage
 from aegis_cluster.backup.restore.replicas import NewNode
 from aegis_cluster.backup.restore.security import SavedSecurity, security_of
 from aegis_cluster.backup.restore.staging import DOWNLOADS, require_empty, staged
-from aegis_cluster.errors import ConfigError, DiskFull, NotEnoughReplicas, StorageFailed
+from aegis_cluster.errors import (
+    BackupDamaged,
+    ConfigError,
+    DiskFull,
+    NotEnoughReplicas,
+    StorageFailed,
+)
 from aegis_cluster.host import owners, system
 from aegis_cluster.ids import origin_of
 from aegis_cluster.node.directory.format_plan import FormatPlan
@@ -37,15 +45,17 @@ from aegis_cluster.node.local_cluster.node_files import (
     ClusterOptions,
     lock_node_files,
     new_nodes,
+    prepare_remote_storage,
     write_nodes,
 )
 from aegis_cluster.node_config import NodeConfig
-from aegis_cluster.storage.files.disk import RealDisk
+from aegis_cluster.storage.files.disk import RealDisk, make_dir_durable
 from aegis_cluster.storage.files.manifest import ManifestEntry, partition_dir
 from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.wire.descriptions import NodeInfo
 
 if TYPE_CHECKING:
+    from aegis_cluster.archives.archive import Archive
     from aegis_cluster.backup.reader import Backup
     from aegis_cluster.backup.restore.logs import Progress, RestoreSummary
     from aegis_cluster.storage.files.disk import Disk
@@ -105,7 +115,15 @@ def restore_directory(
             with staged(disk, path, partial(reclaim, backup, disk)) as folder:
                 configs = _configs(Path(folder), wanted)
                 restored = write_node_directories(
-                    saved, disk, folder, configs, replicas=replicas, progress=progress
+                    saved,
+                    disk,
+                    folder,
+                    configs,
+                    replicas=replicas,
+                    progress=progress,
+                    remote_storage=open_remote_storage(
+                        None if wanted is None else wanted.remote_storage
+                    ),
                 )
                 if wanted is not None:
                     secure = wanted.secure or (restored.security.needs_keys and not without_keys)
@@ -128,6 +146,13 @@ def writing(path: str) -> Iterator[None]:
             f"The restore has stopped, because {error.filename or path} cannot be written:"
             f" {error.strerror}. Fix that, and run the command again."
         ) from error
+
+
+def open_remote_storage(location: str | None) -> Archive | None:
+    if location is None:
+        return None
+    prepare_remote_storage(location)
+    return open_archive(location, must_exist=True)
 
 
 def _configs(folder: Path, wanted: ClusterOptions | None) -> list[NodeConfig]:
@@ -161,6 +186,7 @@ def write_node_directories(
     progress: Progress = lambda _done, _total: None,
     store: StoreLimits | None = None,
     grows_to: int = 0,
+    remote_storage: Archive | None = None,
 ) -> RestoredCluster:
     """Write the data directories of these nodes, their identities last.
 
@@ -174,6 +200,11 @@ def write_node_directories(
             f" {count}. Ask for more nodes, or for fewer replicas."
         )
     cluster_id = f"{origin_of(saved.backup.manifest.cluster_id)}-{uuid.uuid4().hex[:8]}"
+    remote = None
+    if remote_storage is not None:
+        cluster_id = _id_of_first_attempt(disk, f"{folder}/{DOWNLOADS}", cluster_id)
+        remote = NewRemoteStorage(remote_storage, cluster_id, disk, folder)
+        remote.clear()
     initial_members = [
         InitialMember(config.node_id, uuid.uuid4().hex, *config.address) for config in configs
     ]
@@ -184,24 +215,42 @@ def write_node_directories(
             *initial_member.member, config.name, *config.address, config.shards, "restored"
         )
         nodes.append(NewNode(info, disk, str(config.data), store or StoreLimits()))
-    cluster = NewCluster(saved, nodes, replicas, grows_to)
+    cluster = NewCluster(saved, nodes, replicas, grows_to, remote)
     backup = saved.backup
     downloads = Downloads(backup.archive, disk, f"{folder}/{DOWNLOADS}")
     kept = downloads.digests()
     resumed_bytes = sum(c.size for c in backup.manifest.chunks() if c.digest.hex() in kept)
     free = disk.free_bytes(nodes[0].directory) + resumed_bytes
-    if cluster.size > free:
+    if (needed := cluster.size) > free:
+        is_tiered = any(topic.settings.was_tiered for topic in saved.table.topics.values())
+        hint = " Tiered topics need less with remote storage." if is_tiered and not remote else ""
         raise DiskFull(
-            f"The replicas need {cluster.size:,} bytes, and the disk has {free:,}. Make room, or"
-            " restore fewer nodes and add the others later."
+            f"The replicas need {needed:,} bytes, and the disk has {free:,}. Make room, or restore"
+            f" fewer nodes and add the others later.{hint}"
         )
-    with closing(downloads), backup.reading(cluster.saved_logs, downloads, downloads.release):
-        summary = cluster.write(progress)
+    try:
+        with closing(downloads), backup.reading(cluster.saved_logs, downloads, downloads.release):
+            summary = cluster.write(progress)
+    except BackupDamaged:  # no attempt will resume this one
+        if remote is not None:
+            remote.clear()
+        raise
     plan = FormatPlan(cluster_id, tuple(initial_members), versions.NEWEST)
     for node, initial_member in zip(nodes, initial_members, strict=True):
         write_identity(disk, node.directory, plan.identity_of(initial_member))
     security = security_of(saved.table, backup.manifest.had_keys)
     return RestoredCluster(cluster_id, count, summary, resumed_bytes, security)
+
+
+def _id_of_first_attempt(disk: Disk, downloads: str, new_id: str) -> str:
+    """Keep the new cluster's id with the downloads, so that the next attempt finds its objects."""
+    make_dir_durable(disk, downloads)
+    for name in disk.list_dir(downloads):
+        if name.startswith(f"{origin_of(new_id)}-"):
+            return name
+    disk.open(f"{downloads}/{new_id}", create=True).close()
+    disk.sync_dir(downloads)
+    return new_id
 
 
 def _write_node_files(

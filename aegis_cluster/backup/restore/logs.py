@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.backup.restore.endings import OpenWorkResolver
 from aegis_cluster.backup.restore.metadata import table_for
+from aegis_cluster.backup.restore.remote import NewRemoteStorage, RemoteRestore
 from aegis_cluster.backup.restore.replay import Replay
 from aegis_cluster.backup.restore.replicas import NewReplica
 from aegis_cluster.broker.events.table import EventStateMachine
@@ -27,7 +28,7 @@ from aegis_cluster.storage.files.manifest import ManifestEntry
 from aegis_cluster.wire.descriptions import TopicSettings
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.manifest import SavedLog
+    from aegis_cluster.backup.manifest import FrameRun, SavedLog
     from aegis_cluster.backup.reader import Backup
     from aegis_cluster.backup.restore.replicas import NewNode
     from aegis_cluster.cluster.metadata_table import MetadataTable
@@ -73,6 +74,7 @@ class NewCluster:
 
     replicas: for all topics of users; None: as near to what they had as the nodes allow.
     grows_to: the number of nodes once the others have joined.
+    remote: gets the records of tiered topics that were not local; None: the nodes do.
     """
 
     def __init__(
@@ -81,7 +83,9 @@ class NewCluster:
         nodes: Sequence[NewNode],
         replicas: int | None = None,
         grows_to: int = 0,
+        remote: NewRemoteStorage | None = None,
     ) -> None:
+        self._remote = remote
         self._saved = saved
         self._nodes = {node.info.member: node for node in nodes}
         self._table = table_for(saved.table, [node.info for node in nodes], replicas, grows_to)
@@ -92,8 +96,14 @@ class NewCluster:
     @property
     def size(self) -> int:
         """About the bytes that all replicas take."""
-        log = self._saved.log
-        return sum(log(placed.log_id).size * len(placed.replicas) for _, placed in self._logs)
+        size = 0
+        for topic, (_, log_id, members) in self._logs:
+            remote = self._remote_runs(self._saved.replay(log_id), topic.settings)
+            size += (self._saved.log(log_id).size - sum(run.size for run in remote)) * len(members)
+        return size
+
+    def _remote_runs(self, log: Replay, settings: TopicSettings) -> list[FrameRun]:
+        return log.remote_runs() if self._remote is not None and settings.was_tiered else []
 
     @property
     def saved_logs(self) -> list[SavedLog]:
@@ -128,17 +138,26 @@ class NewCluster:
         self, log: Replay, members: tuple[Member, ...], settings: TopicSettings
     ) -> Iterator[int]:
         """Write a user's log, and yield the bytes that are done."""
+        size = 0
+        runs = log.frames()
+        objects = None if self._remote is None else RemoteRestore(self._remote, log)
+        for run in self._remote_runs(log, settings):
+            assert objects is not None
+            objects.add(log.end, b"".join(next(runs)))
+            size += run.size
+            yield size
         replicas = self._replicas(log, members, settings)
         if settings.holds_events:
             log.state.of(EventStateMachine).attach(replicas[0].backing())
-        size = 0
-        for frames in log.frames():
+        for frames in runs:
             for replica in replicas:
                 replica.append(frames)
             size += sum(map(len, frames))
             yield size
         log.begin_term(Membership.of(members))
         self._endings.end(log)
+        if objects is not None:
+            objects.finish()
         snapshot = log.snapshot(Membership.of(members))
         for replica in replicas[1:]:
             replica.copy_runs(replicas[0], snapshot)

@@ -9,7 +9,7 @@ the age of any record."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.machine_clock import MachineClock
@@ -39,7 +39,7 @@ from aegis_cluster.wire.markers import Aborted, decode_marker
 from aegis_cluster.wire.protocol import encode_fields
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.manifest import SavedLog
+    from aegis_cluster.backup.manifest import FrameRun, SavedLog
     from aegis_cluster.backup.reader import Backup
     from aegis_cluster.broker.replica.producers import ProducerTable
     from aegis_cluster.raft.voters import Membership
@@ -50,29 +50,30 @@ class _ForgottenAborts:
     """Finds the aborted transactions below a log's local start, which only its objects list."""
 
     def __init__(self, local_start: int) -> None:
-        self._local_start = local_start
-        self._open: dict[int, RecordOffset] = {}
-        self._aborted: list[Aborted] = []
+        self.local_start = local_start
+        self.open: dict[int, RecordOffset] = {}
+        self.aborted: list[Aborted] = []
 
     def note(self, header: FrameHeader, frame: bytes) -> None:
-        if not self._local_start or header.kind is not FrameKind.DATA:
+        if not self.local_start or header.kind is not FrameKind.DATA:
             return
         payload = frame_payload(frame, header)
         batch = batch_header(payload)
         offset = RecordOffset(batch.base_offset)
-        if not batch.is_transactional or offset >= self._local_start:
+        if not batch.is_transactional or offset >= self.local_start:
             return
         if not batch.is_control:
-            self._open.setdefault(batch.producer_id, offset)
+            self.open.setdefault(batch.producer_id, offset)
             return
-        first = self._open.pop(batch.producer_id, None)
+        first = self.open.pop(batch.producer_id, None)
         if first is not None and not decode_marker(payload).committed:
-            self._aborted.append(Aborted(ProducerId(batch.producer_id), first, offset))
+            self.aborted.append(Aborted(ProducerId(batch.producer_id), first, offset))
 
     def add_to(self, producers: ProducerTable, start: RecordOffset) -> None:
-        if self._local_start:
-            producers.forget_below(RecordOffset(self._local_start))
-            producers.aborted_ranges[:0] = self._aborted
+        """Complete the state, after the last frame."""
+        if self.local_start:
+            producers.forget_below(RecordOffset(self.local_start))
+            producers.aborted_ranges[:0] = self.aborted
             producers.forget_below(start)
 
 
@@ -97,23 +98,49 @@ class Replay:
         self._time.begin(self.time_ms, package.marks or ())
         self._timeline = Timeline()
         self._timeline.load(package.timeline)
+        self._forgotten = _ForgottenAborts(0)
+        self._is_loaded = False
+        self._is_replayed = False
+
+    def load(self) -> Replay:
+        """Load the saved state, unless that is done. Raises `BackupDamaged`."""
+        if not self._is_loaded:
+            with self._backup.checking(self._saved):
+                loader = self.state.loader()
+                for data in self._backup.slices(self._saved):
+                    loader.add(data)
+                loader.finish()
+            self._forgotten = _ForgottenAborts(self.state.remote.local_start)
+            self._is_loaded = True
+        return self
+
+    def remote_runs(self) -> list[FrameRun]:
+        """Return the runs that were only in remote storage. The last records count as local."""
+        self.load()
+        local_start = self._forgotten.local_start
+        return [run for run in self._saved.runs if run.end.offset < local_start]
+
+    def is_decided_below(self, offset: int) -> bool:
+        """Whether `aborted` is complete below an offset of the remote runs that were applied."""
+        return self._is_replayed or all(first >= offset for first in self._forgotten.open.values())
+
+    @property
+    def aborted(self) -> Sequence[Aborted]:
+        return self.state.producers.aborted_ranges if self._is_replayed else self._forgotten.aborted
 
     def frames(self) -> Iterator[list[bytes]]:
         """Apply the saved frames, and yield them in runs. Raises `BackupDamaged`."""
         with self._backup.checking(self._saved):
-            loader = self.state.loader()
-            for data in self._backup.slices(self._saved):
-                loader.add(data)
-            loader.finish()
-            forgotten = _ForgottenAborts(self.state.remote.local_start)
+            self.load()
             for run in self._backup.frames(self._saved):
                 frames = []
                 for position, header in iter_frames(run):
                     frames.append(run[position : position + header.size])
-                    forgotten.note(header, frames[-1])
+                    self._forgotten.note(header, frames[-1])
                     self._apply(header, frames[-1])
                 yield frames
-            forgotten.add_to(self.state.producers, self.start_offset)
+            self._forgotten.add_to(self.state.producers, self.start_offset)
+            self._is_replayed = True
             if self.end.index < self._state_index:
                 raise CorruptLog("its state is ahead of its frames")
 

@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.events.backing import RowBudget, TableStorage
-from aegis_cluster.broker.maintenance import compaction, scavenging
+from aegis_cluster.broker.maintenance import compaction
+from aegis_cluster.broker.maintenance.retention import segment_bytes
 from aegis_cluster.ids import HardState
 from aegis_cluster.limits import MIB
 from aegis_cluster.storage.files.manifest import (
@@ -77,8 +78,7 @@ class NewReplica:
         self._cache = TailCache(0)
         self._log = log = PartitionLog(home, self._cache)
         log.write(log.stage_reset(begin))
-        if settings.compacts or settings.holds_events:
-            log.roll_bytes = (compaction if settings.compacts else scavenging).SEGMENT_BYTES
+        log.roll_bytes = segment_bytes(settings)
         if settings.deletes and settings.retention_ms is not None:
             log.roll_ms = max(settings.retention_ms // compaction.ROLLS_PER_RETENTION, ROLL_MS_MIN)
 

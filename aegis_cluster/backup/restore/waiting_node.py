@@ -17,7 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.backup.restore.directory import reclaim, write_node_directories, writing
+from aegis_cluster.backup.restore.directory import (
+    open_remote_storage,
+    reclaim,
+    write_node_directories,
+    writing,
+)
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.staging import staged
 from aegis_cluster.client.connection.cluster import ClusterClient
@@ -68,7 +73,14 @@ def restore_node(
             alone = replace(config, id=1, data=Path(folder))
             nodes = len(config.others) + 1
             restored = write_node_directories(
-                saved, disk, folder, [alone], replicas=replicas, progress=progress, grows_to=nodes
+                saved,
+                disk,
+                folder,
+                [alone],
+                replicas=replicas,
+                progress=progress,
+                grows_to=nodes,
+                remote_storage=open_remote_storage(config.remote_storage),
             )
             _store_name(alone)
             owners.chown_tree(folder)

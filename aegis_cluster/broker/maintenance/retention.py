@@ -326,24 +326,32 @@ def _is_cutting(partition: Partition) -> bool:
     return any(start >= log.segments[1].header.before.offset for _, start in log.log_starts)
 
 
+def segment_bytes(settings: TopicSettings) -> int | None:
+    """Return the size of a topic's segments, if they have to be smaller than usual."""
+    if settings.compacts:
+        return compaction.SEGMENT_BYTES
+    if settings.holds_events:
+        return scavenging.SEGMENT_BYTES
+    if settings.is_tiered and settings.local_retention_bytes is not None:
+        return max(settings.local_retention_bytes // LOCAL_ROLLS, ROLL_BYTES_MIN)
+    return None
+
+
 def _set_rolls(partition: Partition, settings: TopicSettings) -> None:
     """Set the segment limits of a log. Only closed segments can be deleted or compacted."""
     log = partition.log
+    log.roll_bytes = segment_bytes(settings)
     if settings.compacts:
-        log.roll_bytes = compaction.SEGMENT_BYTES
         log.roll_ms = compaction.SEGMENT_MS
     elif settings.holds_events:
-        log.roll_bytes = scavenging.SEGMENT_BYTES
         log.roll_ms = scavenging.SEGMENT_MS
     else:
-        log.roll_bytes = log.roll_ms = None
+        log.roll_ms = None
     roll_ms: float = log.roll_ms or math.inf
     if settings.retention_ms is not None and settings.deletes:
         roll_ms = min(roll_ms, settings.retention_ms // compaction.ROLLS_PER_RETENTION)
     if settings.is_tiered and settings.local_retention_ms is not None:
         roll_ms = min(roll_ms, settings.local_retention_ms // compaction.ROLLS_PER_RETENTION)
-    if settings.is_tiered and settings.local_retention_bytes is not None:
-        log.roll_bytes = max(settings.local_retention_bytes // LOCAL_ROLLS, ROLL_BYTES_MIN)
     if settings.kafka_configs and len(log.segments) < compaction.SHORT_SEGMENTS_MAX:
         if (size := kafka_configs.number_of(settings, kafka_configs.SEGMENT_SIZE)) is not None:
             log.roll_bytes = int(min(max(size, ROLL_BYTES_MIN), log.roll_bytes or math.inf))

@@ -156,7 +156,7 @@ class DeletedLogs:
             existing = set(table.logs())
             next_log_id = table.next_log_id
             job = partial(
-                _delete_folders,
+                delete_folders,
                 env.context.cluster_id,
                 lambda log_id: log_id < next_log_id and log_id not in existing,
             )
@@ -168,7 +168,7 @@ class DeletedLogs:
             self._schedule.failed(self._env.now_ms)
 
 
-def _delete_folders(cluster_id: str, is_deleted: Callable[[int], bool], archive: Archive) -> None:
+def delete_folders(cluster_id: str, is_deleted: Callable[[int], bool], archive: Archive) -> None:
     for name in archive.folders(cluster_id):
         if name.isascii() and name.isdecimal() and is_deleted(int(name)):
             folder = folder_of(cluster_id, int(name))

@@ -30,6 +30,7 @@ from aegis_cluster.storage.objects.log_objects import (
     ObjectIndex,
     RemoteObject,
     collect_frames,
+    finish_object,
     folder_of,
     object_name,
     page_of,
@@ -169,28 +170,12 @@ class RemoteWriter:
     def _finish_object(self, frames: Frames) -> RemoteObject:
         """Add the index to the frames. Raises `Corruption`."""
         partition = self.partition
-        data, blocks, appended_ms = frames
-        begin = blocks[0].begin
-        end = blocks[-1].end
-        name = self._new_name(begin, end)
-        aborted = aborted_between(
-            partition.state.producers.aborted_ranges, begin.offset, end.offset
-        )
-        index = ObjectIndex(name, tuple(blocks), tuple(aborted)).encode()
-        size = len(data)
-        data += index
-        timeline = partition.applier.timeline
-        return RemoteObject(
-            name=name,
-            level=0,
-            begin=begin,
-            end=end,
-            size=size,
-            index_size=len(index),
-            max_time=max(block.max_time for block in blocks),
-            appended_ms=appended_ms,
-            records_end=timeline.find_removed_end(partition.log, partition.state, end.offset),
-        )
+        state = partition.state
+        begin = frames.blocks[0].begin
+        end = frames.blocks[-1].end
+        aborted = aborted_between(state.producers.aborted_ranges, begin.offset, end.offset)
+        records_end = partition.applier.timeline.find_removed_end(partition.log, state, end.offset)
+        return finish_object(self._new_name(begin, end), frames, aborted, records_end)
 
     def _write_page(self, position: int) -> None:
         objects = self._remote.objects[position : position + planning.PAGE_OBJECTS]

@@ -29,6 +29,7 @@ from aegis_cluster.cli.connection import (
     prints_result,
     timeout_option,
 )
+from aegis_cluster.cli.nodes.cluster_commands import remote_storage_option
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.paths import UserPath
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
     from aegis_cluster.backup.restore.directory import RestoredCluster
     from aegis_cluster.backup.restore.logs import Progress
 
-_NODE_OPTIONS: Final = ("nodes", "shards", "base_port", "secure")
+_NODE_OPTIONS: Final = ("nodes", "shards", "base_port", "secure", "remote_storage")
 _DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "without_keys", "into", "embedded")
 
 
@@ -76,6 +77,7 @@ _DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "without_keys", "into", "embedded")
 @click.option(
     "--without-keys", is_flag=True, help="Accept that the ACLs apply only to Kafka and HTTP."
 )
+@remote_storage_option
 @click.option("--embedded", is_flag=True, help="Make a directory for `StreamingEngine.open`.")
 @click.option(
     "--waiting-node",

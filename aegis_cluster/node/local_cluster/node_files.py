@@ -357,12 +357,12 @@ def _change(
 def prepare(changes: Sequence[FileEdit]) -> None:
     """Create the keys that the changes refer to; nodes may run meanwhile. Raises `ConfigError`."""
     for location in {change.settings.get("node.remote_storage") for change in changes} - {None}:
-        _prepare_remote_storage(str(location))
+        prepare_remote_storage(str(location))
     for change in changes:
         write_keys(change.node.file.parent, change.node.config, change.settings)
 
 
-def _prepare_remote_storage(location: str) -> None:
+def prepare_remote_storage(location: str) -> None:
     """Create a directory, or check that a store answers, before any node depends on it."""
     from aegis_cluster.archives.location import directory_of, open_archive
 

@@ -12,6 +12,7 @@ import re
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import msgspec
@@ -141,15 +142,52 @@ def author_of(name: str) -> Authorship | None:
 # ---- frames
 
 
-class Frames(NamedTuple):
+@dataclass(slots=True)
+class Frames:
     """The frames for one object.
 
     appended_ms: the append time of the last batch; 0 without one.
     """
 
-    data: bytearray
-    blocks: list[Block]
-    appended_ms: int
+    data: bytearray = field(default_factory=bytearray)
+    blocks: list[Block] = field(default_factory=list)
+    appended_ms: int = 0
+
+    def add(self, before: LogPoint, run: bytes) -> LogPoint:
+        """Add a block, and return the log after it."""
+        end = before
+        max_time = NO_TIME
+        for position, header in iter_frames(run):
+            meta = read_meta(run, end.offset, position, header)
+            end = meta.after
+            if meta.time is not None and meta.time > max_time:
+                max_time = meta.time
+            if header.kind is DATA:
+                self.appended_ms = header.time_ms
+        self.blocks.append(Block(len(self.data), len(run), before, end, max_time))
+        self.data += run
+        return end
+
+
+def finish_object(
+    name: str, frames: Frames, aborted: Sequence[Aborted], records_end: int
+) -> RemoteObject:
+    """Add the index to the frames' data, and describe the object."""
+    blocks = frames.blocks
+    index = ObjectIndex(name, tuple(blocks), tuple(aborted)).encode()
+    size = len(frames.data)
+    frames.data += index
+    return RemoteObject(
+        name=name,
+        level=0,
+        begin=blocks[0].begin,
+        end=blocks[-1].end,
+        size=size,
+        index_size=len(index),
+        max_time=max(block.max_time for block in blocks),
+        appended_ms=frames.appended_ms,
+        records_end=records_end,
+    )
 
 
 def collect_frames(
@@ -161,25 +199,13 @@ def collect_frames(
 
     Raises `Corruption`, `OffsetOutOfRange`.
     """
-    data = bytearray()
-    blocks = []
-    appended_ms = 0
+    frames = Frames()
     end = begin
-    while end.index < last and len(data) < bytes_max:
-        before = end
-        run = _run_after(log, before, last)
-        max_time = NO_TIME
-        for position, header in iter_frames(run):
-            meta = read_meta(run, end.offset, position, header)
-            end = meta.after
-            if meta.time is not None and meta.time > max_time:
-                max_time = meta.time
-            if header.kind is DATA:
-                appended_ms = header.time_ms
-        if not start or end.offset > start:
-            blocks.append(Block(len(data), len(run), before, end, max_time))
-            data += run
-    return Frames(data, blocks, appended_ms)
+    while end.index < last and len(frames.data) < bytes_max:
+        end = frames.add(end, _run_after(log, end, last))
+        if start and end.offset <= start:
+            frames = Frames()
+    return frames
 
 
 def _run_after(log: PartitionLog, before: LogPoint, last: LogIndex) -> bytes:

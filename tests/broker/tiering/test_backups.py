@@ -6,17 +6,21 @@ import random
 
 import pytest
 
+from aegis_cluster.backup import log_copy
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.topic import TopicRestore
-from aegis_cluster.errors import CorruptLog
+from aegis_cluster.broker.maintenance import retention
+from aegis_cluster.errors import CorruptLog, StorageFailed
+from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.knobs import patched
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.testing.simulator.object_store import SimulatedStore
 from aegis_cluster.testing.simulator.scheduler import MS
+from chaos.restore import run
 from chaos.restore.run import restore, start_from
 from chaos.tiering import TINY_OBJECTS
 from tests.broker.tiering.tiered_cluster import TOPIC, TieredCluster
@@ -30,7 +34,7 @@ def back_up(cluster, archive):
 def taken():
     """Two backups, of which the second continues the first, and the objects at that time."""
     archive = MemoryArchive()
-    with patched(TINY_OBJECTS), simulated() as world:
+    with patched([*TINY_OBJECTS, (log_copy, "RUN_BYTES", 500)]), simulated() as world:
         cluster = TieredCluster(world)
         cluster.fill(20)
         cluster.transact(range(100, 110), aborts=True)
@@ -87,6 +91,60 @@ def test_a_restored_cluster_has_all_records_and_its_own_objects(taken, has_store
         assert cluster.numbers() == list(range(50))
         cluster.engine.delete_topic(TOPIC)
         cluster.wait_until(lambda: store.files == originals, "only its own objects are gone")
+
+
+def test_a_restore_writes_old_records_straight_to_the_store_and_resumes(taken):
+    saved, originals = taken
+    disk = new_disk()
+    with patched(TINY_OBJECTS), simulated(1) as world:
+        store = SimulatedStore(world.scheduler, random.Random(0))
+        store.files = copy.copy(originals)
+
+        def fail_later(_name):
+            store.is_down = len(store.files) > len(originals) + 2
+
+        store.before_change = fail_later
+        with pytest.raises(StorageFailed, match="run the command again"):
+            restore(saved, disk, 3, remote_storage=store)
+        store.before_change = lambda _: None
+        store.is_down = False
+        restore(saved, disk, 3, remote_storage=store)
+        assert len({name.partition("/")[0] for name in store.files}) == 2
+        start_from(world, disk)
+        cluster = TieredCluster(world, store)
+        assert all(replica.log.begin.offset > 50 for replica in cluster.replicas())
+        assert any(stored.level for stored in cluster.leader().state.remote.objects)
+        assert cluster.numbers() == list(range(50))
+        cluster.wait_until_remote()
+        archive = MemoryArchive()
+        back_up(cluster, archive)
+        job = TopicRestore(SavedCluster(Backup(archive)), TOPIC, "again", lambda *_: None)
+        assert cluster.call(job.run, cluster.inner.cluster, 20) == 50
+        cluster.engine.delete_topic("again")
+        cluster.engine.alter_topic(TOPIC, retention="1s")
+        cluster.wait_until(lambda: store.files == originals, "only its own objects are gone")
+
+
+def test_a_restored_topic_shrinks_to_its_local_size():
+    archive = MemoryArchive()
+    knobs = [
+        *TINY_OBJECTS,
+        (log_copy, "RUN_BYTES", 500),
+        (retention, "ROLL_BYTES_MIN", 500),
+        (run, "SMALL_STORE", StoreLimits()),
+    ]
+    with patched(knobs), simulated() as world:
+        cluster = TieredCluster(world)
+        cluster.engine.create_topic(TOPIC, local_retention_bytes=8_000)
+        cluster.publish(range(100))
+        back_up(cluster, archive)
+    disk = new_disk()
+    with patched(knobs), simulated(1) as world:
+        restore(SavedCluster(Backup(archive)), disk, 3)
+        start_from(world, disk, after_us=60_000 * MS)
+        cluster = TieredCluster(world)
+        cluster.wait_until(lambda: cluster.leader().log.begin.offset > 50, "most is only remote")
+        assert cluster.numbers() == list(range(100))
 
 
 def test_records_that_expire_during_a_backup_are_in_it(cluster):

@@ -160,12 +160,28 @@ async def process(engine, *, has_new_step):
         await running.stop()
 
 
+def restore_beside(shop, tmp_path):
+    """Restore a backup as a cluster of one node, with a directory as its store."""
+    backups, history = (str(tmp_path / name) for name in ("backups", "history"))
+    shop.directory.run("backup", "create", backups)
+    new = Directory(tmp_path / "restored", free_base_port(1))
+    options = ("--nodes", "1", "--base-port", str(new.base_port), "--remote-storage", history)
+    new.run("backup", "restore", backups, *options)
+    assert Shop(new).disk_megabytes() < 15
+    try:
+        new.run("cluster", "up")
+        query = f"select count(*) as records from {TOPIC}"
+        assert str(shop.count) in new.run("sql", query)
+    finally:
+        new.run("cluster", "down")
+
+
 @pytest.mark.parametrize(
     "size",
     [Size(60, 4, 0), pytest.param(Size(5_000, 200, 120), marks=pytest.mark.release)],
     ids=["60MB", "5GB"],
 )
-def test_all_history_is_read_back_from_small_disks(shop, store, size):
+def test_all_history_is_read_back_from_small_disks(shop, store, size, tmp_path):
     aegis = shop.directory.run
     local = f"{size.local_megabytes}MB"
     aegis("topic", "create", TOPIC, "--retention", "365d", "--local-retention-bytes", local)
@@ -196,6 +212,9 @@ def test_all_history_is_read_back_from_small_disks(shop, store, size):
     totals = shop.run(lambda engine: process(engine, has_new_step=True))
     checksums = sum(zlib.crc32(value_of(number)) for number in range(shop.count))
     assert totals == {"records": shop.count, "checksums": checksums}
+
+    if size.megabytes < 100:
+        restore_beside(shop, tmp_path)
 
     aegis("topic", "delete", TOPIC, "--yes")
     wait_until(lambda: not any(store.bucket.rglob("xl.meta")), "its objects are deleted")
