@@ -48,7 +48,7 @@ _LZ4_HEADER: Final = _LZ4_MAGIC + b"\x60\x40\x82"
 """Independent blocks of 64 KiB without checksums, and the checksum of these two bytes."""
 _LZ4_BLOCK_BYTES: Final = 64 * limits.KIB
 _LZ4_LARGE_HEADER: Final = _LZ4_MAGIC + b"\x60\x60\x51"
-"""The same with blocks of 1 MiB. After each block, a thread has to wait for the GIL."""
+"""A header for blocks of 1 MiB. After each block, a thread has to wait for the GIL."""
 _LZ4_LARGE_BLOCK_BYTES: Final = limits.MIB
 _LZ4_LARGE_FROM_BYTES: Final = 4 * _LZ4_BLOCK_BYTES
 _LZ4_UNCOMPRESSED: Final = 0x8000_0000

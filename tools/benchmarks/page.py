@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.bench.report import markdown, number
 from chaos.rolling.programs import ROOT
-from tools.benchmarks.picture import BROKERS, plot
+from tools.benchmarks.picture import BROKERS, ENCRYPTED, PLAIN, plot
 from tools.benchmarks.rows import ROWS, WAITING
 from tools.benchmarks.sides import (
     BUILDS,
@@ -118,10 +118,10 @@ def _headlines(rows: Rows) -> str:
     return _right(markdown(("", "Aegis Cluster", "Kafka", "Ratio (range)"), cells), first=1)
 
 
-def _cpu(rows: Rows) -> str:
+def _cpu(rows: Rows, sides: Sequence[str]) -> str:
     """The CPU time of a record in each kind of process."""
     cells = []
-    for row, side in itertools.product(CPU_ROWS, BROKERS):
+    for row, side in itertools.product(CPU_ROWS, sides):
         times = [values_of(rows, side, row, f"{kind}_cpu_us") for kind in CPU_KINDS]
         if any(times) and side not in (NATS, UNSYNCED):
             shown = (number(statistics.median(us)) if us else "–" for us in times)
@@ -361,7 +361,8 @@ def parts(rows: Rows) -> dict[str, str]:
         "limits": _listed(("limit", "figure", "unit"), limits),
         "own_runs": _runs(rows, (name for name in rows if name not in ROWS)),
         "figures": _headlines(rows),
-        "cpu": _cpu(rows),
+        "cpu": _cpu(rows, PLAIN),
+        "encrypted_cpu": _cpu({**rows, **_earlier(rows)}, ENCRYPTED),
     }
 
 

@@ -761,7 +761,7 @@ class Steps(AsyncLoopIterator):
 
 
 class CompiledSteps(codec.AsyncSteps, Steps):
-    """The same, without a coroutine for each message of a run."""
+    """An iterator that needs no coroutine for the messages of a run."""
 
     next_slowly = Steps.__anext__
 
