@@ -147,7 +147,7 @@ class Runner:
         )
         self.retries = Backoff(first_s, max(first_s, longest_s))
         self.function_options: Mapping[str, TaskHeader] = {}
-        """Those of a `TaskQueue`'s functions, by name."""
+        """The options of a `TaskQueue`'s functions, by name."""
         self._watcher = WATCHER.get()
         self._loop = asyncio.get_running_loop()
         self._leftovers = OrphanedWork(None if self._watcher is None else self._watcher.programs)
