@@ -9,11 +9,8 @@ import asyncio
 import contextlib
 import os
 import shutil
-import socket
 import statistics
 import time
-from socketserver import BaseRequestHandler, ThreadingTCPServer
-from threading import Thread
 from typing import TYPE_CHECKING, Final, NamedTuple
 from unittest import mock
 
@@ -26,13 +23,13 @@ from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 from chaos.servers.minio_server import BUCKET, MINIO, MinioServer, environment_for
 from tools.benchmarks import load, ours
+from tools.benchmarks.delaying_proxy import DELAY_S, DelayingProxy
 from tools.benchmarks.later import LIMIT_S, Figure
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
-DELAY_S: Final = 0.03
 RECORDS: Final = 1_500_000
 """Of one turn, and of the shorter history."""
 LONGER: Final = 10
@@ -42,62 +39,17 @@ SEEKS: Final = 6
 _POLL_S: Final = 0.2
 
 
-class DelayingProxy(ThreadingTCPServer):
-    """Passes HTTP on to a port of this machine, and counts the requests for ranges."""
-
-    daemon_threads = True
-
-    def __init__(self, port: int) -> None:
-        super().__init__(("127.0.0.1", 0), _Connection)
-        self.target = port
-        self.ranges = 0
-
-
-class _Connection(BaseRequestHandler):
-    server: DelayingProxy
-
-    def handle(self) -> None:
-        self._is_answered = True
-        with contextlib.suppress(OSError), socket.socket() as store:
-            store.connect(("127.0.0.1", self.server.target))
-            for each in (store, self.request):
-                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            Thread(target=self._pass_replies, args=(store,), daemon=True).start()
-            for data in _received(self.request):
-                if self._is_answered:
-                    self._is_answered = False
-                    self.server.ranges += b"\r\nrange:" in bytes(data[:2_000]).lower()
-                    time.sleep(DELAY_S)
-                store.sendall(data)
-
-    def _pass_replies(self, store: socket.socket) -> None:
-        with contextlib.suppress(OSError):
-            for data in _received(store):
-                self._is_answered = True
-                self.request.sendall(data)
-            self.request.shutdown(socket.SHUT_RDWR)
-
-
-def _received(source: socket.socket) -> Iterator[memoryview]:
-    buffer = memoryview(bytearray(1 << 20))
-    while size := source.recv_into(buffer):
-        yield buffer[:size]
-
-
 @contextlib.contextmanager
 def _slow_store(place: Path) -> Iterator[DelayingProxy]:
     """Give the nodes that start within the block a store."""
     if not MINIO.exists():
         raise ConfigError("This needs MinIO, which `./tools/test databases --install` installs.")
-    with MinioServer(place, free_base_port(1)) as store, DelayingProxy(store.port) as proxy:
-        Thread(target=proxy.serve_forever, daemon=True).start()
+    port = free_base_port(1) + 1  # the base port itself reserves the block
+    with MinioServer(place, port), DelayingProxy(port) as proxy:
         names = (name for name in os.environ if not name.startswith("AWS_"))
         kept = {name: os.environ[name] for name in names if not name.upper().endswith("_PROXY")}
-        with mock.patch.dict(
-            os.environ, kept | environment_for(proxy.server_address[1]), clear=True
-        ):
+        with mock.patch.dict(os.environ, kept | environment_for(proxy.port), clear=True):
             yield proxy
-        proxy.shutdown()
 
 
 class NodeCosts(NamedTuple):
@@ -130,7 +82,9 @@ async def _rates(
     reads: dict[str, list[float]] = {"local": [], "tiered": []}
     for _ in range(rounds):
         for topic, write_rates in writes.items():
-            await _create(system, topic)
+            await system.create(topic, PARTITIONS)
+            if topic == "tiered":
+                await system.stage.engine.alter_topic(topic, local_retention="1d")
             write_rates.append(await _write(system, topic, times))
             if topic == "tiered":
                 await system.stage.engine.alter_topic(topic, local_retention="1s")
@@ -148,12 +102,6 @@ def _ratio(what: str, rates: dict[str, list[float]], goal: float) -> Figure:
     medians = {topic: statistics.median(some) for topic, some in rates.items()}
     ratio = medians["tiered"] / medians["local"]
     return Figure(f"tiered ÷ local, {what}", ratio, goal, False, medians)
-
-
-async def _create(system: ours.Ours, topic: str, partitions: int = PARTITIONS) -> None:
-    await system.create(topic, partitions)
-    if topic != "local":
-        await system.stage.engine.alter_topic(topic, local_retention_bytes=LOCAL_SIZE)
 
 
 async def _write(system: ours.Ours, topic: str, times: int) -> float:
@@ -180,7 +128,8 @@ async def _history(
     system: ours.Ours, proxy: DelayingProxy, times: int, notify: Callable[[str], None]
 ) -> list[Figure]:
     topic = "history"
-    await _create(system, topic, 1)
+    await system.create(topic, 1)
+    await system.stage.engine.alter_topic(topic, local_retention_bytes=LOCAL_SIZE)
     costs = []
     for more in (times, (LONGER - 1) * times):
         await _write(system, topic, more)
@@ -228,9 +177,9 @@ async def _requests_of_seeks(system: ours.Ours, proxy: DelayingProxy, topic: str
     requests = []
     for number in range(SEEKS):
         await asyncio.sleep(20 * DELAY_S)  # what the last reader has asked for ends meanwhile
-        before = proxy.ranges
+        before = proxy.count_ranges()
         start = Offset.at(end * number // SEEKS)
         async with engine.subscribe(topic, start=start) as reader:
             await anext(reader)
-            requests.append(proxy.ranges - before)
+            requests.append(proxy.count_ranges() - before)
     return requests

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.tiering.cache import Load, Loading, RemoteCache
@@ -24,6 +23,7 @@ from aegis_cluster.errors import (
     NotReady,
     StorageFailed,
 )
+from aegis_cluster.storage.objects import log_objects
 from aegis_cluster.storage.objects.log_objects import Block, BlockFrames, RemoteObject
 
 if TYPE_CHECKING:
@@ -126,23 +126,12 @@ class RemoteReads:
         return next(self._places(partition, partition.state.remote.objects, is_wanted), None)
 
     def _places(
-        self,
-        partition: Partition,
-        objects: Sequence[RemoteObject],
-        is_wanted: Wanted,
-        *,
-        is_ahead: bool = False,
+        self, partition: Partition, objects: Sequence[RemoteObject], is_wanted: Wanted
     ) -> Iterator[_Place]:
-        """Yield the wanted blocks in order.
-
-        is_ahead: end at the first index that is not cached, instead of raising `Loading`.
-        """
+        """Yield the wanted blocks in order."""
         for stored in filter(is_wanted, objects):
-            load = _index_load(stored)
-            index = (self.cache.read_ahead if is_ahead else self._get)(partition, load)
-            if index is None:
-                return
-            yield from self._places(partition, index.objects, is_wanted, is_ahead=is_ahead)
+            index = self._get(partition, _index_load(stored))
+            yield from self._places(partition, index.objects, is_wanted)
             yield from (_Place(stored, index, block) for block in filter(is_wanted, index.blocks))
 
     def _get(self, partition: Partition, load: Load) -> Any:
@@ -170,9 +159,24 @@ class RemoteReads:
         def is_later(part: RemoteObject | Block) -> bool:
             return part.end.index > block.end.index and part.begin.offset < local_start
 
-        later = self._places(partition, partition.state.remote.objects, is_later, is_ahead=True)
-        for place in islice(later, count):
-            self.cache.read_ahead(partition, _block_load(partition, place))
+        def request(objects: Sequence[RemoteObject]) -> Iterator[int]:
+            """Request indexes and blocks in order, and yield how many blocks each stands for.
+            An index that has not arrived does not delay the next, or small objects would be slow.
+            """
+            for stored in filter(is_later, objects):
+                index = self.cache.read_ahead(partition, _index_load(stored))
+                if index is None:
+                    yield 1 + stored.size // log_objects.BLOCK_BYTES
+                    continue
+                yield from request(index.objects)
+                for later in filter(is_later, index.blocks):
+                    place = _Place(stored, index, later)
+                    self.cache.read_ahead(partition, _block_load(partition, place))
+                    yield 1
+
+        requests = request(partition.state.remote.objects)
+        while count > 0:
+            count -= next(requests, count)
 
     # ---- waiting
 

@@ -7,15 +7,17 @@ import pytest
 
 from aegis_cluster import Offset
 from aegis_cluster.broker.replica.timeline import first_batch
-from aegis_cluster.broker.tiering import cache, reads
+from aegis_cluster.broker.tiering import cache, planning, reads
 from aegis_cluster.client.read.continuity import Continuity
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.single_fetch import fetch_once
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.monitoring.consumer_collector import collector_of
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.knobs import patched
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.wire.messages.records import FetchItem
-from tests.broker.tiering.tiered_cluster import TOPIC
+from tests.broker.tiering.tiered_cluster import TOPIC, TieredCluster
 
 
 def first_from(cluster, start):
@@ -163,6 +165,17 @@ def test_a_slow_store_is_read_ahead(cluster):
     assert cluster.numbers() == list(range(300))
     one_by_one = 300 * 0.1
     assert cluster.world.now - began < one_by_one / 2
+
+
+def test_the_indexes_of_small_objects_are_read_together():
+    with patched([(planning, "OBJECT_BYTES", 600)]), simulated() as world:
+        cluster = TieredCluster(world)
+        cluster.fill(400)
+        objects = cluster.leader().state.remote.objects
+        cluster.store.latency_us = 100 * MS
+        began = world.now
+        assert cluster.numbers() == list(range(400))
+        assert world.now - began < len(objects) * 0.1 / 2
 
 
 def test_the_cache_is_bounded_and_is_freed(cluster):
