@@ -1,4 +1,4 @@
-"""A tiered topic beside a local one, with MinIO behind a proxy that delays each request.
+"""A tiered topic beside a local one, with a store that delays each request.
 
 Then a node is started and replaced, with some history and with ten times as much.
 """
@@ -23,11 +23,11 @@ from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 from chaos.servers.minio_server import BUCKET, MINIO, MinioServer, environment_for
 from tools.benchmarks import load, ours
-from tools.benchmarks.delaying_proxy import DELAY_S, DelayingProxy
 from tools.benchmarks.later import LIMIT_S, Figure
+from tools.benchmarks.slow_store import DELAY_S, SlowStore
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
     from pathlib import Path
 
 RECORDS: Final = 1_500_000
@@ -39,17 +39,17 @@ SEEKS: Final = 6
 _POLL_S: Final = 0.2
 
 
-@contextlib.contextmanager
-def _slow_store(place: Path) -> Iterator[DelayingProxy]:
-    """Give the nodes that start within the block a store."""
-    if not MINIO.exists():
-        raise ConfigError("This needs MinIO, which `./tools/test databases --install` installs.")
-    port = free_base_port(1) + 1  # the base port itself reserves the block
-    with MinioServer(place, port), DelayingProxy(port) as proxy:
-        names = (name for name in os.environ if not name.startswith("AWS_"))
-        kept = {name: os.environ[name] for name in names if not name.upper().endswith("_PROXY")}
-        with mock.patch.dict(os.environ, kept | environment_for(proxy.port), clear=True):
-            yield proxy
+@contextlib.asynccontextmanager
+async def _tiered(place: Path, store: SlowStore) -> AsyncIterator[ours.Ours]:
+    """Run three nodes with this store."""
+    names = (name for name in os.environ if not name.startswith("AWS_"))
+    kept = {name: os.environ[name] for name in names if not name.upper().endswith("_PROXY")}
+    await asyncio.to_thread(place.mkdir)
+    with mock.patch.dict(os.environ, kept | environment_for(store.port), clear=True):
+        async with ours.running(place, synced=True) as system:
+            wanted = ClusterOptions(remote_storage=f"s3://{BUCKET}/bench")
+            await asyncio.to_thread(system.stage.cluster.up, wanted)
+            yield system
 
 
 class NodeCosts(NamedTuple):
@@ -61,20 +61,21 @@ class NodeCosts(NamedTuple):
 async def figures(
     place: Path, rounds: int, notify: Callable[[str], None], records: int = RECORDS
 ) -> list[Figure]:
-    (place / "nodes").mkdir()
-    with _slow_store(place / "store") as proxy:
-        async with ours.running(place / "nodes", synced=True) as system:
-            wanted = ClusterOptions(remote_storage=f"s3://{BUCKET}/bench")
-            await asyncio.to_thread(system.stage.cluster.up, wanted)
-            times = max(1, records // len(load.real()))
-            return [
-                *await _rates(system, times, rounds, notify),
-                *await _history(system, proxy, times, notify),
-            ]
+    if not MINIO.exists():
+        raise ConfigError("This needs MinIO, which `./tools/test databases --install` installs.")
+    times = max(1, records // len(load.real()))
+    with SlowStore(0) as store:
+        async with _tiered(place / "memory", store) as system:
+            found = await _rates(system, "a bucket in memory", times, rounds, notify)
+    port = free_base_port(1) + 1  # the base port itself reserves the block
+    with MinioServer(place / "store", port), SlowStore(port) as store:
+        async with _tiered(place / "minio", store) as system:
+            found += await _rates(system, "MinIO", times, rounds, notify)
+            return found + await _history(system, store, times, notify)
 
 
 async def _rates(
-    system: ours.Ours, times: int, rounds: int, notify: Callable[[str], None]
+    system: ours.Ours, store: str, times: int, rounds: int, notify: Callable[[str], None]
 ) -> list[Figure]:
     records = load.real()
     count = times * len(records)
@@ -95,7 +96,10 @@ async def _rates(
                 f"{topic}: {write_rates[-1]:,.0f} writes, {reads[topic][-1]:,.0f} reads a second"
             )
             await system.delete(topic)
-    return [_ratio("writing while uploads run", writes, 0.85), _ratio("reading", reads, 0.7)]
+    return [
+        _ratio(f"writing while uploads run, {store}", writes, 0.85),
+        _ratio(f"reading, {store}", reads, 0.7),
+    ]
 
 
 def _ratio(what: str, rates: dict[str, list[float]], goal: float) -> Figure:
@@ -125,7 +129,7 @@ async def _until_uploaded(system: ours.Ours, topic: str, local_bytes: int) -> No
 
 
 async def _history(
-    system: ours.Ours, proxy: DelayingProxy, times: int, notify: Callable[[str], None]
+    system: ours.Ours, store: SlowStore, times: int, notify: Callable[[str], None]
 ) -> list[Figure]:
     topic = "history"
     await system.create(topic, 1)
@@ -136,7 +140,7 @@ async def _history(
         await _until_uploaded(system, topic, local_bytes=24_000_000)
         costs.append(_medians([await _node_costs(system, topic) for _ in range(3)]))
         notify(f"{await system.stored(topic):,} records: {costs[-1]}")
-    requests = await _requests_of_seeks(system, proxy, topic)
+    requests = await _requests_of_seeks(system, store, topic)
     titles = ("a node's start", "its memory", "its replacement")
     return [
         Figure("requests for the first record of a seek", max(requests), 4, True, {}),
@@ -170,16 +174,16 @@ async def _node_costs(system: ours.Ours, topic: str) -> NodeCosts:
     return NodeCosts(start_s, memory_mb, await seconds_until_in_sync())
 
 
-async def _requests_of_seeks(system: ours.Ours, proxy: DelayingProxy, topic: str) -> list[int]:
+async def _requests_of_seeks(system: ours.Ours, store: SlowStore, topic: str) -> list[int]:
     """No node has read these records before."""
     engine = system.stage.engine
     end = (await engine.offsets(topic))[0].high_watermark
     requests = []
     for number in range(SEEKS):
         await asyncio.sleep(20 * DELAY_S)  # what the last reader has asked for ends meanwhile
-        before = proxy.count_ranges()
+        before = store.count_ranges()
         start = Offset.at(end * number // SEEKS)
         async with engine.subscribe(topic, start=start) as reader:
             await anext(reader)
-            requests.append(proxy.count_ranges() - before)
+            requests.append(store.count_ranges() - before)
     return requests

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import shutil
 import subprocess
 import sys
 import time
@@ -25,8 +24,9 @@ from aegis_cluster.bench.figures import Sample, WrongCount
 from aegis_cluster.host import children
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.testing.postgres_server import postgres
-from aegis_cluster.wire.codec import codec
-from chaos.rolling.programs import TODAY, Program, released
+from chaos.rolling.programs import TODAY, Program
+from tools.benchmarks.remote import program_of
+from tools.benchmarks.sides import LAST_RELEASED
 from tools.benchmarks.view_worker import QUERY
 
 if TYPE_CHECKING:
@@ -186,18 +186,10 @@ class _Shop:
         raise WrongCount(f"The view differs from the query in PostgreSQL: {self._log.read_text()}")
 
 
-def _installed(program: Program, directory: Path) -> Program:
-    """Return a copy of a release with today's codec, if that is built from the same source."""
-    source = shutil.copytree(program.source, directory / program.version)
-    assert codec.__file__ is not None
-    shutil.copy(codec.__file__, source / "aegis_cluster" / "wire")
-    return program._replace(source=source)
-
-
 async def cost(stage: Stage, _seconds: float) -> Sample:
     """Compare the first load with that of release 0.6, and steady writes with a refresh."""
     began = time.perf_counter()
-    earlier = await asyncio.to_thread(_installed, released("0.6.0"), stage.directory)
+    earlier = await asyncio.to_thread(program_of, LAST_RELEASED)
     with postgres(fsync="on", autovacuum="off") as server:
         shop = _Shop(stage, server)
         await shop.fill(10)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from itertools import groupby, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.remote_log import RemoteLog
+    from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.objects.log_objects import RemoteObject
     from aegis_cluster.storage.types import LogPoint
     from aegis_cluster.wire.descriptions import TopicSettings
@@ -51,8 +53,8 @@ def uploaded_to(partition: Partition) -> LogPoint:
 def next_upload(partition: Partition, settings: TopicSettings, size: int) -> Upload | None:
     """Return the frames to upload now, if any. Raises `Corruption`.
 
-    An object has no undecided transaction, and ends with its segment at the latest, so that it
-    spans as little of the retention time.
+    An object has no undecided transaction. It spans no more time than a segment, because retention
+    deletes only whole objects.
 
     size: of a full object.
     """
@@ -71,11 +73,27 @@ def next_upload(partition: Partition, settings: TopicSettings, size: int) -> Upl
     closed = bisect_right(ends, start, key=lambda end: end.offset)
     upload = Upload(begin, last, 0 if partition.state.remote.objects else start)
     if closed < len(ends) and ends[closed].index <= last:
-        return upload._replace(last=ends[closed].index)
+        return upload._replace(last=_end_of_closed(log, closed, last, size))
     is_full = log.size_from(LogIndex(begin.index + 1)) - log.size_from(last) >= size
     if is_full or wanted_local_start(partition, settings) > start:
         return upload
     return upload if _age_at(partition, start) >= UPLOAD_AFTER_MS else None
+
+
+def _end_of_closed(log: PartitionLog, first: int, last: LogIndex, size: int) -> LogIndex:
+    """Return the end of the closed segments, from this position on, that share an object.
+    One at a time, a backlog of small segments would take a round trip for each."""
+    segments = log.segments
+    until_ms = segments[first].first_append_ms() + (log.roll_ms or math.inf)
+    position = first + 1
+    taken = segments[first].end
+    while taken < size and position + 1 < len(segments):
+        following = segments[position + 1]
+        if following.header.before.index > last or following.first_append_ms() > until_ms:
+            break
+        taken += segments[position].end
+        position += 1
+    return segments[position].header.before.index
 
 
 def _last_frames(partition: Partition, size: int) -> Upload | None:

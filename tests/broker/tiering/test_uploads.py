@@ -56,6 +56,25 @@ def test_a_node_that_returns_ends_its_segments_by_the_local_size(cluster, monkey
     assert [replica.log.roll_bytes for replica in cluster.replicas()] == [1_024] * 3
 
 
+@pytest.mark.parametrize(("pause_s", "is_shared"), [(0, True), (30, False)])
+def test_a_backlog_of_segments_shares_objects_within_a_time(pause_s, is_shared):
+    with simulated() as world:
+        cluster = TieredCluster(world)
+        cluster.store.is_down = True
+        cluster.engine.create_topic(TOPIC, local_retention="100s")
+        for first in range(0, 100, 10):
+            cluster.publish(range(first, first + 10))
+            cluster.sleep(pause_s)
+        cluster.store.is_down = False
+        remote = cluster.leader().state.remote
+        cluster.wait_until(
+            lambda: remote.objects and remote.objects[-1].end.offset > 80, "all is up"
+        )
+        largest = max(stored.end.offset - stored.begin.offset for stored in remote.objects)
+        assert largest > 50 if is_shared else largest <= 10
+        assert cluster.numbers() == list(range(100))
+
+
 def test_a_quiet_partition_without_a_local_retention_is_uploaded(cluster, monkeypatch):
     monkeypatch.setattr(planning, "UPLOAD_AFTER_MS", 5_000)
     cluster.engine.create_topic(TOPIC, remote_storage="on")
