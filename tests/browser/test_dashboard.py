@@ -302,7 +302,7 @@ def test_forms_name_the_queues_of_a_topic_and_demand_units(page):
     see(page, "1 queue with all waiting and parked tasks: mailers", "dialog")
     press(page, "Close")
     press(page, "Edit settings")
-    page.get_by_label("Size of each partition").fill("10")
+    page.get_by_label(re.compile("^Size of each partition")).fill("10")
     press(page, "Save")
     see(page, "needs a unit", "dialog")
 

@@ -127,7 +127,7 @@ def test_a_topic_is_created_used_altered_and_deleted_under_acls(page, site, engi
     press(page, "Create")
     see(page, "lacks the permission create", "dialog")
     page.get_by_label("Name").fill("team.a")
-    page.get_by_label("Retention").fill("36h")
+    page.get_by_label(re.compile("^Retention")).fill("36h")
     press(page, "Create")
     page.get_by_role("link", name="Live tail").click()
     assert page.url == f"{site.url}ui/topics/team.a?tab=tail"
