@@ -154,7 +154,7 @@ def test_without_idempotence_a_successor_ends_the_connection(broker, wire):
 def test_without_idempotence_a_shard_refuses_what_is_behind_a_refused_batch(
     broker, wire, monkeypatch
 ):
-    def refuse_once(_partition):
+    def refuse_once(_partition, _frees_space):
         monkeypatch.undo()
         raise DiskFull("There is room again at once.")
 

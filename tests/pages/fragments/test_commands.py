@@ -236,14 +236,22 @@ def local_cluster(line):
 
 
 @pytest.mark.processes
-def test_tiered_topics(tmp_path):
+def test_tiered_topics(tmp_path, monkeypatch):
     (tmp_path / "store").mkdir()
     store = {"s3://bucket/shop": tmp_path / "store"}
+    backups = tmp_path / "backups"
     up, create = fragment("operations/tiered-storage", "cluster up", store).splitlines()
     with local_cluster(f"{up} --base-port {free_base_port()}"):
         aegis(create)
         _, described, _ = session(fragment("operations/tiered-storage", "topic describe"))
         assert "remote" in described
+        aegis(f"aegis backup create {backups}")
+    (tmp_path / "restored").mkdir()
+    monkeypatch.chdir(tmp_path / "restored")
+    places = store | {"/backups/shop": backups}
+    restore = fragment("operations/tiered-storage", "backup restore", places)
+    aegis(f"{restore.strip()} --base-port {free_base_port()}")
+    assert str(tmp_path / "store") in Path("nodes/node-1.toml").read_text()
 
 
 @pytest.mark.processes
