@@ -62,7 +62,15 @@ _CODEC_USERS: Final = (
     "tests/query/test_rows.py",
 )
 _HOT: Final = [
-    f"tests/{one}" for one in ("raft", "wire", "storage", "kafka/records", "engine/test_posting.py")
+    f"tests/{one}"
+    for one in (
+        "raft",
+        "wire",
+        "storage",
+        "broker/tiering",
+        "kafka/records",
+        "engine/test_posting.py",
+    )
 ]
 _WARM: Final = [
     *(f"tests/{one}" for one in ("kafka", "broker", "cluster", "engine")),
