@@ -225,7 +225,7 @@ def write_node_directories(
         is_tiered = any(topic.settings.was_tiered for topic in saved.table.topics.values())
         hint = " Tiered topics need less with remote storage." if is_tiered and not remote else ""
         raise DiskFull(
-            f"The replicas need {needed:,} bytes, and the disk has {free:,}. Make room, or restore"
+            f"The replicas need {needed:,} bytes, and the disk has {free:,}. Free space, or restore"
             f" fewer nodes and add the others later.{hint}"
         )
     try:
