@@ -151,6 +151,8 @@ class Connector:
             cluster = engine.cluster
             source.may_use = lambda new: versions.supports_feature(new, cluster.metadata.release)
         self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
+        if hasattr(source, "is_checkpoint_wanted"):
+            source.is_checkpoint_wanted = self.checkpoints.is_wanted
         chosen = getattr(source, "signal_tables", set[str]())
         self.signals = SignalTables(engine, info.name, signals, chosen, self._take_catalog)
         self.holds = Holds(source, self.checkpoints)

@@ -91,6 +91,8 @@ class SourceThread(Generic[D]):
         """The full names of the tables of which a snapshot needs only one row; see `signals`."""
         self.may_use: Callable[[FormatFeature], bool] = lambda _: True
         """Whether the cluster is finalized for a format. The connector replaces it."""
+        self.is_checkpoint_wanted: Callable[[], bool] = lambda: False
+        """Whether a `read` without changes should return soon. The connector replaces it."""
         self._thread: ThreadPoolExecutor | None = None
         self._database: D | None = None
 
@@ -196,6 +198,7 @@ class LogSource(SourceThread[L]):
         super().__init__(name)
         self.may_start_over = on_lost_slot == "snapshot"
         self._tasks = Tasks(lambda _: None)  # the next `read` has the same error
+        self._has_more = True
 
     async def _begin(self, start: Callable[[], None]) -> None:
         await super()._begin(start)
@@ -220,7 +223,11 @@ class LogSource(SourceThread[L]):
         while True:
             batch = await self._run(database.read)
             if batch is not None or system.monotonic() >= until:
-                return batch or SourceBatch(more=database.is_busy)
+                batch = batch or SourceBatch(more=database.is_busy)
+                self._has_more = batch.more
+                return batch
+            if self.is_checkpoint_wanted() and not database.is_busy:
+                return SourceBatch(more=self._has_more)  # so short a silence says nothing new
 
     async def snapshot(self, table: str) -> None:
         """See `Source.snapshot`."""

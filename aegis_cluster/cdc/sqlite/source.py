@@ -157,7 +157,7 @@ class SQLiteSource(SourceThread["_Database"]):
             batch = await self._run(database.read)
             if batch is not None:
                 self._active_at = system.monotonic()
-            if batch is not None or not self._has_read or system.monotonic() >= until:
+            if batch is not None or not self._has_read or self._is_over(until):
                 self._has_read = True
                 self._is_current = batch is None or not batch.more
                 return batch or SourceBatch(more=False)
@@ -169,10 +169,13 @@ class SQLiteSource(SourceThread["_Database"]):
             idle_s = system.monotonic() - self._active_at
             pause_s = max(POLL_S, min(BACKOFF * idle_s, POLL_S_MAX))
             await asyncio.sleep(pause_s)
-            if pause_s == POLL_S or self._thread is None or system.monotonic() >= until:
+            if pause_s == POLL_S or self._thread is None or self._is_over(until):
                 return
             if self._commits.may_have_changed():
                 return
+
+    def _is_over(self, until: float) -> bool:
+        return system.monotonic() >= until or self.is_checkpoint_wanted()
 
     async def _interrupt(self) -> None:
         self._commits.close()  # the last connection checkpoints, which is the thread's work

@@ -132,6 +132,13 @@ class Checkpoints:
             self._own = _Request(asyncio.get_running_loop().create_future(), (), None)
             self._requested.set()
 
+    def is_wanted(self) -> bool:
+        """Whether a request waits for its place between two batches."""
+        return bool(self._unplaced())
+
+    def _unplaced(self) -> list[_Request]:
+        return [each for each in (self._own, *self._requests) if each and each.boundary is None]
+
     async def read(self) -> SourceBatch:
         """Return the source's next batch, or the batch of a request whose time has come."""
         await self._pause()
@@ -152,11 +159,7 @@ class Checkpoints:
 
     async def _read(self) -> SourceBatch:
         self.is_sending = True
-        for request in [
-            candidate
-            for candidate in (self._own, *self._requests)
-            if candidate and candidate.boundary is None
-        ]:
+        for request in self._unplaced():
             request.boundary = await self._boundary_for(request)
             if request.boundary is not None:
                 return SourceBatch(more=self._more, checkpoint=request)
