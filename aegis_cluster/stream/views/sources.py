@@ -79,6 +79,7 @@ class SharedTable(Relation):
     lists for each column the text that does not fit its type, if any does not.
 
     end: the sequence number of the next change to stage.
+    pairs: for a FROM, the last changes, each beside the row that it replaces.
     saved: the position in the input's change log that the DuckDB file has reached.
     version: rises by 1 with each delta, and by more with any other change.
     """
@@ -89,11 +90,12 @@ class SharedTable(Relation):
         super().__init__(tables, len(given.columns), ())
         self._slot = slot
         self.input = given
-        self.pairs = f"{self.name}_pairs"
+        self.pairs = self._paired = f"{self.name}_pairs"
         self._staged = f"{self.name}_staged"
         self.staged_rows = 0
         self._added = 0
         self._removed = 0
+        self._is_appended = False
         self.saved = LogPosition()
         self.end = 0
         self.version = 0
@@ -156,23 +158,8 @@ class SharedTable(Relation):
         self.end = end
         if not self.staged_rows:
             return
-        latest = self._staged
-        if self.staged_rows > 1:
-            repeated = (
-                f"SELECT part, number, name, max(sequence) AS last FROM {self._staged}"
-                " GROUP BY ALL HAVING count(*) > 1"
-            )
-            is_replaced = f"{_SAME_ROW} AND own.sequence < other.last"
-            latest = f"(FROM {self._staged} own ANTI JOIN ({repeated}) other ON {is_replaced})"
-        # `place` is the rowid of the row that a change replaces.
-        stored = f"SELECT own.rowid AS place, own.* FROM {self.rows()} own"
-        old = "".join(f", other.{name} AS old_{name}" for name in (*self.columns, "misfits"))
-        self.tables.store(
-            self.pairs,
-            f"SELECT own.*, coalesce(other.id, own.sequence) AS id, other.place{old}"
-            f" FROM {latest} own LEFT JOIN"
-            f" ({stored} SEMI JOIN {self._staged} USING (number)) other ON {_SAME_ROW}",
-        )
+        self._is_appended = self.staged_rows >= ROW_GROUP_SIZE and self._has_rising_keys()
+        self.pairs = self._pair_new_rows() if self._is_appended else self._pair_changes()
         ((self._removed, self._added, misfits),) = self.tables.ask(
             "SELECT count(place), count(*) FILTER (NOT is_deleted),"
             f" count(misfits) - count(old_misfits) FROM {self.pairs}"
@@ -182,6 +169,48 @@ class SharedTable(Relation):
         self.misfit_rows += misfits
         self.version += 1
         self.is_written = False
+
+    def _has_rising_keys(self) -> bool:
+        """Whether each staged change has a higher key than all rows before it, as in a snapshot.
+        Such changes replace no row."""
+        last = f"(SELECT max(number) FROM {self.rows()})"
+        steps = f"SELECT number, lag(number) OVER () AS previous FROM {self._staged}"
+        falls = f"FROM ({steps}) WHERE number <= coalesce(previous, {last})"
+        return not self.tables.ask(f"{falls} LIMIT 1")
+
+    def _pair_new_rows(self) -> str:
+        """Take the stage as it is, since a copy would only add nulls."""
+        self.tables.run(
+            f"DROP TABLE IF EXISTS {self._paired};"
+            f" ALTER TABLE {self._staged} RENAME TO {self._paired}"
+        )
+        self.tables.store(self._staged, f"FROM {self._paired} LIMIT 0")
+        return f"({self._beside_stored(self._paired, 'LIMIT 0')})"
+
+    def _pair_changes(self) -> str:
+        latest = self._staged
+        if self.staged_rows > 1:
+            repeated = (
+                f"SELECT part, number, name, max(sequence) AS last FROM {self._staged}"
+                " GROUP BY ALL HAVING count(*) > 1"
+            )
+            is_replaced = f"{_SAME_ROW} AND own.sequence < other.last"
+            latest = f"(FROM {self._staged} own ANTI JOIN ({repeated}) other ON {is_replaced})"
+        candidates = f"SEMI JOIN {self._staged} USING (number)"
+        self.tables.store(self._paired, self._beside_stored(latest, candidates))
+        return self._paired
+
+    def _beside_stored(self, changes: str, candidates: str) -> str:
+        """Return a query for changes, each with the rowid (`place`) and the values of its old row.
+
+        candidates: a clause that narrows down the stored rows.
+        """
+        stored = f"SELECT own.rowid AS place, own.* FROM {self.rows()} own {candidates}"
+        old = "".join(f", other.{name} AS old_{name}" for name in (*self.columns, "misfits"))
+        return (
+            f"SELECT own.*, coalesce(other.id, own.sequence) AS id, other.place{old}"
+            f" FROM {changes} own LEFT JOIN ({stored}) other ON {_SAME_ROW}"
+        )
 
     def _empty_stage(self) -> None:
         self.tables.store(self._staged, f"FROM {self._staged} LIMIT 0")
@@ -197,8 +226,15 @@ class SharedTable(Relation):
             places = f"SELECT place FROM {self.pairs} WHERE place IS NOT NULL"
             self.tables.run(f"DELETE FROM {self.name} WHERE rowid IN ({places})")
         if self._added:
-            names = ", ".join([*self.columns, "misfits, sequence, part, number, name, id"])
-            rows = f"SELECT {names} FROM {self.pairs} WHERE NOT is_deleted"
+            self._insert_added()
+
+    def _insert_added(self) -> None:
+        names = ", ".join([*self.columns, "misfits, sequence, part, number, name, id"])
+        rows = f"SELECT {names} FROM {self.pairs} WHERE NOT is_deleted"
+        if self._is_appended and self._added >= self._rows_per_range:  # they need no later sort
+            self._insert_by_range(self.name, rows, self._key_ranges(self._paired, self._added))
+            self._unsorted -= self._added
+        else:
             is_worth_sorting = self._added > ROW_GROUP_SIZE and not self.needs_sorting
             order = f" ORDER BY {self.sorted_by or 'number'}" * is_worth_sorting
             self.tables.run(f"INSERT INTO {self.name} {rows}{order}")
@@ -209,16 +245,23 @@ class SharedTable(Relation):
         range at a time also takes little memory."""
         copy = f"{self.name}_sorted"
         self.tables.run(f"CREATE OR REPLACE TABLE {copy} AS FROM {self.name} LIMIT 0")
-        for low, high in self._key_ranges():
-            rows = f"FROM {self.name} WHERE number BETWEEN {low} AND {high}"
-            self.tables.run(f"INSERT INTO {copy} {rows} ORDER BY {self.sorted_by or 'number'}")
+        self._insert_by_range(copy, f"FROM {self.name}", self._key_ranges(self.name, self.size))
         self.tables.run(f"DROP TABLE {self.name}; ALTER TABLE {copy} RENAME TO {self.name}")
 
-    def _key_ranges(self) -> list[tuple[int, int]]:
+    def _insert_by_range(self, target: str, query: str, ranges: list[tuple[int, int]]) -> None:
+        for low, high in ranges:
+            rows = f"FROM ({query}) WHERE number BETWEEN {low} AND {high}"
+            self.tables.run(f"INSERT INTO {target} {rows} ORDER BY {self.sorted_by or 'number'}")
+
+    @property
+    def _rows_per_range(self) -> int:
+        return self.size // (isqrt(self.size // ROW_GROUP_SIZE) or 1) or 1
+
+    def _key_ranges(self, table: str, size: int) -> list[tuple[int, int]]:
         """Return the first and the last `number` of ranges that have about equally many rows."""
-        ranges = isqrt(self.size // ROW_GROUP_SIZE) or 1
-        step = self.size // (ranges * _SAMPLES_PER_RANGE) + 1
-        query = f"SELECT number FROM {self.name} WHERE rowid % {step} = 0 ORDER BY number"
+        ranges = size // self._rows_per_range or 1
+        step = size // (ranges * _SAMPLES_PER_RANGE) + 1
+        query = f"SELECT number FROM {table} WHERE rowid % {step} = 0 ORDER BY number"
         sample = [number for (number,) in self.tables.ask(query)]
         starts = {-(2**63), *sample[_SAMPLES_PER_RANGE::_SAMPLES_PER_RANGE], 2**63}
         return [(start, end - 1) for start, end in pairwise(sorted(starts))]

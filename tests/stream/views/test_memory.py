@@ -40,6 +40,27 @@ def test_a_sort_in_several_ranges_keeps_each_row(tmp_path, monkeypatch):
         assert counts(fed) == [1_000]
 
 
+@pytest.mark.parametrize(
+    ("keys", "needs_sorting"),
+    [(range(400, 1_000), False), (range(399, 1_000), True), ([*range(400, 1_000), 999], True)],
+)
+def test_rows_in_the_order_of_their_keys_need_no_sort(keys, needs_sorting, tmp_path, monkeypatch):
+    monkeypatch.setattr("aegis_cluster.stream.views.sources.ROW_GROUP_SIZE", 10)
+    monkeypatch.setattr(relations, "UNSORTED_ROWS", 5)
+    table = TableInput((InputColumn("x", "INTEGER"),))
+    with closing(FedView(view_of("v", QUERY, {}), [table, table], tmp_path / "v.duckdb")) as fed:
+        fed.add(0, [(key, {"x": key % 2}) for key in range(400)])
+        fed.add(1, [(0, {"x": 1})])
+        assert counts(fed) == [200]
+        fed.add(0, [(key, {"x": key % 2}) for key in keys])
+        assert counts(fed) == [500]
+        fed.database.write()
+        assert fed.tables[0].needs_sorting == needs_sorting
+        fed.save()
+        fed.add(0, [(1, None), (999, None)])
+        assert counts(fed) == [498]
+
+
 @pytest.mark.release
 def test_a_table_with_deletions_all_over_it_is_sorted_again(tmp_path, monkeypatch):
     # Each group with a deletion holds the same memory, so small groups stand for a large table.

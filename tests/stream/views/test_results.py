@@ -238,6 +238,12 @@ def test_a_view_continues_from_its_sorted_file(query, tmp_path, monkeypatch):
     follow(query, commits=5, path=tmp_path / "views.duckdb")
 
 
+@pytest.mark.parametrize("query", [SELF, LEFT, SUMS, FIRST])
+def test_changes_with_rising_keys_give_the_same_results(query, monkeypatch):
+    monkeypatch.setattr("aegis_cluster.stream.views.sources.ROW_GROUP_SIZE", 1)
+    follow(query, commits=20)
+
+
 def test_the_first_rows_are_found_again_when_the_stored_ones_have_gone(monkeypatch):
     monkeypatch.setattr(top, "SPARE_ROWS", 0)
     assert follow(FIRST, SEEDS[FIRST], commits=40) == []
