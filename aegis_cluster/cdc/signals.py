@@ -1,7 +1,8 @@
 """Leaves out the rows of tables whose readers only need to know that they have changed.
 
-For such a table the feed gets one truncate for each transaction, and its catalog says so. The
-control topic lists these tables, so that one is read again as soon as its rows are needed.
+For such a table the feed gets a truncate for each transaction, or for each part of one that is read
+in several batches, and its catalog says so. The control topic lists these tables, so that one is
+read again as soon as its rows are needed.
 """
 
 from __future__ import annotations
