@@ -429,7 +429,7 @@ STREAM_REPARTITIONS_MAX: Final = 1_000
 STREAM_RESTORE_ROWS: Final = 200_000
 """Rows of a changelog that are read before they are written to a task's file."""
 STREAM_CYCLE_RECORDS_MAX: Final = 20_000
-"""Records that are processed between two commits, without those that windows absorb."""
+"""Records that are processed between two commits; see `Task.absorbed`."""
 STREAM_TERMS_MAX: Final = 20_000
 """Summands ("terms") that a step collects before it adds them to the states of their windows."""
 STREAM_BATCH_TERMS_MAX: Final = 500_000

@@ -7,6 +7,9 @@ import os
 import sys
 from typing import Final
 
+from aegis_cluster.host import system
+from aegis_cluster.host.children import LARGE_BUFFERS
+
 GC_THRESHOLD: Final = 50_000
 """A batch of changes has so many short-lived objects, which need no collection."""
 
@@ -24,3 +27,5 @@ def prepare_for_views() -> None:
     sys.meta_path.insert(0, _WithoutPandas())
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its idle threads spin at first
     gc.set_threshold(GC_THRESHOLD, *gc.get_threshold()[1:])
+    if LARGE_BUFFERS.keys().isdisjoint(os.environ):
+        system.keep_freed_memory(*map(int, LARGE_BUFFERS.values()))

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 RETENTION: Final = "7d"
 """After a longer stop, the tables are read again."""
-BUFFER_SIZE: Final = 40_000
+BUFFER_SIZE: Final = 80_000
 """Lets a snapshot have larger chunks, each of which costs the nodes some milliseconds."""
 OWED_WAIT_S = 30.0
 PAUSE_S_MAX = 2.0

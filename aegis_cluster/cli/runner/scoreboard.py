@@ -305,9 +305,23 @@ class Scoreboard:
 
 async def until(holds: Callable[[], object], *tasks: asyncio.Future[Any]) -> None:
     """Wait for a condition, or the end of a task. Signals and shared memory have no events."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.Handle
+
+    def check(is_due: asyncio.Future[None]) -> None:  # cheaper than waking the task
+        nonlocal timer
+        try:
+            if holds():
+                is_due.set_result(None)
+            else:
+                timer = loop.call_later(to_next_multiple(BEAT_S), check, is_due)
+        except Exception:  # noqa: BLE001 - the task calls it again
+            is_due.set_result(None)
+
     while not (holds() or any(task.done() for task in tasks)):
-        pause_s = to_next_multiple(BEAT_S)
-        if tasks:
-            await asyncio.wait(tasks, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
-        else:
-            await asyncio.sleep(pause_s)
+        is_due = loop.create_future()
+        timer = loop.call_later(to_next_multiple(BEAT_S), check, is_due)
+        try:
+            await asyncio.wait([is_due, *tasks], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            timer.cancel()

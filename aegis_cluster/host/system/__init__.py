@@ -28,6 +28,7 @@ from aegis_cluster.host.system.files import (
 from aegis_cluster.host.system.machine import (
     boot_id,
     is_clock_synchronised,
+    keep_freed_memory,
     monotonic,
     monotonic_ns,
     processor_name,
@@ -127,6 +128,7 @@ __all__ = [
     "is_init",
     "is_readable",
     "is_root",
+    "keep_freed_memory",
     "kill_me_with_parent",
     "kill_rest_of_group",
     "leave_parent",

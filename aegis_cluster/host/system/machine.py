@@ -12,6 +12,8 @@ from aegis_cluster.host.system import optional
 _TIMEX_BYTES: Final = 512
 """The structure `timex` needs 208 bytes."""
 _TIME_ERROR: Final = 5
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 _MONOTONIC: Final[int | None] = getattr(
     time, "CLOCK_UPTIME_RAW", getattr(time, "CLOCK_MONOTONIC", None)
 )
@@ -62,6 +64,13 @@ def is_clock_synchronised() -> bool:
 
     state: int = ask(ctypes.create_string_buffer(_TIMEX_BYTES))
     return 0 <= state < _TIME_ERROR
+
+
+def keep_freed_memory(mmap_threshold: int, trim_threshold: int) -> None:
+    """Set two thresholds of glibc's allocator; see mallopt(3). Others stay as they are."""
+    if sys.platform == "linux" and (set_option := optional.c_function("mallopt")) is not None:
+        set_option(_M_MMAP_THRESHOLD, mmap_threshold)
+        set_option(_M_TRIM_THRESHOLD, trim_threshold)
 
 
 def processor_name() -> str:

@@ -101,8 +101,8 @@ class CommitCycle:
         self.records = 0
         """The number of records that were processed."""
         self.absorbed = 0
-        """The number of processed records that have only changed states that were changed
-        already."""
+        """The number of processed records that add nothing to the commit's size; see
+        `Task.absorbed`."""
         self.counts: Counter[str] = Counter()
         """The numbers of records, by field of `Totals`."""
         self.dropped: Counter[str] = Counter()

@@ -18,7 +18,7 @@ that make older releases refuse it.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_RELEASE_RECORDS
@@ -72,6 +72,9 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.views.view_set import ViewSet
 
     _Replace = Callable[[list[int], list[Any]], Awaitable[tuple[list[int], list[Any]]]]
+
+LOGGED_PER_RECORD: Final = 5
+"""So many changes that only go into the compressed logs of views weigh as much as one record."""
 
 
 class Task:
@@ -177,8 +180,11 @@ class Task:
 
     def decoded(self, records: Records) -> Changes:
         """Decode the records of a feed, as far as its steps need that."""
-        needs_rows = any(isinstance(root, SourceStep) and root.decodes for root in self.roots)
-        return (Changes if needs_rows else RawChanges).of(records)
+        return (Changes if self._needs_rows else RawChanges).of(records)
+
+    @property
+    def _needs_rows(self) -> bool:
+        return any(isinstance(root, SourceStep) and root.decodes for root in self.roots)
 
     async def process(
         self, records: Records, now_ms: int = 0, appended_ms: int | None = None
@@ -447,9 +453,11 @@ class Task:
 
     def absorbed(self, records: int) -> int:
         """Return how many of the records since the last `take` add nothing to a commit's size."""
+        output = self.context.output
+        if self.views and self._reads_changes and not self._needs_rows:
+            return max(0, records - records // LOGGED_PER_RECORD - output.results)
         if not self._counts_states:
             return 0
-        output = self.context.output
         return max(0, records - output.states - output.results - len(output.dead))
 
     @property

@@ -74,9 +74,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.reports import Report
 
 POLL_S: Final = 0.1
-IDLE_POLL_S: Final = 0.5
-"""The wait after `EMPTY_POLLS_MIN` polls without work. A record ends every poll at once."""
-EMPTY_POLLS_MIN: Final = 50
+POLL_WAITS_S: Final = (*[POLL_S] * 4, *[0.25] * 18, 0.5)
+"""The wait of a poll, by the number of polls without work before it. A record ends it at once."""
 TICK_S: Final = 0.25
 STALL_S: Final = 2.0
 """If the event loop was blocked for this time, partitions have to be idle again for
@@ -518,7 +517,7 @@ class StreamWorker(BackgroundActivity):
         if self._pacing.is_gathering(now()) and not (self._end or due or self._is_filling):
             await asyncio.sleep(POLL_S)
             return
-        wait_s = POLL_S if self._empty_polls < EMPTY_POLLS_MIN else IDLE_POLL_S
+        wait_s = POLL_WAITS_S[min(self._empty_polls, len(POLL_WAITS_S) - 1)]
         if self._end and await self._end.advance(subscriber, self._time.present_ms()):
             self._member.stop()
         elif batch := await self._poll(subscriber, 0 if due or fill or is_rebuilding else wait_s):

@@ -11,6 +11,9 @@ from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc import signals
 from aegis_cluster.cdc.engine import running_connector
+from aegis_cluster.cdc.envelope import RowChange
+from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.cli.programs import views as program_module
 from aegis_cluster.cli.programs.view_files import GivenViews
 from aegis_cluster.cli.programs.views import ViewsProgram
@@ -116,17 +119,17 @@ def test_rows_are_kept_only_while_an_incremental_view_reads_them(kind, new_datab
     async def work():
         async with started(tmp_path, source, computed) as views:
             await views.check()
-            await views.commit("UPDATE orders SET total = total + 1000")
+            await views.commit("UPDATE orders SET total = 1000 WHERE id = 1")
             await views.check()
             assert await views.operations("orders") == ["t", "t"]
             assert views.stored_rows() == {"orders": 0, "users": 2}
-        run(source, "DELETE FROM orders WHERE id < 100")
+        run(source, "DELETE FROM orders WHERE id = 2")
         async with started(tmp_path, source, computed) as views:
             await views.check()
             assert await views.operations("orders") == ["t", "t", "t"]
         async with started(tmp_path, source, computed | {"top": TOP}) as views:
             await views.until_incremental("top")
-            assert views.stored_rows() == {"orders": 201, "users": 2}
+            assert views.stored_rows() == {"orders": 299, "users": 2}
         async with started(tmp_path, source, computed) as views:
             await views.check()
             await until(lambda: views.stored_rows()["orders"] == 0)
@@ -138,6 +141,46 @@ def test_rows_are_kept_only_while_an_incremental_view_reads_them(kind, new_datab
             assert not (await planner.plan(views.engine)).refusals
         async with started(tmp_path, source, {"top": TOP}, dialect="duckdb") as views:
             await views.check()
+
+    asyncio.run(work())
+
+
+def test_a_batch_has_one_signal_for_each_transaction_that_it_has_rows_of():
+    orders, users = (ChangeSource("shop", "public", name) for name in ("o", "u"))
+    ends_transaction = [False, False, False, True, False, False]
+    changes = [
+        RowChange(users if at == 1 else orders, "c", (1, at), 0, {"id": at}, None, {}, is_last=ends)
+        for at, ends in enumerate(ends_transaction)
+    ]
+    tables = signals.SignalTables(None, "feed", None, {"public.o"}, print)
+    kept = tables.reduced(SourceBatch(changes)).changes
+    assert [(each.op, each.position[1], each.is_last) for each in kept] == [
+        ("c", 1, False),
+        ("t", 3, True),
+        ("t", 5, False),
+    ]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_wait_ends_the_read_of_an_idle_source(kind, new_database, tmp_path, monkeypatch):
+    monkeypatch.setattr("aegis_cluster.cdc.source_thread.IDLE_S", 3600)
+    monkeypatch.setattr("aegis_cluster.cdc.sqlite.source.IDLE_S", 3600)
+    source = shop_in(new_database(kind))
+
+    async def work():
+        async with started(tmp_path, source, {"v": TOP}) as views:
+            await views.check()
+            await views.check()
+
+    asyncio.run(work())
+
+
+def test_changes_that_only_views_read_make_larger_commits(new_database, tmp_path):
+    async def work():
+        async with started(tmp_path, shop_in(new_database("sqlite")), {"v": TOP}) as views:
+            await views.check()
+            (task,) = views.worker._tasks.values()
+            assert task.absorbed(100) == 80
 
     asyncio.run(work())
 
