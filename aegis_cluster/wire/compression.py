@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import cramjam
 
@@ -51,6 +51,8 @@ _LZ4_LARGE_HEADER: Final = _LZ4_MAGIC + b"\x60\x60\x51"
 """A header for blocks of 1 MiB. After each block, a thread has to wait for the GIL."""
 _LZ4_LARGE_BLOCK_BYTES: Final = limits.MIB
 _LZ4_LARGE_FROM_BYTES: Final = 4 * _LZ4_BLOCK_BYTES
+_LZ4_SPARE_BYTES: Final = 64
+"""A block can grow by a 255th and 16 bytes. A frame adds its header, and each block's size."""
 _LZ4_UNCOMPRESSED: Final = 0x8000_0000
 _LZ4_END: Final = bytes(4)
 _LZ4_INDEPENDENT: Final = 0x20
@@ -187,15 +189,24 @@ def _lz4(data: Bytes) -> bytes:
     view = memoryview(data)
     is_large = len(view) >= _LZ4_LARGE_FROM_BYTES
     block_bytes = _LZ4_LARGE_BLOCK_BYTES if is_large else _LZ4_BLOCK_BYTES
-    parts: list[Any] = [_LZ4_LARGE_HEADER if is_large else _LZ4_HEADER]
+    header = _LZ4_LARGE_HEADER if is_large else _LZ4_HEADER
+    frame = record_codec.new_buffer(len(view) + len(view) // 128 + _LZ4_SPARE_BYTES)
+    end = len(header)
+    frame[:end] = header
     for start in range(0, len(view), block_bytes):
-        plain = view[start : start + block_bytes]
-        block = cramjam.lz4.compress_block(plain, store_size=False)
-        if len(block) < len(plain):
-            parts += (len(block).to_bytes(4, "little"), block)
-        else:
-            parts += ((len(plain) | _LZ4_UNCOMPRESSED).to_bytes(4, "little"), plain)
-    return b"".join((*parts, _LZ4_END))
+        end += _write_lz4_block(view[start : start + block_bytes], frame[end:])
+    return b"".join((frame[:end], _LZ4_END))
+
+
+def _write_lz4_block(plain: memoryview, output: memoryview) -> int:
+    """Write a block behind its size, and return the bytes of both."""
+    size = marked = int(cramjam.lz4.compress_block_into(plain, output[4:], store_size=False))
+    if size >= len(plain):
+        size = len(plain)
+        marked = size | _LZ4_UNCOMPRESSED
+        output[4 : 4 + size] = plain
+    output[:4] = marked.to_bytes(4, "little")
+    return 4 + size
 
 
 def _zstd(data: Bytes) -> bytes:

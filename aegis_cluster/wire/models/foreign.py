@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.models.hints import (
     class_of,
     declared_fields,
@@ -49,7 +50,8 @@ class Prepared:
     def __init__(self, value: Any, kind: Any, *, omits_none: bool) -> None:
         self._omits_none = omits_none
         self.has_nan = self.has_names = False
-        self.value = self._of(value, kind)
+        is_ready = not omits_none and codec.is_plain_json(value)
+        self.value = value if is_ready else self._of(value, kind)
 
     def _of(self, value: Any, kind: Any) -> Any:
         if type(value) is float and not isfinite(value) and float in members(kind).kinds:
