@@ -50,7 +50,7 @@ def test_it_opens_a_directory_that_has_replaced_its_own(tmp_path, monkeypatch):
         other.publish("t", "restored")
     with sync.LazyEngine("./data") as engine:
         engine.create_topic("t")
-        engine.publish("t", "own")  # so that the node no longer creates the log's folder
+        engine.publish("t", "own")
         monkeypatch.chdir(tmp_path.parent)
         (tmp_path / "data").rename(tmp_path / "old")
         wait_until(lambda: fails(engine), "it has noticed")

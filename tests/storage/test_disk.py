@@ -85,6 +85,13 @@ def test_truncate_and_allocate_set_the_size_of_a_file(place: tuple[Disk, str]) -
     assert file.pread(10, 0) == b"ab" + bytes(7)
 
 
+def test_a_directory_is_not_created_without_its_parent(place: tuple[Disk, str]) -> None:
+    disk, root = place
+    with pytest.raises(FileNotFoundError):
+        disk.make_dir(f"{root}/gone/log")
+    assert not disk.exists(f"{root}/gone")
+
+
 def test_files_and_directories_can_be_created_renamed_and_removed(place: tuple[Disk, str]) -> None:
     disk, root = place
     disk.make_dir(f"{root}/a")

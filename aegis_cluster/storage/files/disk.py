@@ -18,6 +18,7 @@ import os
 import shutil
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, Protocol, TypeAlias
 from weakref import WeakSet
 
@@ -101,7 +102,7 @@ class Disk(Protocol):
         """Open a file for reading and writing. Raises `FileNotFoundError`."""
 
     def make_dir(self, path: str) -> None:
-        """Create one directory unless it exists."""
+        """Create one directory unless it exists. Raises `FileNotFoundError` without its parent."""
 
     def list_dir(self, path: str) -> list[str]:
         """Return the sorted names. Raises `FileNotFoundError` if the directory is missing."""
@@ -290,7 +291,9 @@ class RealDisk:
         return RealFile(_descriptor(path, flags))
 
     def make_dir(self, path: str) -> None:
-        owners.make_folders(path)
+        # Without its parents, so that a data directory that has gone is not begun anew.
+        with owners.creating(path):
+            Path(path).mkdir(exist_ok=True)
 
     def list_dir(self, path: str) -> list[str]:
         return sorted(os.listdir(path))
